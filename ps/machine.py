@@ -57,6 +57,15 @@ def free_memory_share(root: Path = _ROOT) -> float:
     return max(0.0, min(shares))
 
 
+def thread_names(root: Path = _ROOT) -> dict[int, str]:
+    """The threads of this process by their ids, but for those that end meanwhile; none where the system does not say."""
+    tasks = root / "proc/self/task"
+    if not tasks.is_dir():
+        return {}
+    lines = {int(task.name): _text(task / "comm") for task in tasks.iterdir()}
+    return {thread: line.strip() for thread, line in lines.items() if line}
+
+
 def _groups(root: Path, controller: str) -> Iterator[Path]:
     """The folders of the control groups that hold this process, from its own to the outermost that it can see."""
     for line in _text(root / "proc/self/cgroup").splitlines():

@@ -10,9 +10,9 @@ import gc
 import os
 import signal
 import threading
-from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+from trilith.ps.machine import thread_names
 from trilith.serving.fork_server import serve
 from trilith.serving.process_channel import ProcessChannel
 
@@ -83,15 +83,7 @@ def take_forked() -> tuple[ForkedProcess, ProcessChannel] | None:
 
 def _is_alone() -> bool:
     """Whether nothing runs in this process but the caller."""
-    tasks = Path("/proc/self/task")
-    if not tasks.is_dir():
-        return False
-    names = [
-        (one / "comm").read_text().strip()
-        for one in tasks.iterdir()
-        if one.name != str(os.getpid())
-    ]
-    return all(name == _HARMLESS for name in names)
+    return [thread for thread, name in thread_names().items() if name != _HARMLESS] == [os.getpid()]
 
 
 def _serve(end: socket.socket) -> NoReturn:

@@ -19,7 +19,6 @@ import threading
 from collections import deque
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from trilith.cluster.compare.learner_messages import (
@@ -43,6 +42,7 @@ from trilith.cluster.errors import RunError
 from trilith.cluster.warmup import warm_up
 from trilith.ps.clock import SystemClock
 from trilith.ps.log_format import configure_logging
+from trilith.ps.machine import thread_names
 from trilith.ps.switching import SWITCH_INTERVAL_S
 from trilith.serving.process_channel import Parcel, ProcessChannel
 
@@ -104,8 +104,8 @@ def _compiled(message: Compile) -> Exception | None:
             warm_up(plan, duty="shard")
     except Exception as error:  # noqa: BLE001  raised by the command
         return portable(error)
-    names = {file.read_text().strip() for file in Path("/proc/self/task").glob("*/comm")}
-    threads = names - _SAFE - {Path("/proc/self/comm").read_text().strip()}
+    names = thread_names()
+    threads = set(names.values()) - _SAFE - {names.get(os.getpid(), "")}
     if threads or threading.active_count() > 1:
         return RunError(
             f"these models start threads ({', '.join(threads)}), so no process can be forked for them; add --processes 1"

@@ -16,8 +16,9 @@ import math
 import os
 import threading
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING
+
+from trilith.ps.machine import thread_names
 
 if TYPE_CHECKING:
     from trilith.ps.clock import Clock
@@ -32,7 +33,6 @@ STEP = 32
 GONE_S = 2.0
 # What gRPC calls the threads in which it reads. Where it has other names for them, nothing changes.
 _NAME = "event_engine"
-_TASKS = Path("/proc/self/task")
 
 
 class StreamWindows:
@@ -116,10 +116,11 @@ class NetworkThreads:
         """From now on, also in threads that began since the last call. Does nothing where that cannot be said."""
         if not hasattr(os, "sched_setscheduler"):
             return
-        with suppress(OSError):  # a system that does not let us
-            for task in _TASKS.iterdir():
-                thread = int(task.name)
-                if thread not in self._batched and _reads(task):
+        for thread, name in thread_names().items():
+            if thread in self._batched or not name.startswith(_NAME):
+                continue
+            with suppress(OSError):  # it has ended, or the system does not let us
+                if os.sched_getscheduler(thread) == os.SCHED_OTHER:  # nobody gave it another policy
                     os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
                     self._batched.add(thread)
 
@@ -128,12 +129,3 @@ class NetworkThreads:
         while self._batched:
             with suppress(OSError):  # it has ended
                 os.sched_setscheduler(self._batched.pop(), os.SCHED_OTHER, os.sched_param(0))
-
-
-def _reads(task: Path) -> bool:
-    """Whether it is one of them, to which nobody gave another policy."""
-    try:
-        is_one = (task / "comm").read_text().startswith(_NAME)
-    except OSError:  # it has ended
-        return False
-    return is_one and os.sched_getscheduler(int(task.name)) == os.SCHED_OTHER

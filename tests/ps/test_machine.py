@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from trilith.ps.machine import free_memory_share, processors
+from trilith.ps.machine import free_memory_share, processors, thread_names
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -127,3 +127,11 @@ def test_free_memory_is_what_the_nearest_limit_leaves(
 def test_this_machine_has_processors_and_memory() -> None:
     assert processors() >= 1
     assert 0 < free_memory_share() <= 1
+
+
+def test_a_thread_that_ends_while_all_are_listed_is_left_out(tmp_path) -> None:
+    assert thread_names(tmp_path) == {}
+    for thread in ("7", "8"):
+        (tmp_path / "proc/self/task" / thread).mkdir(parents=True)
+    (tmp_path / "proc/self/task/8/comm").write_text("prefetch\n")
+    assert thread_names(tmp_path) == {8: "prefetch"}

@@ -108,6 +108,7 @@ def descendants(pid: int) -> list[int]:
     found: list[int] = []
     with suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
-            for child in (thread / "children").read_text().split():
-                found += [int(child), *descendants(int(child))]
+            with suppress(OSError):  # it has ended
+                for child in (thread / "children").read_text().split():
+                    found += [int(child), *descendants(int(child))]
     return found

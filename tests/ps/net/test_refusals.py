@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from contextlib import contextmanager
-from pathlib import Path
+from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest.mock import Mock
@@ -15,6 +14,7 @@ import grpc
 import pytest
 
 from tests.ps.net.served import DEADLINE_S
+from trilith.ps.machine import thread_names
 from trilith.ps.net.arrivals import REFUSAL
 from trilith.ps.net.backlog import Backlog
 from trilith.ps.net.grpc_server import GrpcServer, GrpcSettings
@@ -79,19 +79,32 @@ def test_a_refusal_is_known_as_one_behind_tracing() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux knows batch work")
 def test_threads_that_read_from_the_network_get_their_policy_back() -> None:
-    def policies() -> dict[int, int]:
-        return {
-            int(task.name): os.sched_getscheduler(int(task.name))
-            for task in Path("/proc/self/task").iterdir()
-        }
+    def batched() -> set[int]:
+        found = set()
+        for thread in thread_names():
+            with suppress(ProcessLookupError):  # gRPC ends threads that have nothing to do
+                if os.sched_getscheduler(thread) == os.SCHED_BATCH:
+                    found.add(thread)
+        return found
 
     gate = threading.Event()
     gate.set()
     with served(gate, []) as ask:
         assert ask(b"").result() == b""
-        threads, before = NetworkThreads(), policies()
+        threads, known, before = NetworkThreads(), set(thread_names()), batched()
         threads.read_in_batches()
-        batched = {thread for thread, policy in policies().items() if policy == os.SCHED_BATCH}
-        assert batched
+        assert batched() - before
         threads.read_at_once()
-        assert policies().items() >= {thread: before[thread] for thread in batched}.items()
+        assert batched() & known <= before
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux knows batch work")
+def test_a_thread_that_has_ended_keeps_no_other_from_reading_in_batches(monkeypatch) -> None:
+    ended, own = 2**22 + 1, threading.get_native_id()  # no id is so high
+    names = dict.fromkeys((ended, own), "event_engine")
+    monkeypatch.setattr("trilith.ps.net.stream_window.thread_names", lambda: names)
+    threads = NetworkThreads()
+    threads.read_in_batches()
+    policy = os.sched_getscheduler(own)
+    threads.read_at_once()
+    assert (policy, os.sched_getscheduler(own)) == (os.SCHED_BATCH, os.SCHED_OTHER)
