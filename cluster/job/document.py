@@ -266,7 +266,7 @@ class _Loader(yaml.SafeLoader):
 
     _depth = 0
 
-    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
         self._depth += 1
         if self._depth > _DEEPEST:
             mark = self.peek_event().start_mark  # type: ignore[no-untyped-call]
@@ -274,10 +274,9 @@ class _Loader(yaml.SafeLoader):
                 problem=f"it is nested more than {_DEEPEST} deep", problem_mark=mark
             )
         try:
-            found: yaml.Node | None = super().compose_node(parent, index)
+            return super().compose_node(parent, index)
         finally:
             self._depth -= 1
-        return found
 
 
 class _Reader:
