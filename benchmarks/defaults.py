@@ -6,7 +6,7 @@
 Each job file names its features and its model, and has no section tables, train or dense. MODEL_STREAM is its
 progressive log loss over that of the better of `vw` and `vw --ftrl` with the same features (22 bits, so that
 nothing collides); below 1 is better. MODEL_STREAM_calibration is over the second half: clicks predicted for
-each that came.
+each that came. MODEL_STREAM_counted, with --statistics, is the log loss with `statistics: auto` over that without.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def run_vw(path: Path, arguments: list[str]) -> float:
     return float(found[1])
 
 
-def write_job(stream: Stream, model: str, data: Path) -> Path:
+def write_job(stream: Stream, model: str, data: Path, statistics: str | None = None) -> Path:
     """A job file as a new user would write it."""
     features = [{"name": name, "kind": "categorical"} for name in stream.categories]
     features += [{"name": name, "kind": "numeric"} for name in stream.numbers]
@@ -81,6 +81,7 @@ def write_job(stream: Stream, model: str, data: Path) -> Path:
         "label": {"column": LABEL},
         "features": features,
         "model": {"kind": model},
+        "statistics": statistics,
         "admin": None,
     }
     file = data.with_name(f"{stream.name}-{model}.yaml")
@@ -109,8 +110,10 @@ def run_ours(job: Path) -> tuple[float, float]:
     return done.log_loss, float(expected.sum(dtype=np.float64) / max(clicks.sum(), 1))
 
 
-def measure(stream: Stream, models: list[str], folder: Path, figures: Figures) -> None:
-    """All models on one stream."""
+def measure(
+    stream: Stream, models: list[str], folder: Path, figures: Figures, *, counted: bool
+) -> None:
+    """All models on one stream. counted: also with statistics."""
     text, data = folder / f"{stream.name}.vw", folder / f"{stream.name}.parquet"
     write_vw(stream, text)
     pq.write_table(stream.table, data)
@@ -123,6 +126,10 @@ def measure(stream: Stream, models: list[str], folder: Path, figures: Figures) -
         figures[f"{model}_{stream.name}"] = loss / best
         figures[f"{model}_{stream.name}_calibration"] = calibration
         say(f"  {model:10} {loss:.5f}  {loss / best:.4f} of vw  calibration {calibration:.3f}")
+        if counted:
+            ratio = run_ours(write_job(stream, model, data, "auto"))[0] / loss
+            figures[f"{model}_{stream.name}_counted"] = ratio
+            say(f"  {'':10} {ratio:.4f} of that with statistics")
 
 
 def main() -> None:
@@ -132,6 +139,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
     parser.add_argument("--models", default=",".join(MODELS), help="comma-separated")
     parser.add_argument("--streams", default=",".join(STREAMS), help="comma-separated")
+    parser.add_argument("--statistics", action="store_true", help="also with statistics: auto")
     arguments = parser.parse_args()
     check_installed(("vowpalwabbit",))
     figures: Figures = {}
@@ -150,7 +158,13 @@ def main() -> None:
                     stream.numbers,
                     stream.has_pairs,
                 )
-            measure(stream, arguments.models.split(","), Path(folder), figures)
+            measure(
+                stream,
+                arguments.models.split(","),
+                Path(folder),
+                figures,
+                counted=arguments.statistics,
+            )
     finish(Options(quick=arguments.quick, json=arguments.json), figures)
 
 
