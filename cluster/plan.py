@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from trilith.cluster.operation import ClusterSection
-from trilith.model.features.statistics import believed
 from trilith.ps.buckets import specs_by_shard
 
 if TYPE_CHECKING:
@@ -104,7 +103,7 @@ class Plan:
         if self.fit_model is None:
             return self
         model, source = self.fit_model(learned), self.source
-        before, now = (believed(one.examples.features.statistics) for one in (self, model))
+        before, now = (one.examples.features.logged for one in (self, model))
         if self.open_source is not None and {*now} - {*before}:
             source = self.open_source(model.examples)
         return replace(

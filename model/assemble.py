@@ -144,7 +144,7 @@ def select(batch: Batch, rows: I64) -> Batch:
     labels: F32 | None = None if batch.labels is None else batch.labels[rows]
     return Batch(
         size=len(rows),
-        columns={name: _select_fids(column, rows) for name, column in batch.columns.items()},
+        columns={name: column.take(rows) for name, column in batch.columns.items()},
         dense=batch.dense[rows],
         event_ts_us=batch.event_ts_us[rows],
         labels=labels,
@@ -153,17 +153,6 @@ def select(batch: Batch, rows: I64) -> Batch:
         weights=None if batch.weights is None else batch.weights[rows],
         sampling=batch.sampling,
     )
-
-
-def _select_fids(column: FidColumn, rows: I64) -> FidColumn:
-    if column.offsets is None:
-        return FidColumn(column.fids[rows])
-    begins = column.offsets[rows]
-    lengths = column.offsets[rows + 1] - begins
-    offsets = np.zeros(len(rows) + 1, np.int64)
-    np.cumsum(lengths, out=offsets[1:])
-    within = np.arange(offsets[-1]) - np.repeat(offsets[:-1], lengths)
-    return FidColumn(column.fids[np.repeat(begins, lengths) + within], offsets)
 
 
 def concatenated(batches: Sequence[Batch]) -> Batch:
@@ -175,7 +164,7 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
         first,
         size=sum(batch.size for batch in batches),
         columns={
-            name: _concatenated_fids([batch.columns[name] for batch in batches])
+            name: FidColumn.concatenated([batch.columns[name] for batch in batches])
             for name in first.columns
         },
         dense=np.concatenate([batch.dense for batch in batches]),
@@ -183,14 +172,3 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
         labels=np.concatenate(labels) if labels else None,
         weights=np.concatenate(weights) if weights else None,
     )
-
-
-def _concatenated_fids(columns: Sequence[FidColumn]) -> FidColumn:
-    fids = np.concatenate([column.fids for column in columns])
-    if all(column.offsets is None for column in columns):
-        return FidColumn(fids)
-    counts = [
-        np.ones(len(column.fids), np.int64) if column.offsets is None else np.diff(column.offsets)
-        for column in columns
-    ]
-    return FidColumn(fids, np.append(0, np.cumsum(np.concatenate(counts))))

@@ -35,6 +35,31 @@ class FidColumn:
         offsets = self.offsets[rows.start : rows.stop + 1]
         return FidColumn(self.fids[offsets[0] : offsets[-1]], offsets - offsets[0])
 
+    @property
+    def lengths(self) -> I64:
+        """How many fids each example has, int64[size]."""
+        return np.ones(len(self.fids), np.int64) if self.offsets is None else np.diff(self.offsets)
+
+    def take(self, rows: I64) -> FidColumn:
+        """Those of some examples, int64[k], in the given order."""
+        if self.offsets is None:
+            return FidColumn(self.fids[rows])
+        begins = self.offsets[rows]
+        lengths = self.offsets[rows + 1] - begins
+        offsets = np.zeros(len(rows) + 1, np.int64)
+        np.cumsum(lengths, out=offsets[1:])
+        within = np.arange(offsets[-1]) - np.repeat(offsets[:-1], lengths)
+        return FidColumn(self.fids[np.repeat(begins, lengths) + within], offsets)
+
+    @staticmethod
+    def concatenated(columns: Sequence[FidColumn]) -> FidColumn:
+        """The examples of several, one after another."""
+        fids = np.concatenate([column.fids for column in columns])
+        if all(column.offsets is None for column in columns):
+            return FidColumn(fids)
+        lengths = np.concatenate([column.lengths for column in columns])
+        return FidColumn(fids, np.append(0, np.cumsum(lengths)))
+
 
 class IdTexts(NamedTuple):
     """fids: uint64[n], unique. texts: S48[n], what each was made of: the beginning of its canonical form."""

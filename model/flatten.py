@@ -11,7 +11,7 @@ from trilith.model.kernels.interleave import interleave
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.model.batch import Batch, FidColumn
+    from trilith.model.batch import Batch
     from trilith.model.features import FidField
     from trilith.ps.arrays import F32, I64, U64
 
@@ -39,7 +39,7 @@ def flatten(batch: Batch, fields: Sequence[FidField]) -> Flat:
         fids = np.empty(batch.size * len(whole), dtype=np.uint64)
         interleave(addresses, batch.size, fids)
         return Flat(fids, np.arange(batch.size + 1, dtype=np.int64) * len(columns), None, None)
-    lengths = np.stack([_lengths(column, batch.size) for column in columns], axis=1)
+    lengths = np.stack([column.lengths for column in columns], axis=1)
     # Where each field of each example begins in fids.
     begins = np.zeros(lengths.size + 1, dtype=np.int64)
     np.cumsum(lengths.reshape(-1), out=begins[1:])
@@ -54,10 +54,3 @@ def flatten(batch: Batch, fields: Sequence[FidField]) -> Flat:
         if field.pooling == "mean":
             values[at] = np.repeat(1.0 / np.maximum(mine, 1), mine)
     return Flat(fids, begins[:: len(columns)].copy(), begins, values)
-
-
-def _lengths(column: FidColumn, size: int) -> I64:
-    if column.offsets is None:
-        return np.ones(size, dtype=np.int64)
-    lengths: I64 = np.diff(column.offsets)
-    return lengths

@@ -18,6 +18,7 @@ import pyarrow.types as pt
 import xxhash
 
 from trilith.model.arrow import take
+from trilith.model.assemble import concatenated, select
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -93,8 +94,8 @@ class ImpressionLog:
             return request_id
         shown = min(query.size, self._settings.top or query.size)
         candidates = query.candidates.get_total_buffer_size()
-        if prediction.statistics is not None:
-            candidates += prediction.statistics.values.nbytes
+        if prediction.known is not None:
+            candidates += prediction.known.nbytes
         context = query.context.get_total_buffer_size() + len(request_id)
         size = candidates + context * shown
         is_too_much = candidates // query.size + context > _LONGEST_BYTES
@@ -156,9 +157,9 @@ def impressions(
     """A record for each candidate that was shown, best first; requests with the same columns come together."""
     alike: dict[tuple[object, ...], list[_Answered]] = defaultdict(list)
     for one in answered:
-        explores, used = one.prediction.slate is not None, one.prediction.statistics
-        counted = None if used is None else used.names
-        alike[one.query.context.schema, one.query.candidates.schema, explores, counted].append(one)
+        explores, known = one.prediction.slate is not None, one.prediction.known
+        features = None if known is None else id(known.spec)
+        alike[one.query.context.schema, one.query.candidates.schema, explores, features].append(one)
     for several in alike.values():
         yield _batch(several, settings)
 
@@ -190,11 +191,11 @@ def _batch(answered: Sequence[_Answered], settings: ImpressionSettings) -> pa.Re
             column = whole.column(name)
             if not pt.is_null(column.type):
                 columns[name] = take(column.combine_chunks(), rows)
-    used = [one.prediction.statistics for one in answered if one.prediction.statistics is not None]
-    if used:
+    known = [one.prediction.known for one in answered if one.prediction.known is not None]
+    if known:
         # As the model saw them: of all candidates, also where some were not shown.
-        values = np.concatenate([one.values for one in used])[order].T.copy()
-        columns |= dict(zip(used[0].names, values, strict=True))
+        shown = select(concatenated([one.batch for one in known]), order)
+        columns |= known[0]._replace(batch=shown).columns()
     items = columns.get(settings.item) if settings.item is not None else order - firsts[of]
     mine = {
         REQUEST: take(pa.array([one.request_id for one in answered]), of),

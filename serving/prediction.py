@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass, field
 from statistics import NormalDist
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -18,6 +18,8 @@ from trilith.serving.freshness import ModelVersion, ShardVersion
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.model.batch import Batch
+    from trilith.model.features import FeatureSpec
     from trilith.ps.arrays import F32
 
 _FLOATS = np.dtype("<f4")
@@ -25,11 +27,26 @@ _DOUBLE = struct.Struct("<d")
 _ONE_BYTE = tuple(bytes([byte]) for byte in range(256))
 
 
-class UsedStatistics(NamedTuple):
-    """What the model was told that the stream had counted. names: of k columns. values: float32[n, k]."""
+class Known(NamedTuple):
+    """What the stream knew of candidates, as the model was given it. batch: completed."""
 
-    names: tuple[str, ...]
-    values: F32
+    spec: FeatureSpec
+    batch: Batch
+
+    @property
+    def nbytes(self) -> int:
+        """Of its columns, about."""
+        return self.batch.dense.nbytes + sum(one.fids.nbytes for one in self.batch.columns.values())
+
+    def columns(self) -> dict[str, Any]:
+        """For impressions: those of FeatureSpec.logged."""
+        found: dict[str, Any] = {}
+        if (statistics := self.spec.statistics) is not None:
+            values = statistics.within(self.batch.dense).T.copy()
+            found |= zip(statistics.names, values, strict=True)
+        for memory in self.spec.memories:
+            found |= memory.logged(self.batch)
+        return found
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +60,8 @@ class Prediction:
     request have no row. request_id: by which what comes of it is told (feedback); "" where the server has
     not said. heads: of a model of several labels, what is predicted of each, by name; probabilities are those of
     the first. model: the name of the model that answered. slate: what is to be shown, where the request left that to the
-    server. deviations: float32[n], the standard deviations of the log-odds, where the server has them too. statistics: what was
-    counted of the candidates, in the server alone; None: nothing is.
+    server. deviations: float32[n], the standard deviations of the log-odds, where the server has them too. known: what the
+    stream knew of the candidates, in the server alone; None: nothing.
     """
 
     probabilities: F32
@@ -57,7 +74,7 @@ class Prediction:
     model: str = ""
     slate: Slate | None = None
     deviations: F32 | None = None
-    statistics: UsedStatistics | None = None
+    known: Known | None = None
 
     def interval(self, share: float) -> tuple[F32, F32]:
         """Where the probability of each candidate lies with a chance of `share`, in (0, 1): from and to, float32[n] each.

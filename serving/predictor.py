@@ -25,7 +25,7 @@ from trilith.serving.errors import BadRequestError, FeatureValueError, ServingEr
 from trilith.serving.exploration.policies import Explore, Thompson, choose
 from trilith.serving.exploration.uncertainty import uncertainty
 from trilith.serving.inputs import input_fields
-from trilith.serving.prediction import ExplainedPrediction, Prediction, UsedStatistics
+from trilith.serving.prediction import ExplainedPrediction, Known, Prediction
 from trilith.serving.query import Query
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class Predictor:
         features cannot use; ServingError if the model's answer is not finite.
         """
         batch = self._batch(query)
-        return self._with_statistics(self.predict_batch(batch), batch)
+        return self._with_known(self.predict_batch(batch), batch)
 
     def explore(self, query: Query, explore: Explore, request_id: str) -> Prediction:
         """What predict() says, with the candidates that a policy chooses; the request's id decides what is left to chance.
@@ -113,7 +113,7 @@ class Predictor:
         slate = choose(explore, log_odds(found.probabilities).astype(np.float64), own, request_id)
         deviations = None if known is None else known.deviations.astype(np.float32)
         found = replace(found, slate=slate, deviations=deviations)
-        return self._with_statistics(found, batch)
+        return self._with_known(found, batch)
 
     def explain(self, query: Query, label: str = "") -> ExplainedPrediction:
         """What each feature adds to the logit of the only candidate.
@@ -197,13 +197,9 @@ class Predictor:
     def _rows(self, table: str, fids: U64) -> F32:
         return self.weights.read({table: fids}).rows[table]
 
-    def _with_statistics(self, found: Prediction, batch: Batch) -> Prediction:
-        """The prediction, with what was counted of its candidates, for whoever learns from them."""
-        statistics = self.spec.statistics
-        if statistics is None:
-            return found
-        used = UsedStatistics(statistics.names, statistics.within(batch.dense))
-        return replace(found, statistics=used)
+    def _with_known(self, found: Prediction, batch: Batch) -> Prediction:
+        """The prediction, with what the stream knew of its candidates, for whoever learns from them."""
+        return replace(found, known=Known(self.spec, batch)) if self.spec.is_live else found
 
     def predict_batch(self, batch: Batch) -> Prediction:
         """The probability of each example of a batch that the model's features were extracted into.

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.model.features import FeatureLayout
+    from trilith.model.features.memories import Memory
     from trilith.model.features.statistics import Statistics
-    from trilith.model.memories import Memory
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
     from trilith.ps.store.manifest import Skips

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.assemble import select
+from trilith.model.assemble import concatenated, select
+from trilith.model.batch import Batch
+from trilith.model.features.rows import Rows
 from trilith.model.features.statistics import pages_of
 from trilith.model.lookup import LookupBuilder
 from trilith.ps.memories import added
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.model.features import FeatureLayout
-    from trilith.model.memories import Memory, Recalled
+    from trilith.model.features.memories import Memory, Recalled
     from trilith.ps.arrays import F32
     from trilith.ps.client import RoutingClient
     from trilith.worker.learners import Learner
@@ -45,7 +47,7 @@ class RecallingLearner(PreparingLearner):
         self._lookups = None if layout is None else LookupBuilder(layout.tables)
 
     def _prepare(self, ready: Ready) -> tuple[Ready, Mapping[str, UnderWay]]:
-        ready = self._completed(ready)
+        ready = self._as_served(self._completed(ready))
         if self._lookups is not None:
             ready = ready._replace(lookups=self._lookups.build(ready.prepared.batch))
         tables = {memory.table for memory in self._memories}
@@ -59,18 +61,37 @@ class RecallingLearner(PreparingLearner):
             return ready
         pages, whole, beside = pages_of(seen.groups), seen.batch, dict(ready.beside)
         for memory in self._memories:
-            found = memory.complete(whole, pages, partial(self._known, memory.table))
-            whole, beside[memory.table] = found.batch, _to_push(found)
-        own = whole if seen.learned is None else select(whole, seen.learned)
+            found = memory.complete(whole, pages, partial(self._known, memory.table), seen.views)
+            whole, beside[memory.table] = found.batch, _to_push(found, expires=memory.expires)
+        own = whole
+        if seen.learned is not None:
+            # What was counted before gets nothing of today: its own label is part of that.
+            rows = np.where(
+                seen.learned < 0, whole.size + np.arange(prepared.batch.size), seen.learned
+            )
+            own = select(concatenated([_inputs(whole), _inputs(prepared.batch)]), rows)
         batch = replace(prepared.batch, columns=own.columns, dense=own.dense)
         seen = seen._replace(batch=whole)
         return Ready(replace(prepared, batch=batch, seen=seen), ready.lookups, beside)
+
+    def _as_served(self, ready: Ready) -> Ready:
+        """With what the model was given when the examples were shown, where their records say it."""
+        batch = ready.prepared.batch
+        rows = Rows(ready.prepared.records.columns, batch.event_ts_us)
+        for memory in self._memories:
+            batch = memory.as_served(batch, rows)
+        return ready._replace(prepared=replace(ready.prepared, batch=batch))
 
     def _after(self, rows: F32, later: F32) -> F32:
         return added(rows, later)
 
 
-def _to_push(found: Recalled) -> RowGradients:
-    """The rows to which something was added."""
-    some = np.flatnonzero(found.noted[:, 0].view(np.uint32))
+def _inputs(batch: Batch) -> Batch:
+    return Batch(batch.size, batch.columns, batch.dense, batch.event_ts_us)
+
+
+def _to_push(found: Recalled, *, expires: bool) -> RowGradients:
+    """The rows to which something was added; where rows expire, all that there are, as their ids were seen."""
+    ticks = found.noted[:, 0].view(np.uint32)
+    some = np.flatnonzero(ticks | found.known[:, 0].view(np.uint32) if expires else ticks)
     return RowGradients(found.fids[some], found.noted[some], np.ones(len(some), np.uint32))

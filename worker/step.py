@@ -205,8 +205,11 @@ def _names_to_push(batch: Batch) -> dict[str, RowGradients]:
 
 
 def counted_of(beside: Mapping[str, RowGradients]) -> Mapping[str, RowGradients]:
-    """What the stream knows of ids, among what is pushed beside: it happened, whether anything is learned from it or not."""
-    return {name: rows for name, rows in beside.items() if name in LIVE}
+    """What the stream knows of ids, among what is pushed beside: it happened, whether anything is learned from it or not.
+
+    With it go the keys of its events, so that a copy of one is not counted again.
+    """
+    return NOTHING if LIVE.isdisjoint(beside) else beside
 
 
 def counted_until_us(beside: Mapping[str, RowGradients]) -> int:

@@ -48,8 +48,10 @@ class PackedBatch(NamedTuple):
 _NO_RECORDS: pa.RecordBatch = pa.RecordBatch.from_pylist([], schema=pa.schema([]))
 
 
-def pack(prepared: Prepared, columns: Sequence[str]) -> PackedBatch:
-    """A batch to be pickled. columns: of its records, that are wanted; all are kept where one of them is missing."""
+def pack(prepared: Prepared, columns: Sequence[str], optional: Sequence[str] = ()) -> PackedBatch:
+    """A batch to be pickled. columns: of its records, that are wanted; all are kept where one of them is missing. optional:
+    wanted where they are there.
+    """
     records, batch, lookups = prepared.records, prepared.batch, prepared.lookups
     fids = [column.fids for column in batch.columns.values()]
     return PackedBatch(
@@ -62,7 +64,7 @@ def pack(prepared: Prepared, columns: Sequence[str]) -> PackedBatch:
         np.concatenate(fids) if fids else np.empty(0, np.uint64),
         (*batch.columns,),
         {name: c.offsets for name, c in batch.columns.items() if c.offsets is not None},
-        _wanted(records, columns),
+        _wanted(records, [*columns, *(n for n in optional if n in records.columns.schema.names)]),
         None
         if lookups is None
         else {

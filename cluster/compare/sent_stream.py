@@ -71,12 +71,13 @@ class SentStream:
     def _parcels(self) -> Iterator[Parcel]:
         opened = self._opened
         assert opened is not None  # noqa: S101  # follow() has set it
-        columns = self._stream.plan.train.metrics.columns
+        plan = self._stream.plan
+        columns, served = plan.train.metrics.columns, plan.examples.features.served_columns
         batches = self._stream.read(
             self._clock, opened.partitions, opened.standings, lambda: self._shared.is_over
         )
         for group in grouped(batches, self._at_once):
-            packed = [None if one is None else pack(one, columns) for one in group]
+            packed = [None if one is None else pack(one, columns, served) for one in group]
             yield Parcel(Batches(self._number, packed))
 
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from trilith.cluster.job.document import ErrorLocations
 from trilith.cluster.job.job_columns import named_columns
 from trilith.cluster.job.live_sources import EmbeddedLogSource
-from trilith.model.features import History
 from trilith.ps.clock import SystemClock
 from trilith.worker.errors import JoinSpecError, JoinStoreError
 from trilith.worker.joiner.spec import ITEM, REQUEST, SCORE, JoinSpec, LabelSpec
@@ -55,21 +54,23 @@ def join_spec(job: Job, errors: ErrorLocations) -> JoinSpec | None:
             section.policy,
             None if section.first_window is None else _microseconds(section.first_window),
             _microseconds(section.remember),
-            _tallied(job),
+            tallied_columns(job),
         )
 
 
-def _tallied(job: Job) -> frozenset[str] | None:
+def tallied_columns(job: Job) -> frozenset[str] | None:
     """What records have that are only counted (worker.joiner.spec.JoinSpec); None: examples are counted as they come.
 
-    They can be where what is shown is written with its statistics, as the model saw them. What histories and means are made of comes
-    with the examples alone.
+    They can be where what is shown is written with what the stream knew, as the model saw it. What means are made of comes with the
+    examples alone.
     """
     settings = job.settings
-    if settings.statistics is None or settings.serve.impressions is None:
+    if settings.join is None or settings.serve.impressions is None:
         return None
-    has_means = settings.statistics != "auto" and bool(settings.statistics.mean)
-    if has_means or any(one.kind == History.kind for one in settings.features):
+    if settings.statistics is None:
+        if not any(one.feature().is_remembered for one in settings.features):
+            return None
+    elif settings.statistics != "auto" and settings.statistics.mean:
         return None
     checked = () if settings.guard is None else settings.guard.columns
     page = settings.train.metrics.impression_column

@@ -46,7 +46,6 @@ from trilith.cluster.plan import ModelPlan, Plan, source_columns
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock
 from trilith.model.features import describe_features
-from trilith.model.features.statistics import believed
 from trilith.model.tiers import TieredModel
 from trilith.ps.optimizers import Kalman
 
@@ -118,7 +117,7 @@ def resolve(
             job,
             source_columns(examples, train),
             errors,
-            also=believed(examples.features.statistics),
+            also=examples.features.logged,
             follow=follow,
             events_at=events_at,
         )

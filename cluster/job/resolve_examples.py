@@ -11,7 +11,6 @@ from trilith.model.computed import ComputedColumn, imported
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.explode import LABEL
 from trilith.model.features import FeatureSpec, ValueFeature
-from trilith.model.features.statistics import believed
 from trilith.model.heads import Head, HeadLabels
 from trilith.model.labels import LabelSpec
 from trilith.model.loss import LOSSES
@@ -229,8 +228,7 @@ def explode_of(
         )
     columns: Any = section.lists
     lists = columns if isinstance(columns, dict) else {name: name for name in columns}
-    optional = believed(features.statistics)
-    spec = replace(section, lists=lists, missing=features.missing, optional=optional)
+    spec = replace(section, lists=lists, missing=features.missing, optional=features.logged)
     shared = dict.fromkeys(name for name in wanted if name not in spec.makes)
     return replace(spec, repeated=tuple(shared))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.cluster.job.open_join import tallied_columns
 from trilith.cluster.job.resolve_examples import has_clock
 from trilith.cluster.job.resolve_statistics import page_of
 from trilith.model.features import Histories, History
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.cluster.job.job_file import Job
     from trilith.cluster.plan import Learned
     from trilith.model.features import FeatureSpec
-    from trilith.model.memories import Memory
+    from trilith.model.features.memories import Memory
     from trilith.ps.shard_spec import ShardSpec
     from trilith.worker.metrics.spec import MetricsSpec
 
@@ -31,16 +32,17 @@ def with_memories(
     """The features with what completes them. Raises JobFileError."""
     histories = _histories(features)
     page = page_of(job, metrics)
+    expires = any(getattr(one, "ttl", None) for one in job.settings.features)
     # What is known of an id comes first: histories may be of that.
-    attributes = attributes_of(features.features, features.layout.numbers, page)
+    attributes = attributes_of(features.features, features.layout.numbers, page, expires=expires)
     memories: list[Memory] = [] if attributes is None else [attributes]
     if histories:
-        memories.append(Histories(histories, page))
+        memories.append(Histories(histories, page, expires))
     if not memories:
         return features
     for one in (*histories, *(() if attributes is None else attributes.features)):
         _check(job, one.name, errors)
-    return replace(features, memories=tuple(memories))
+    return replace(features, memories=tuple(memories), is_tallied=tallied_columns(job) is not None)
 
 
 def with_remembered(

@@ -103,6 +103,11 @@ class Feature:
         return None
 
     @property
+    def is_remembered(self) -> bool:
+        """Whether the stream keeps its values (model.features.memories)."""
+        return self.attribute_of is not None
+
+    @property
     def is_required(self) -> bool:
         """Whether an example without a value cannot be used."""
         return False

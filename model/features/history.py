@@ -6,8 +6,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow as pa
 
+from trilith.model.arrow import Lists, nulls
 from trilith.model.batch import FidColumn
+from trilith.model.features.categorical import MultiValued
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
     FidFeature,
@@ -15,8 +18,16 @@ from trilith.model.features.feature import (
     pooling_key,
     with_one_id,
 )
+from trilith.model.features.memories import (
+    Entries,
+    Recalled,
+    identities,
+    is_missing,
+    recalled,
+    rows_of,
+    served_column,
+)
 from trilith.model.fids import IDENTITY_MASK, slot_prefix
-from trilith.model.memories import Entries, Recalled, is_missing, recalled, rows_of
 from trilith.ps.features import HISTORIES
 from trilith.ps.section import Name, key, section
 
@@ -24,11 +35,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
+    from trilith.model.arrow import Column
     from trilith.model.batch import Batch
     from trilith.model.features.feature import Feature
+    from trilith.model.features.memories import Read
     from trilith.model.features.rows import Rows
-    from trilith.model.memories import Read
-    from trilith.ps.arrays import I64, U64
+    from trilith.ps.arrays import I64, U64, Bool
 
 # An odd number: each slot has a pattern of its own.
 _PATTERN = 0x9E37_79B9_7F4B
@@ -58,6 +70,10 @@ class History(FidFeature):
     def members(self) -> tuple[str, ...]:
         return (self.of, self.by)
 
+    @property
+    def is_remembered(self) -> bool:
+        return True
+
     def meaning(self) -> dict[str, str]:
         """Without how many: the same vectors are added up."""
         return {"pooling": self.pooling}
@@ -78,16 +94,18 @@ class History(FidFeature):
 
 @dataclass(frozen=True, slots=True)
 class Histories:
-    """The histories of a job; see model.memories.Memory."""
+    """The histories of a job; see model.features.memories.Memory."""
 
     features: tuple[History, ...]
     page: str | None = None
+    expires: bool = False
 
     @property
     def table(self) -> str:
         return HISTORIES
 
-    def complete(self, batch: Batch, pages: I64, read: Read) -> Recalled:
+    def complete(self, batch: Batch, pages: I64, read: Read, views: Bool | None = None) -> Recalled:
+        del views  # an action is what counts
         size = batch.size
         who = [batch.columns[one.by].fids for one in self.features]
         keys = [one.keys(fids) for one, fids in zip(self.features, who, strict=True)]
@@ -100,10 +118,27 @@ class Histories:
             acted = np.zeros(size, np.bool_)
             if batch.labels is not None:
                 acted = batch.labels.reshape(size, -1)[:, 0] > 0
-            entries = Entries(
-                acted & ~is_missing(things), (things & np.uint64(IDENTITY_MASK)).view(np.int64)
-            )
+            entries = Entries(acted & ~is_missing(things), identities(things))
             # A copy: two features may be of the same rows, and that of the second are as they were, too.
             found = recalled(batch, pages, own, entries, known.copy(), noted, one.last)
             columns[one.name] = replace(found, fids=found.fids | slot_prefix(one.name, one.slot))
-        return Recalled(replace(batch, columns=columns), fids, noted)
+        return Recalled(replace(batch, columns=columns), fids, noted, known)
+
+    def logged(self, batch: Batch) -> Mapping[str, Column]:
+        found = {}
+        for one in self.features:
+            column = batch.columns[one.name]
+            offsets = np.append(0, np.cumsum(column.lengths))
+            found[served_column(one)] = Lists(offsets, pa.array(identities(column.fids))).column
+        return found
+
+    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+        columns = dict(batch.columns)
+        for one in self.features:
+            name = served_column(one)
+            if rows.says(name):
+                served = MultiValued(one.name, name, one.slot).extract(rows, {})
+                both = FidColumn.concatenated([served, columns[one.name]])
+                lacks = nulls(rows.column(one.name, name))
+                columns[one.name] = both.take(np.arange(batch.size) + lacks * batch.size)
+        return replace(batch, columns=columns)

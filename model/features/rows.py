@@ -93,9 +93,12 @@ class Rows:
 
     def optional(self, feature: str, name: str) -> Column | None:
         """A column with one value a row, as scalars() has it; None: there is none, or it holds nothing."""
-        if name not in self and name not in self._in_shared:
-            return None
-        return None if pt.is_null(self.column(feature, name).type) else self.scalars(feature, name)
+        return self.scalars(feature, name) if self.says(name) else None
+
+    def says(self, name: str) -> bool:
+        """Whether there is such a column, of a type that can hold something."""
+        is_there = name in self or name in self._in_shared
+        return is_there and not pt.is_null(self.column(name, name).type)
 
     def scalars(self, feature: str, name: str) -> Column:
         """A column with one value a row: a list of one is its value; a row with several is rejected.

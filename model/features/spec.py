@@ -15,7 +15,9 @@ from trilith.model.batch import FidColumn
 from trilith.model.computed import SUBJECT, with_computed
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import DenseFeature, FidFeature
+from trilith.model.features.memories import served_column
 from trilith.model.features.rows import Rows
+from trilith.model.features.statistics import believed
 from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.ps.features import FeatureDescription
 
@@ -24,9 +26,9 @@ if TYPE_CHECKING:
 
     from trilith.model.computed import ComputedColumn
     from trilith.model.features.feature import Feature, Pooling
+    from trilith.model.features.memories import Memory
     from trilith.model.features.rows import Rejection
     from trilith.model.features.statistics import Statistics
-    from trilith.model.memories import Memory
     from trilith.ps.arrays import F32, I64
     from trilith.ps.dense import Parts
     from trilith.ps.features import Features
@@ -113,6 +115,8 @@ class FeatureSpec:
     memories: tuple[Memory, ...] = ()
     # By feature, the value that it has where somebody asks for predictions, whatever the raw rows say.
     held: Mapping[str, float | str] = field(default_factory=dict)
+    # Whether the job's own joiner writes records to be counted, which then have all that memories are made of.
+    is_tallied: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "features", tuple(self.features))
@@ -176,6 +180,21 @@ class FeatureSpec:
     def is_live(self) -> bool:
         """Whether examples are completed by what the stream knows, page by page."""
         return self.statistics is not None or bool(self.memories)
+
+    @property
+    def counts_tallies(self) -> bool:
+        """Whether views and actions count as they come, where a stream has such records; else with their examples, as means do."""
+        return not self.counted_numbers and (self.is_tallied or not self.memories)
+
+    @property
+    def logged(self) -> tuple[str, ...]:
+        """The columns that records may have, and need not: what the stream knew when they were served."""
+        return (*believed(self.statistics), *self.served_columns)
+
+    @property
+    def served_columns(self) -> tuple[str, ...]:
+        """Those of them that memories read."""
+        return tuple(served_column(one) for memory in self.memories for one in memory.features)
 
     @property
     def page(self) -> str | None:

@@ -133,6 +133,18 @@ def test_examples_have_what_was_last_said_of_their_item(
     assert all(len(ids) == 1 for ids in crossed.values())
 
 
+def test_an_attribute_stays_as_long_as_its_item_is_seen(tmp_path: Path) -> None:
+    said, seen = (7, 2.0, 3.0), []
+    shown = [(1, said), (2, said), *[(1, NOTHING)] * 100, (2, NOTHING)]
+    features = [FEATURES[0], {**FEATURES[1], "ttl": "1m"}, *FEATURES[2:]]
+    plan = written(tmp_path, shown, features=features, train={"batch_size": 5})
+    with LocalRun(
+        plan, clock=ManualClock(), serve=False, on_batch=lambda *of: seen.extend(said_in(of[1]))
+    ) as run:
+        run.run()
+    assert seen == expected([said] * 102 + [NOTHING])
+
+
 def test_a_request_that_names_ids_alone_gets_what_was_last_said_and_its_own_word_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

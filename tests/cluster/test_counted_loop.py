@@ -8,10 +8,15 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from tests.cluster.counted import counted
-from tests.cluster.serving import answered_batches
+from tests.cluster.jobs import write_job
+from tests.cluster.serving import answered_batches, serving
 from tests.cluster.test_closed_loop import LOOP, looping
 from tests.conditions import until
 from tests.seeds import seed_of
+from trilith.cluster.face.client import Client
+from trilith.cluster.job import load_job, resolve
+from trilith.model.assemble import select
+from trilith.model.fids import fid
 from trilith.ps.clock import SystemClock
 from trilith.serving.client import PredictClient
 from trilith.serving.predictor import Predictor
@@ -142,3 +147,67 @@ def test_what_is_shown_and_done_counts_before_an_example_is_due(
             assert run.progress().examples == 0
             # The next request is told.
             predict.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 2}])
+
+
+REMEMBERED = [
+    {"name": "user", "kind": "categorical", "column": "user_id"},
+    {"name": "item", "kind": "categorical", "column": "item_id"},
+    {"name": "before", "kind": "history", "of": "item", "by": "user", "last": 3},
+    {"name": "brand", "kind": "categorical", "attribute_of": "item"},
+    {"name": "price", "kind": "numeric", "attribute_of": "item"},
+    {"name": "both", "kind": "cross", "of": ["user", "brand"]},
+]
+
+
+def inputs_of(batch, row):
+    one = select(batch, np.array([row]))
+    return {name: own.fids.tolist() for name, own in one.columns.items()}, one.dense.tobytes()
+
+
+def test_histories_and_attributes_are_learned_from_as_they_were_served(tmp_path, monkeypatch):
+    rng, answered = np.random.default_rng(seed_of()), answered_batches(monkeypatch)
+    served, learned = {}, {}
+
+    def observe(records, batch, _):
+        for row, record in enumerate(records.columns.to_pylist()):
+            learned[record["request_id"], record["item_id"]] = inputs_of(batch, row)
+
+    job = write_job(tmp_path, **LOOP, features=REMEMBERED)
+    with (
+        serving(resolve(load_job(job), follow=True), on_batch=observe) as run,
+        Client(run.addresses, run.events_address, timeout_s=60.0) as client,
+    ):
+
+        def visit():
+            items = rng.choice(9, 3, replace=False).tolist()
+            candidates = [{"item_id": item} for item in items]
+            candidates[0] |= {"brand": f"b{rng.integers(9)}", "price": rng.random()}
+            answer = client.predict({"user_id": int(rng.integers(3))}, candidates)
+            for row, item in enumerate(items):
+                served[answer.request_id, item] = inputs_of(answered[-1], row)
+            client.feedback(answer, items[1])
+            return len({tuple(ids["before"]) for ids, _ in served.values()}) > 4
+
+        until(visit, "histories have changed between requests")
+        until(lambda: len(learned) == len(served), "all is learned")
+    assert learned == served
+
+
+def test_a_click_is_in_the_history_before_its_example_is_due(tmp_path, monkeypatch):
+    answered, join = answered_batches(monkeypatch), {"labels": {"click": {"window": "1h"}}}
+    with (
+        looping(tmp_path, features=REMEMBERED, join=join) as (run, _),
+        Client(run.addresses, run.events_address, timeout_s=60.0) as client,
+    ):
+        first = client.predict({"user_id": 1}, [{"item_id": 5, "price": 2}])
+        later_us = SystemClock().now_us() + 4_000_000
+        client.predict({"user_id": 2}, [{"item_id": 5, "price": 1}], event_ts_us=later_us)
+        # The click comes last, and says nothing of the price.
+        client.feedback(first, 5, event_ts_us=later_us + 4_000_000)
+
+        def known():
+            client.predict({"user_id": 1}, [{"item_id": 5}], event_ts_us=later_us + 8_000_000)
+            return answered[-1].columns["before"].fids.tolist(), answered[-1].dense.tolist()
+
+        until(lambda: known() == ([fid(2, 5)], [[1.0]]), "the click and the price are known")
+        assert run.progress().examples == 0

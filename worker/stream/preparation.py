@@ -196,8 +196,7 @@ def _prepared(
     if features.is_live:
         groups = _groups(good, features)
         seen = Seen(batch, groups, good.places, numbers=numbers) if batch.size else None
-        # What histories and means are made of comes with the examples alone.
-        if tallies is not None and not (features.memories or features.counted_numbers):
+        if tallies is not None and features.counts_tallies:
             seen = _with_tallies(seen, good, tallies, examples)
     return Prepared(good, batch, retimed, keys=keys, seen=seen)
 

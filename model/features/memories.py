@@ -13,9 +13,12 @@ from trilith.model.lookup import LookupBuilder
 from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
+    from trilith.model.arrow import Column
     from trilith.model.batch import Batch
+    from trilith.model.features.feature import Feature
+    from trilith.model.features.rows import Rows
     from trilith.ps.arrays import F32, I64, U64, Bool
 
     # Rows of the table, float32[n, width], by id.
@@ -23,11 +26,14 @@ if TYPE_CHECKING:
 
 
 class Recalled(NamedTuple):
-    """batch: completed. fids: uint64[u], unique, of the rows that were read; noted: what the examples add to them, float32[u, width]."""
+    """batch: completed. fids: uint64[u], unique, of the rows that were read; noted: what the examples add to them, float32[u, width].
+    known: what they had before.
+    """
 
     batch: Batch
     fids: U64
     noted: F32
+    known: F32
 
 
 class Memory(Protocol):
@@ -41,8 +47,29 @@ class Memory(Protocol):
     def page(self) -> str | None:
         """The column that has the same value for all that was shown at once; None: each record is a page."""
 
-    def complete(self, batch: Batch, pages: I64, read: Read) -> Recalled:
-        """Give examples what was known just before their page. pages: where they begin, and their end, int64[p + 1]."""
+    @property
+    def features(self) -> Sequence[Feature]:
+        """Those that it completes."""
+
+    @property
+    def expires(self) -> bool:
+        """Whether its rows may. They stay as long as their ids are seen, also where nothing is added."""
+
+    def complete(self, batch: Batch, pages: I64, read: Read, views: Bool | None = None) -> Recalled:
+        """Give examples what was known just before their page. pages: where they begin, and their end, int64[p + 1]. views: bool[n],
+        what is shown at its time; the others are actions on what was shown before. None: all.
+        """
+
+    def logged(self, batch: Batch) -> Mapping[str, Column]:
+        """What a completed batch has of its features, as columns of impressions; see served_column()."""
+
+    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+        """The batch with what logged() wrote into its records, where it did. It needs no completing afterwards."""
+
+
+def served_column(feature: Feature) -> str:
+    """The column of impressions with what the model was given. Not the feature's own: nobody said it at that time."""
+    return f"{feature.name} as served"
 
 
 def rows_of(keys: Sequence[U64], ids: Sequence[U64]) -> tuple[U64, list[I64]]:
@@ -90,3 +117,8 @@ def recalled(
         offsets,
     )
     return FidColumn(out[: offsets[-1]], offsets)
+
+
+def identities(fids: U64) -> I64:
+    """The low 48 bits of ids. As a value of a feature, each makes its id again."""
+    return (fids & np.uint64(IDENTITY_MASK)).view(np.int64)
