@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import threading
+import traceback
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -47,7 +49,12 @@ def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
     predict_batch = Predictor.predict_batch
 
     def watch(self: Predictor, batch: Batch) -> Prediction:
-        answered.append(batch)
+        # A server tries its model out while it answers the first requests.
+        if all(
+            frame.f_code.co_name != "rehearse"
+            for frame, _ in traceback.walk_stack(inspect.currentframe())
+        ):
+            answered.append(batch)
         return predict_batch(self, batch)
 
     patch.setattr(Predictor, "predict_batch", watch)
