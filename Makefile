@@ -7,6 +7,7 @@ BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 INSTALLED_DEV := $(VENV)/.installed-dev
 PANDAS := $(VENV)/pandas
+INSTALLED_TORCH := $(VENV)/.installed-torch
 INSTALLED_BENCH := $(VENV)/.installed-bench
 # uv takes seconds where pip takes minutes; pip does it where uv cannot, as behind an index that only pip is told of.
 INSTALL := $(CURDIR)/scripts/install.sh $(BIN)/python
@@ -45,24 +46,28 @@ $(PANDAS): $(INSTALLED_DEV)
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --target $@ "$$(grep -o 'pandas>=[^"]*' pyproject.toml)"
 	touch $@
 
-# PyTorch first and by itself: where its index cannot be reached, pip asks for one package in vain, not for each, and
-# takes the same build from where it is told to look besides (find-links, a mirror).
-$(INSTALLED_BENCH): $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --no-deps --extra-index-url $(TORCH_INDEX) "$(TORCH)"
+# PyTorch's build for processors, first and by itself: from files that pip is told of (find-links), else from PyTorch's index.
+$(INSTALLED_TORCH): $(INSTALLED)
+	$(BIN)/python -m pip install --quiet --no-deps --no-compile --no-index "$(TORCH)" 2>/dev/null || \
+		$(BIN)/python -m pip install --quiet --no-deps --no-compile --extra-index-url $(TORCH_INDEX) "$(TORCH)"
+	$(INSTALL) '.[torch]'
+	touch $@
+
+$(INSTALLED_BENCH): $(INSTALLED_TORCH)
 	$(BIN)/python -m pip install --quiet --editable '.[bench]'
 	touch $@
 
 demo: $(INSTALLED)
 	$(BIN)/trilith demo --out runs/demo
 
-test: $(INSTALLED_DEV) $(PANDAS)
+test: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS)
 	$(BIN)/python -m tests.parts
 
 # What tests call, compiled before they want it.
 kernels: $(INSTALLED_DEV)
 	$(BIN)/python -m tests.compiled
 
-faults: $(INSTALLED_DEV)
+faults: $(INSTALLED_DEV) $(INSTALLED_TORCH)
 	TRILITH_FAULTS=1 $(BIN)/python -m pytest tests/faults tests/properties tests/e2e/test_guard.py tests/e2e/test_ray_up.py \
 		tests/cluster/coordinator/test_crash_points.py tests/cluster/coordinator/test_everything_at_once.py
 	TRILITH_FAULTS=1 $(BIN)/python -m pytest -m "hypothesis or more" --ignore=tests/faults --ignore=tests/properties
@@ -99,6 +104,8 @@ bench: $(INSTALLED_BENCH)
 	$(BIN)/python -m benchmarks.snapshot --json runs/bench/snapshot.json
 	$(BIN)/python -m benchmarks.cluster --json runs/bench/cluster.json
 	$(BIN)/python -m benchmarks.compare --json runs/bench/compare.json
+	$(BIN)/python -m benchmarks.pytorch --json runs/bench/pytorch.json
+	$(BIN)/python -m benchmarks.recommend --json runs/bench/recommend.json
 
 # A build/ left behind would smuggle in modules that are gone.
 wheel: $(INSTALLED)

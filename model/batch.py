@@ -28,6 +28,11 @@ class FidColumn:
     fids: U64
     offsets: I64 | None = None
 
+    @staticmethod
+    def empty(size: int) -> FidColumn:
+        """Of so many examples, none of which has a fid."""
+        return FidColumn(np.empty(0, np.uint64), np.zeros(size + 1, np.int64))
+
     def part(self, rows: slice) -> FidColumn:
         """Those of examples that follow one another: views."""
         if self.offsets is None:
@@ -40,12 +45,13 @@ class FidColumn:
         """How many fids each example has, int64[size]."""
         return np.ones(len(self.fids), np.int64) if self.offsets is None else np.diff(self.offsets)
 
-    def take(self, rows: I64) -> FidColumn:
-        """Those of some examples, int64[k], in the given order."""
+    def take(self, rows: I64, most: int | None = None) -> FidColumn:
+        """Those of some examples, int64[k], in the given order. most: of each the first, so many; None: all."""
         if self.offsets is None:
             return FidColumn(self.fids[rows])
         begins = self.offsets[rows]
         lengths = self.offsets[rows + 1] - begins
+        lengths = lengths if most is None else np.minimum(lengths, most)
         offsets = np.zeros(len(rows) + 1, np.int64)
         np.cumsum(lengths, out=offsets[1:])
         within = np.arange(offsets[-1]) - np.repeat(offsets[:-1], lengths)

@@ -10,6 +10,7 @@ import math
 import sys
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
@@ -22,7 +23,6 @@ from trilith.model.values import unified
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
 
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
@@ -190,6 +190,18 @@ def imported(path: str, folder: Path) -> Callable[..., Any]:
         raise FeatureError(path, "is no function")
     function: Callable[..., Any] = found
     return function
+
+
+def other_source(path: str, folder: Path) -> Path | None:
+    """The file from which this process has the module of "module:name", if one of that name in a folder is another text."""
+    module = path.partition(":")[0]
+    own, known = (
+        folder / f"{module.replace('.', '/')}.py",
+        getattr(sys.modules.get(module), "__file__", None),
+    )
+    if known is None or not own.is_file() or not Path(known).is_file():
+        return None
+    return None if own.read_bytes() == Path(known).read_bytes() else Path(known)
 
 
 def _given(column: Column, kind: Kind, size: int, missing: MissingTexts) -> Any:

@@ -134,7 +134,8 @@ class _Masked:
         self._fields = layout.fields
         self._unknown_inputs = unknown_inputs
         self.occurrences = max(1, sum(len(column.fids) for column in inputs.batch.columns.values()))
-        self.names: Sequence[str] = (*(field.name for field in layout.fields), *layout.numbers)
+        self.names: Sequence[str] = (*(field.name for field in layout.fields), *layout.spans)
+        self._sizes = [span.stop - span.start for span in layout.spans.values()]
         # The last row of every table is that of an id of which nothing is known.
         self._rows = {
             table: np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
@@ -150,7 +151,7 @@ class _Masked:
     def _forward(self, there: Bool) -> F32:
         size = len(there)
         batch = select(self._inputs.batch, np.zeros(size, np.int64))
-        known = there[:, len(self._fields) :]
+        known = np.repeat(there[:, len(self._fields) :], self._sizes, axis=1)
         columns = {
             field.name: _masked(
                 self._inputs.batch.columns[field.name], field.slot, there[:, number]

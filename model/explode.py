@@ -126,6 +126,8 @@ class ExplodeSpec:
     repeated: tuple[str, ...] = ()
     # Columns that a record may have, and need not: a value for each item, or one for all of them.
     optional: tuple[str, ...] = ()
+    # Columns of the record in whose lists each entry is one value, whatever it looks like: a vector, or a title.
+    whole: tuple[str, ...] = ()
     # Texts that stand for no value; instead of a list: for an empty one.
     missing: MissingTexts = USUAL_MISSING
 
@@ -287,6 +289,8 @@ class ExplodeSpec:
             owners = np.searchsorted(offsets, np.flatnonzero(failed), side="right") - 1
             _reject(rejections, np.isin(np.arange(len(column)), owners), name, NOT_TEXT)
         closed = np.zeros(len(column), np.bool_)
+        if name in self.whole and is_list(column.type):
+            return _Values(offsets[:-1], np.diff(offsets), values, closed)
         found = None
         if pt.is_string(values.type):
             found = lists_in(values, self.separator, in_lists=is_list(column.type))

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.model.batch import FidColumn
 from trilith.model.kernels.interleave import interleave
 
 if TYPE_CHECKING:
@@ -31,8 +32,11 @@ class Flat(NamedTuple):
 
 
 def flatten(batch: Batch, fields: Sequence[FidField]) -> Flat:
-    """The fids of a batch, example after example; new arrays."""
-    columns = [batch.columns[field.name] for field in fields]
+    """The fids of a batch, example after example; new arrays. What is pooled by attention has none: layers learn from it."""
+    columns = [
+        FidColumn.empty(batch.size) if field.is_attended else batch.columns[field.name]
+        for field in fields
+    ]
     if all(column.offsets is None for column in columns):
         whole = [np.ascontiguousarray(column.fids) for column in columns]
         addresses = np.array([fids.ctypes.data for fids in whole], dtype=np.int64)

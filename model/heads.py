@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.errors import ModelError
+from trilith.model.graph import joined
 from trilith.model.loss import LOGISTIC, Loss, loss_of
 from trilith.model.model import DenseShape
 from trilith.ps.optimizers import RunningMean
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
     from trilith.model.batch import Inputs
     from trilith.model.features.rows import Rows
+    from trilith.model.graph import Value
     from trilith.model.labels import LabelSpec
     from trilith.model.model import Model
     from trilith.ps.arrays import F32, Bool
@@ -53,6 +55,11 @@ class HeadsLoss(Loss):
 
     def predictions(self, logits: F32) -> F32:
         return _columns([h.loss.predictions(z) for h, z in zip(self._heads, logits.T, strict=True)])
+
+    def graph(self, logits: Value) -> Value:
+        return joined(
+            [h.loss.graph(logits.columns(at, at + 1)) for at, h in enumerate(self._heads)]
+        )
 
     def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:
         found = np.zeros_like(logits)

@@ -22,6 +22,7 @@ from trilith.ps.optimizers import BASE_RATE, RunningMean
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.model.graph import Value
     from trilith.ps.arrays import F32, F64
 
 _ONE = np.float32(1)
@@ -67,6 +68,10 @@ class Loss:
     def predictions(self, logits: F32) -> F32:
         """What the logits say of the labels, on their scale: float32[n], new."""
         return sigmoid(logits)
+
+    def graph(self, logits: Value) -> Value:
+        """The same in ONNX."""
+        return logits.then("Sigmoid")
 
     def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         """The derivative of each example's loss by its logit: float32[n], new. predictions: of these logits.
@@ -134,6 +139,9 @@ class FakeNegativeCalibration(Loss):
         odds: F32 = np.exp(np.minimum(logits, np.float32(0)))
         return odds
 
+    def graph(self, logits: Value) -> Value:
+        return logits.then("Min", 0.0).then("Exp")
+
     def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         return sigmoid(logits) - labels
 
@@ -156,6 +164,9 @@ class _LossOfAmounts(Loss):
     def predictions(self, logits: F32) -> F32:
         amounts: F32 = np.exp(np.clip(logits, -_LARGEST_EXPONENT, _LARGEST_EXPONENT))
         return amounts
+
+    def graph(self, logits: Value) -> Value:
+        return logits.then("Clip", -_LARGEST_EXPONENT, _LARGEST_EXPONENT).then("Exp")
 
     def known_shape(self) -> DenseShape:
         """The third: the variance of the labels over that of the distribution."""
@@ -231,6 +242,9 @@ class Squared(Loss):
 
     def predictions(self, logits: F32) -> F32:
         return logits.copy()
+
+    def graph(self, logits: Value) -> Value:
+        return logits
 
     def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         return predictions - labels

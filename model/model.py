@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
@@ -13,6 +13,9 @@ if TYPE_CHECKING:
     from trilith.ps.dense import Parts
     from trilith.ps.optimizers import Optimizer
 
+# Dense variables whose names begin so are pushed as their values, not as gradients.
+BUFFER = "buffer."
+
 
 @dataclass(frozen=True, slots=True)
 class DenseShape:
@@ -20,13 +23,15 @@ class DenseShape:
 
     init_scale: the standard deviation of normal initial values; None: they are zero. parts: the features
     that each axis belongs to, so that what was learned follows them when a job changes (ps.dense.DenseSpec).
-    optimizer: the only one that makes sense of its gradients; None: any.
+    optimizer: the only one that makes sense of its gradients; None: any. initial: float32[shape], the initial values
+    themselves; None: by init_scale.
     """
 
     shape: tuple[int, ...]
     init_scale: float | None = None
     parts: tuple[Parts | None, ...] = ()
     optimizer: Optimizer | None = None
+    initial: F32 | None = field(default=None, compare=False, repr=False)
 
 
 class Layered(NamedTuple):
@@ -44,7 +49,8 @@ class Layered(NamedTuple):
 class Model(Protocol):
     """A pure function of its inputs, with its derivative. It holds no parameters.
 
-    It may hold scratch memory, so an object is for one thread.
+    It may hold scratch memory, so an object is for one thread. One that wraps another has it as `inner`. One with graph() can be
+    exported (model.graph).
     """
 
     @property
@@ -89,3 +95,10 @@ class LayeredModel(Model, Protocol):
         Those of the linear part, and of the first weight of each row, are not in it, or zero.
         """
         ...
+
+
+def prepare_to_serve(model: object) -> None:
+    """Have a model do now what takes seconds and makes predictions faster, if it has a method of this name, or one within has."""
+    while model is not None:
+        getattr(model, "prepare_to_serve", lambda: None)()
+        model = getattr(model, "inner", None)

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.graph import GraphInputs, Value
     from trilith.model.loss import Loss
     from trilith.model.model import Layered, Model
     from trilith.ps.arrays import F32
@@ -49,6 +50,8 @@ _PLACES = np.arange(_SAMPLE_ROWS) * (math.sqrt(5) - 1) / 2 % 1
 _STRETCH = np.float32(4.0)
 # Examples after which the past fades: numbers drift with prices and habits.
 _HORIZON = 1e5
+# A score beside which no offset costs precision.
+_FAR = 2.0**40
 
 
 class Normaliser:
@@ -59,6 +62,7 @@ class Normaliser:
 
     def __init__(self, layout: FeatureLayout) -> None:
         self.names = layout.normalised
+        self._width = layout.dense_width
         self._columns = np.array([layout.numbers.index(name) for name in self.names], np.int64)
         self._level: F32 = np.empty(len(SCORES), np.float32)
 
@@ -125,6 +129,25 @@ class Normaliser:
         )
         return out
 
+    def graph(self, numbers: Value, known: F32) -> Value:
+        """What scores() gives: from the first level on, each stretch between two quantiles adds the share that lies below."""
+        if not self.names:
+            return numbers
+        quantiles = np.zeros((self._width, len(SCORES)), np.float32)
+        quantiles[self._columns] = np.maximum.accumulate(known[1:, 1:], axis=1)
+        levels = self.scores(quantiles.T.copy(), known, {}).T
+        least, most = self.scores(
+            np.outer([-np.inf, np.inf], np.ones(self._width)).astype(np.float32), known, {}
+        )
+        gaps = np.diff(quantiles)
+        shares = (numbers.expanded(2) - quantiles[:, :-1]).then("Div", np.where(gaps > 0, gaps, 1))
+        found = (shares.then("Clip", 0.0, 1.0) * np.diff(levels)).sum(2) + levels[:, 0]
+        found = numbers.then("Less", quantiles[:, 0]).then("Where", least, found)
+        found = numbers.then("Greater", quantiles[:, -1]).then("Where", most, found)
+        found = numbers.then("IsNaN").then("Where", 0.0, found)
+        is_scored = np.isin(np.arange(self._width), self._columns)
+        return numbers.graph.node("Where", is_scored, found, numbers)
+
 
 def _without_outliers(quantiles: F32) -> F32:
     """The quantiles of small batches (float32[c, q]) with none that a single absurd number has moved far.
@@ -159,7 +182,7 @@ class Normalised:
     ) -> None:
         self.loss = loss
         self._shift = np.float32(shift)
-        self._model = model
+        self.inner = model
         self._normaliser = Normaliser(layout)
         self._initial_bias = initial_bias
         self.initial_logit = initial_bias or 0.0
@@ -168,21 +191,21 @@ class Normalised:
 
     @property
     def row_width(self) -> int:
-        return self._model.row_width
+        return self.inner.row_width
 
     @property
     def leading_zeros(self) -> int:
-        return self._model.leading_zeros
+        return self.inner.leading_zeros
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         """Those of the model, quantiles, and what is known of all labels unless the bias is given."""
-        shapes = {**self._model.dense_shapes(), **self._normaliser.dense_shapes()}
+        shapes = {**self.inner.dense_shapes(), **self._normaliser.dense_shapes()}
         if self._initial_bias is None:
             shapes[self.loss.variable] = self.loss.known_shape()
         return shapes
 
     def forward(self, inputs: Inputs) -> F32:
-        logits = self._logits(self._model.forward(self._scored(inputs)), inputs.dense)
+        logits = self._logits(self.inner.forward(self._scored(inputs)), inputs.dense)
         self._pending.put(inputs, logits)
         if inputs.batch.labels is None:
             logits += self._shift
@@ -191,11 +214,19 @@ class Normalised:
     def forward_candidates(self, candidates: Candidates) -> F32:
         known = candidates.dense.get(QUANTILES)
         numbers = self._normaliser.scores(candidates.numbers, known, {})
-        found = forward_candidates(self._model, candidates.with_numbers(numbers))
+        found = forward_candidates(self.inner, candidates.with_numbers(numbers))
         logits = self._logits(found, candidates.dense)
         if self._shift:
             logits += self._shift
         return logits
+
+    def graph(self, given: GraphInputs) -> Value:
+        numbers = self._normaliser.graph(given.numbers, given.dense[QUANTILES])
+        scores = given._replace(numbers=numbers).through(self.inner)
+        # Logits are a straight line of scores: two points say which.
+        points = np.outer([0, _FAR], np.ones(max(len(self.loss.heads), 1))).astype(np.float32)
+        offsets, far = self._logits(points, given.dense)
+        return scores.scaled((far - offsets) / _FAR, offsets + self._shift)
 
     def _scored(self, inputs: Inputs) -> Inputs:
         """With normal scores in place of numbers."""
@@ -223,7 +254,7 @@ class Normalised:
     def backward(self, dlogits: F32) -> Gradients:
         """Row and dense gradients of the last forward pass; for statistics, the batch's own."""
         inputs, logits = self._pending.take()
-        found = self._model.backward(self._within(dlogits, inputs))
+        found = self.inner.backward(self._within(dlogits, inputs))
         dense = {**found.dense, **self._quantiles}
         batch = inputs.batch
         if self._initial_bias is None and batch.labels is not None and len(batch.labels):

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from trilith.model.batch import Batch, Inputs
     from trilith.model.candidates import Candidates
+    from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import Layered, Model
     from trilith.ps.arrays import F32, F64, I64, U64
 
@@ -162,7 +163,7 @@ class ScaledModel:
     """A Model whose predictions are scaled. What it learns from stays as it was: a batch with labels is one to learn from."""
 
     def __init__(self, model: Model, scaling: PlattScaling) -> None:
-        self._model = model
+        self.inner = model
         self.scaling = scaling
         self.loss = loss_of(model)
         self.initial_logit = initial_logit_of(model)
@@ -171,18 +172,18 @@ class ScaledModel:
 
     @property
     def row_width(self) -> int:
-        return self._model.row_width
+        return self.inner.row_width
 
     @property
     def leading_zeros(self) -> int:
-        return self._model.leading_zeros
+        return self.inner.leading_zeros
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         """Those of the model, and the scaling."""
-        return {**self._model.dense_shapes(), SCALING: self.scaling.dense_shape()}
+        return {**self.inner.dense_shapes(), SCALING: self.scaling.dense_shape()}
 
     def forward(self, inputs: Inputs) -> F32:
-        logits = self._model.forward(inputs)
+        logits = self.inner.forward(inputs)
         if inputs.batch.labels is None:
             segments = self.scaling.segments(inputs.batch)
             return self.scaling.corrected(logits, segments, inputs.dense[SCALING])
@@ -190,7 +191,7 @@ class ScaledModel:
         return logits
 
     def forward_candidates(self, candidates: Candidates) -> F32:
-        logits = forward_candidates(self._model, candidates)
+        logits = forward_candidates(self.inner, candidates)
         known = candidates.dense[SCALING]
         # Computed once for each version of the weights, which are never changed.
         if self._last is None or self._last[0] is not known:
@@ -210,10 +211,21 @@ class ScaledModel:
         logits += offsets[segments]
         return logits
 
+    def graph(self, given: GraphInputs) -> Value:
+        """With one more input where there are segments: `fids:FEATURE`, int64[n]."""
+        logits, scaling = given.through(self.inner), self.scaling
+        factors, offsets = scaling.coefficients(given.dense[SCALING])
+        if not scaling.fids:
+            return logits.scaled(factors[0], offsets[0])
+        fids = logits.graph.input(f"fids:{scaling.feature}", np.int64).expanded(1)
+        own = fids.then("Equal", np.array(scaling.fids, np.uint64).view(np.int64)).floats()
+        factor, offset = (own @ (each[1:, None] - each[0]) + each[0] for each in (factors, offsets))
+        return logits.scaled(factor, offset)
+
     def backward(self, dlogits: F32) -> Gradients:
         """Those of the model, and what the batch says of its predictions."""
         inputs, logits = self._pending.take()
-        found = self._model.backward(dlogits)
+        found = self.inner.backward(dlogits)
         observed = self.scaling.observed(inputs.batch, logits, inputs.dense[SCALING])
         return Gradients(found.rows, {**found.dense, SCALING: observed})
 

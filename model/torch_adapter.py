@@ -1,4 +1,4 @@
-"""Any torch.nn.Module as a model; torch is imported only when an adapter is made."""
+"""A torch.nn.Module as a model, for programs that make their plans by hand. Job files have model.models.pytorch."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.batch import Gradients
-from trilith.model.errors import MissingExtraError, ModelOptionsError
+from trilith.model.errors import ModelOptionsError
+from trilith.model.extras import import_extra
 from trilith.model.model import DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.scratch import Pending, Scratch
@@ -36,7 +37,7 @@ class TorchModel:
         Parameters with fewer dimensions (biases) start at zero. Raises MissingExtraError without
         torch, and ModelOptionsError for a module with buffers.
         """
-        self._torch = _import_torch()
+        self._torch = import_extra("torch", "torch", "a torch.nn.Module as a model")
         if list(module.buffers()):
             raise ModelOptionsError(
                 "torch",
@@ -110,12 +111,3 @@ class TorchModel:
             else:
                 dense[name] = np.ascontiguousarray(grad.numpy().reshape(shape.shape) * mean)
         return Gradients(self._embedding.backward(inputs, dlogits, dx), dense)
-
-
-def _import_torch() -> Any:
-    import importlib
-
-    try:
-        return importlib.import_module("torch")
-    except ModuleNotFoundError as error:
-        raise MissingExtraError("torch", "a torch.nn.Module as a model") from error

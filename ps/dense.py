@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -14,6 +14,7 @@ from trilith.ps.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import apply_variable, init_variable
+from trilith.ps.optimizers.begun_state import begun_state
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ class DenseSpec:
 
     init_scale: uniform in (-init_scale, init_scale), by (seed, name, position) alone; None: zeros.
     An optimizer that works by row takes the whole variable for one row. parts: of each axis, in order;
-    None: the axis is one whole; (): all of them are.
+    None: the axis is one whole; (): all of them are. initial: float32[shape], where it starts instead.
     """
 
     name: str
@@ -42,6 +43,7 @@ class DenseSpec:
     optimizer: Optimizer
     init_scale: float | None = None
     parts: tuple[Parts | None, ...] = ()
+    initial: F32 | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -85,6 +87,9 @@ class _Variable:
             np.uint64(seed & (2**64 - 1)),
             np.uint64(xxhash.xxh3_64_intdigest(spec.name.encode())),
         )
+        if spec.initial is not None:
+            weights = spec.initial.reshape(1, -1)
+            self.words[:] = np.append(weights, begun_state(spec.optimizer, weights))
 
     @property
     def weights(self) -> F32:

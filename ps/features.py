@@ -21,8 +21,9 @@ EVENTS = "@events"
 STATISTICS = "@statistics"
 HISTORIES = "@histories"
 ATTRIBUTES = "@attributes"
+VECTORS = "@vectors"
 # What the stream knows of ids, whether anything was learned or not.
-LIVE = frozenset({STATISTICS, HISTORIES, ATTRIBUTES})
+LIVE = frozenset({STATISTICS, HISTORIES, ATTRIBUTES, VECTORS})
 # Tables whose rows are no weights: they are written whole.
 BESIDE_WEIGHTS = LIVE | {NAMES, EVENTS}
 # The slot is in the bits above these of a fid.

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ps.features import ATTRIBUTES, HISTORIES, VECTORS
 from trilith.ps.initializers import Initializer
-from trilith.ps.kernels.memories import ENTRY, add_memories
+from trilith.ps.kernels.memories import add_memories
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
@@ -23,10 +24,10 @@ if TYPE_CHECKING:
     from trilith.ps.table.table import Table
 
 
-def memories_table(name: str, entries: int, ttl_s: Mapping[int, int | None]) -> TableSpec:
-    """A table that keeps so many entries of each id. ttl_s: by slot, how long rows stay; None: for good."""
+def memories_table(name: str, width: int, ttl_s: Mapping[int, int | None]) -> TableSpec:
+    """A table that keeps so many words of each id. ttl_s: by slot, how long rows stay; None: for good."""
     policies = tuple(SlotPolicy(slot, ttl) for slot, ttl in sorted(ttl_s.items()))
-    return TableSpec(name, ENTRY * entries, Sgd(), Initializer(), policies)
+    return TableSpec(name, width, Sgd(), Initializer(), policies)
 
 
 def added(rows: F32, more: F32) -> F32:
@@ -37,8 +38,18 @@ def added(rows: F32, more: F32) -> F32:
     return found
 
 
+def latest(rows: F32, more: F32) -> F32:
+    """Of rows that are a tick and a vector, the later one of each two; of one tick, that which came last."""
+    ticks, others = (one[:, :1].view(np.uint32) for one in (rows, more))
+    return np.where(others >= ticks, more, rows)
+
+
+# By table, what rows are with more.
+MERGES = {HISTORIES: added, ATTRIBUTES: added, VECTORS: latest}
+
+
 def note_memories(table: Table, entries: RowGradients, now_s: int) -> None:
     """Take over entries. entries.grads: rows of ps.kernels.memories, as floats."""
     n = entries.fids.size
-    rows = added(table.pull(entries.fids), entries.grads)
+    rows = MERGES[table.spec.name](table.pull(entries.fids), entries.grads)
     table.upsert(entries.fids, rows, np.empty((n, 0), np.float32), np.full(n, now_s, np.uint32))

@@ -9,7 +9,7 @@ import numpy as np
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-    from trilith.ps.arrays import F32
+    from trilith.ps.arrays import F32, Bool
 
 # Three bytes fit into a float32 as a whole number, which no check for finite values takes offence at.
 NAMES_WIDTH = 16
@@ -24,6 +24,11 @@ def encoded_names(texts: npt.NDArray[np.bytes_]) -> F32:
     whole = texts.view(np.uint8).reshape(len(texts), NAMES_WIDTH, _FLOAT_BYTES).astype(np.uint32)
     packed: F32 = (whole[:, :, 0] | whole[:, :, 1] << 8 | whole[:, :, 2] << 16).astype(np.float32)
     return packed
+
+
+def are_cut(rows: F32) -> Bool:
+    """Which rows, float32[n, width], are full, so that their texts may have been longer."""
+    return rows[:, -1] >= 1 << 16
 
 
 def decoded_names(rows: F32) -> list[str]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.ps.block.block import TableDelta
-from trilith.ps.features import NAMES
+from trilith.ps.features import BESIDE_WEIGHTS, NAMES
 from trilith.ps.initializers import Initializer
 from trilith.ps.name_codec import NAMES_WIDTH
 from trilith.ps.optimizers import Sgd
@@ -28,9 +28,12 @@ if TYPE_CHECKING:
 _SLOT_BITS = np.uint64(48)
 
 
-def names_table(slots: Collection[int]) -> TableSpec:
-    """The table that keeps the names of ids in these slots."""
-    policies = tuple(SlotPolicy(slot) for slot in sorted(slots))
+def names_table(slots: Collection[int], ttl_s: Mapping[int, int | None] | None = None) -> TableSpec:
+    """The table that keeps the names of ids in these slots.
+
+    ttl_s: by slot, how long a name stays after it last came, if not as long as its row: a row lives on in the histories that have it.
+    """
+    policies = tuple(SlotPolicy(slot, (ttl_s or {}).get(slot)) for slot in sorted(slots))
     return TableSpec(NAMES, NAMES_WIDTH, Sgd(learning_rate=1.0), Initializer(), policies)
 
 
@@ -40,16 +43,20 @@ class IdNames:
     def __init__(self, tables: Mapping[str, Table]) -> None:
         """tables: of the shard, by name, that of names among them."""
         self._names = tables[NAMES]
+        self._expiring = [one.slot for one in self._names.spec.slots if one.ttl_s is not None]
         self._rows: list[tuple[np.uint64, Table]] = []
         for policy in self._names.spec.slots:
             for name, table in sorted(tables.items()):
-                if name != NAMES and any(one.slot == policy.slot for one in table.spec.slots):
+                if name not in BESIDE_WEIGHTS and any(
+                    one.slot == policy.slot for one in table.spec.slots
+                ):
                     self._rows.append((np.uint64(policy.slot), table))
 
     def note(self, names: RowGradients, now_s: int) -> None:
-        """Keep the names of ids that have a row and no name yet. names.grads: as encoded_names()."""
+        """Keep the names of ids that have a row and no name yet, or one that would expire. names.grads: as encoded_names()."""
         new = self._has_row(names.fids)
-        new[new] = ~self._names.contains(names.fids[new])
+        known = names.fids[new]
+        new[new] = ~self._names.contains(known) | np.isin(known >> _SLOT_BITS, self._expiring)
         fids = names.fids[new]
         if fids.size:
             nothing = np.empty((fids.size, 0), dtype=np.float32)

@@ -16,11 +16,11 @@ from trilith.ps.dense import DenseStore
 from trilith.ps.digest import digest_of
 from trilith.ps.errors import SealInProgressError, SpecError, UnknownTableError
 from trilith.ps.example_push import check_optimizer, learn_checked
-from trilith.ps.features import ATTRIBUTES, BESIDE_WEIGHTS, EVENTS, HISTORIES, NAMES, STATISTICS
+from trilith.ps.features import BESIDE_WEIGHTS, EVENTS, NAMES, STATISTICS
 from trilith.ps.gradients import check_gradient
 from trilith.ps.handle import Done
 from trilith.ps.learned_events import note_events
-from trilith.ps.memories import note_memories
+from trilith.ps.memories import MERGES, note_memories
 from trilith.ps.messages import Pulled, PushReceipt, ShardStats
 from trilith.ps.names import IdNames
 from trilith.ps.progress import Progress
@@ -48,8 +48,7 @@ _WHOLE_TABLE = 1 << 62
 _NOTED = {
     EVENTS: note_events,
     STATISTICS: note_statistics,
-    HISTORIES: note_memories,
-    ATTRIBUTES: note_memories,
+    **dict.fromkeys(MERGES, note_memories),
 }
 
 

@@ -44,6 +44,31 @@ class ImpressionSettings:
 
 
 @section
+class RecommendSettings:
+    """Servers find the best of all items that the model has learned from."""
+
+    schema_name = "RecommendSection"
+
+    item: Text = key("The categorical feature whose ids are the items.", "article")
+    shortlist: int | None = key(
+        "How many items the whole model orders, of the best by what factorises; at least twice as many as are asked for. null: "
+        "500; with `statistics`, whose pairs do not factorise, 2,000.",
+        1_000,
+        ge=1,
+        le=1_000_000,
+        default=None,
+    )
+    exact_up_to: int | None = key(
+        "Items up to which all are scored for the shortlist. Beyond, an approximate search finds it, with the extra `search`. "
+        "null: always all.",
+        500_000,
+        ge=1,
+        le=1_000_000_000,
+        default=2_000_000,
+    )
+
+
+@section
 class ServingConfig:
     """How `trilith serve` answers Predict calls, and how often replicas get what was learned."""
 
@@ -152,6 +177,17 @@ class ServingConfig:
         "Write what was shown to a stream; needs the section events. null: it is not written.",
         {"item": "item_id"},
         default=None,
+    )
+    recommend: RecommendSettings | None = key(
+        "Answer Recommend as well. null: requests bring their candidates.",
+        {"item": "article"},
+        default=None,
+    )
+    modules: tuple[Text, ...] = key(
+        "PyTorch modules and encoders of texts that models of other jobs may run on these servers, beside this job's own. They are "
+        "looked for beside this file.",
+        ["next_ranker:Ranker"],
+        default=(),
     )
 
     def __post_init__(self) -> None:

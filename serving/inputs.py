@@ -13,7 +13,6 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.arrow import Lists
-from trilith.model.features import FidFeature
 from trilith.serving.errors import FeatureValueError
 
 if TYPE_CHECKING:
@@ -57,10 +56,9 @@ def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
     of = {one.name: one.of for one in spec.computed}
     fields: dict[str, InputField] = {}
     for feature in spec.features:
-        many = isinstance(feature, FidFeature) and feature.has_many
         for column in feature.columns:
             required = feature.is_required and feature.name not in spec.held
-            found = [InputField(column, feature.kind, many, required)]
+            found = [InputField(column, feature.kind, feature.has_many, required)]
             if column in of:
                 found = [InputField(name, "computed") for name in of[column]]
             others = dict.fromkeys((feature.name, column))

@@ -18,6 +18,7 @@ from trilith.model.explanation import explain
 from trilith.model.heads import OneHead
 from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import finite_predictions, loss_of
+from trilith.model.model import prepare_to_serve
 from trilith.model.platt import log_odds
 from trilith.model.values import shown
 from trilith.ps.features import STATISTICS
@@ -85,8 +86,8 @@ class Predictor:
         Raises NotReadyError before the replica is ready; FeatureValueError for a value that the
         features cannot use; ServingError if the model's answer is not finite.
         """
-        batch = self._batch(query)
-        return self._with_known(self.predict_batch(batch), batch)
+        batch = self.batch_of(query)
+        return self.with_known(self.predict_batch(batch), batch)
 
     def explore(self, query: Query, explore: Explore, request_id: str) -> Prediction:
         """What predict() says, with the candidates that a policy chooses; the request's id decides what is left to chance.
@@ -94,9 +95,9 @@ class Predictor:
         Raises BadRequestError for a model that predicts no single probability, and for a policy that needs to know how sure
         the model is where the replica does not; and what predict raises.
         """
-        batch = self._batch(query)
+        batch = self.batch_of(query)
         with self._tools() as (model, lookups):
-            inputs, weights = self._inputs(batch, lookups)
+            inputs, weights = self.inputs(batch, lookups)
             logits = model.forward(inputs)
             found = self._prediction(model, logits, weights)
         if found.of_numbers or found.heads:
@@ -113,7 +114,7 @@ class Predictor:
         slate = choose(explore, log_odds(found.probabilities).astype(np.float64), own, request_id)
         deviations = None if known is None else known.deviations.astype(np.float32)
         found = replace(found, slate=slate, deviations=deviations)
-        return self._with_known(found, batch)
+        return self.with_known(found, batch)
 
     def explain(self, query: Query, label: str = "") -> ExplainedPrediction:
         """What each feature adds to the logit of the only candidate.
@@ -123,14 +124,14 @@ class Predictor:
         """
         if query.size != 1:
             raise BadRequestError(f"there are {query.size} candidates; one is explained at a time")
-        batch = self._batch(query)
+        batch = self.batch_of(query)
         with self._tools() as (model, lookups):
             return self._explained(batch, model, lookups, label)
 
     def _explained(
         self, batch: Batch, model: Model, lookups: LookupBuilder, label: str
     ) -> ExplainedPrediction:
-        inputs, weights = self._inputs(batch, lookups)
+        inputs, weights = self.inputs(batch, lookups)
         layout = self.spec.layout
         try:
             head = OneHead(model, label)
@@ -152,7 +153,7 @@ class Predictor:
             unknown_fids={name: sum(read.unknown.values()) for name, read in unknown.items()},
         )
 
-    def _batch(self, query: Query) -> Batch:
+    def batch_of(self, query: Query) -> Batch:
         """The features of a query. Raises BadRequestError, FeatureValueError."""
         event_ts_us = np.full(query.size, query.event_ts_us, dtype=np.int64)
         try:
@@ -164,11 +165,11 @@ class Predictor:
             raise BadRequestError(str(error)) from error
         if extracted.rejections and not query.made_up:
             raise _unusable(extracted, candidates, context or query.context)
-        return self._completed(
+        return self.completed(
             Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
         )
 
-    def _completed(self, batch: Batch) -> Batch:
+    def completed(self, batch: Batch) -> Batch:
         """With what the stream knows of the ids. Raises NotReadyError."""
         page = np.array([0, batch.size])
         for memory in self.spec.memories:
@@ -197,7 +198,7 @@ class Predictor:
     def _rows(self, table: str, fids: U64) -> F32:
         return self.weights.read({table: fids}).rows[table]
 
-    def _with_known(self, found: Prediction, batch: Batch) -> Prediction:
+    def with_known(self, found: Prediction, batch: Batch) -> Prediction:
         """The prediction, with what the stream knew of its candidates, for whoever learns from them."""
         return replace(found, known=Known(self.spec, batch)) if self.spec.is_live else found
 
@@ -207,17 +208,17 @@ class Predictor:
         Raises NotReadyError; ServingError if the model's answer is not finite.
         """
         with self._tools() as (model, lookups):
-            inputs, weights = self._inputs(batch, lookups)
+            inputs, weights = self.inputs(batch, lookups)
             return self._prediction(model, model.forward(inputs), weights)
 
     def predict_examples(self, batch: Batch) -> Prediction:
         """The same of a batch that nobody has completed by what the stream knows."""
-        return self.predict_batch(self._completed(batch) if batch.size else batch)
+        return self.predict_batch(self.completed(batch) if batch.size else batch)
 
     def logits(self, batch: Batch) -> F32:
         """The logits of such a batch, float32[size] or [size, heads]. Raises NotReadyError."""
         with self._tools() as (model, lookups):
-            return model.forward(self._inputs(batch, lookups)[0])
+            return model.forward(self.inputs(batch, lookups)[0])
 
     def predict_features(self, features: RequestFeatures) -> Prediction:
         """The probability of each candidate, of features that came the direct way.
@@ -269,7 +270,7 @@ class Predictor:
             model=self.name,
         )
 
-    def _inputs(self, batch: Batch, lookups: LookupBuilder) -> tuple[Inputs, ModelWeights]:
+    def inputs(self, batch: Batch, lookups: LookupBuilder) -> tuple[Inputs, ModelWeights]:
         """What the model is given for a batch. Raises NotReadyError."""
         found = lookups.build(batch)
         weights = self.weights.read({table: lookup.fids for table, lookup in found.items()})
@@ -282,6 +283,8 @@ class Predictor:
         """
         one = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
         _touch_blas_memory()
+        with self._tools() as (model, _):
+            prepare_to_serve(model)
         for kind in (pa.string(), pa.int64()):  # texts and integers go through kernels of their own
             zero: Column = pa.array([0]).cast(kind)
             columns = [zero] * len(self.fields)

@@ -87,10 +87,10 @@ class PreparingLearner:
                 at = np.searchsorted(later.fids, fids, sorter=later.order)
                 at = later.order[np.minimum(at, len(later.order) - 1)]
                 found = later.fids[at] == fids
-                rows[found] = self._after(rows[found], later.rows[at[found]])
+                rows[found] = self._after(table, rows[found], later.rows[at[found]])
         return rows
 
-    def _after(self, rows: F32, later: F32) -> F32:
+    def _after(self, table: str, rows: F32, later: F32) -> F32:
         """What rows are with what is known later."""
-        del rows
+        del table, rows
         return later

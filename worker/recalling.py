@@ -16,7 +16,7 @@ from trilith.model.batch import Batch
 from trilith.model.features.rows import Rows
 from trilith.model.features.statistics import pages_of
 from trilith.model.lookup import LookupBuilder
-from trilith.ps.memories import added
+from trilith.ps.memories import MERGES
 from trilith.ps.messages import RowGradients
 from trilith.worker.learners import Ready
 from trilith.worker.preparing_learner import PreparingLearner, UnderWay, under_way
@@ -82,8 +82,8 @@ class RecallingLearner(PreparingLearner):
             batch = memory.as_served(batch, rows)
         return ready._replace(prepared=replace(ready.prepared, batch=batch))
 
-    def _after(self, rows: F32, later: F32) -> F32:
-        return added(rows, later)
+    def _after(self, table: str, rows: F32, later: F32) -> F32:
+        return MERGES[table](rows, later)
 
 
 def _inputs(batch: Batch) -> Batch:

@@ -276,7 +276,8 @@ class _Columns:
         columns, _ = self._features.with_computed(records.columns)
         times = records.event_ts_us
         self._examples += columns.num_rows
-        found = self._features.extract(columns, times).columns
+        extracted = self._features.extract(columns, times)
+        found = extracted.columns
         rows = Rows(columns, times, self._features.missing)
         for feature in self._features.features:
             for column in feature.columns:
@@ -285,6 +286,9 @@ class _Columns:
                     numbers = rows.numbers(feature.name, column)
                     self._missing[at] += int(numbers.missing.sum())
                     self._widen(at, numbers.values[np.isfinite(numbers.values)])
+                elif feature.is_vector:
+                    vectors = extracted.dense[:, self._features.layout.spans[feature.name]]
+                    self._missing[at] += int((~np.nan_to_num(vectors).any(axis=1)).sum())
                 elif isinstance(feature, FidFeature):
                     fids, offsets = found[feature.name].fids, found[feature.name].offsets
                     absent = fids == missing_fid(slot_prefix(feature.name, feature.slot))

@@ -54,7 +54,7 @@ class Defaults:
 
     @property
     def _model(self) -> ModelOptions:
-        return self.job.settings.model
+        return self.job.settings.model.in_job(self.job.code_folder, self.job.settings.train.seed)
 
     @property
     def _shift(self) -> float:

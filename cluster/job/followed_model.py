@@ -13,6 +13,7 @@ from trilith.cluster.job.open_source import NoSource
 from trilith.cluster.job.resolve_access import token_variables
 from trilith.cluster.job.resolve_base import base_source
 from trilith.cluster.plan import Learned
+from trilith.model.computed import other_source
 from trilith.ps.errors import IncompatibleModelError, NoCheckpointError, NoStoreError, SpecError
 from trilith.ps.redaction import printable_url
 from trilith.ps.store.catalog import Catalog
@@ -22,7 +23,7 @@ from trilith.ps.store.opening import open_location
 from trilith.serving.served_models import FollowedModel
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from trilith.cluster.job.job_file import Job
     from trilith.cluster.plan import Plan
@@ -33,19 +34,28 @@ if TYPE_CHECKING:
 _NO_TOKEN = "no-token-is-needed"  # noqa: S105
 
 
-def followed_model(source: ModelSource, resolve: Callable[..., Plan]) -> FollowedModel:
-    """As the newest checkpoint of its store has it. resolve: of cluster.job.resolve.
+def followed_model(
+    source: ModelSource, resolve: Callable[..., Plan], host: Job | None = None
+) -> FollowedModel:
+    """As the newest checkpoint of its store has it. resolve: of cluster.job.resolve. host: the job that serves.
 
     The file comes from whoever may operate the job that serves. That one has secrets in its environment, and code that is
-    nobody else's to call: variables count as not set, and functions are refused before their modules are imported. Raises
-    SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError, StoreError.
+    nobody else's to call: variables count as not set, and functions are refused before their modules are imported. Modules and
+    encoders must be named by the host, and come from its folder. Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError, StoreError.
     """
     job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
     _check_computed(job)
+    _check_loads(job, () if host is None else (*_loads(host), *host.settings.serve.modules))
     base = _base_of(job)
+    job = replace(job, served_from=None if host is None else host.document.folder)
     # Its own services need their tokens; nothing of them is started here.
     job = replace(job, environment=dict.fromkeys(token_variables(job.settings), _NO_TOKEN))
     plan = resolve(job, source=NoSource(), store=source.store, base=base)
+    for name in job.settings.model.loads:
+        if other := other_source(name, job.document.folder):
+            raise SpecError(
+                f"{name} of {job.name} differs from {other}, which the servers have; give a module that was changed another name"
+            )
     if plan.store is None:
         raise NoStoreError(f"serving model {job.name}")
     url = plan.store.url
@@ -78,14 +88,33 @@ def _check_computed(job: Job) -> None:
         )
 
 
+def _loads(job: Job) -> tuple[str, ...]:
+    of_features = (name for one in job.settings.features for name in one.feature().loads)
+    return (*job.settings.model.loads, *of_features)
+
+
+def _check_loads(job: Job, allowed: Collection[str]) -> None:
+    for name in _loads(job):
+        if name not in allowed:
+            raise SpecError(
+                f"{job.name} runs {name}, and code is not added to running servers; name it in serve.modules of the job that "
+                "serves, and start that again"
+            )
+
+
 def _base_of(job: Job) -> ModelSource | None:
     """The file of the job of its base, if it has one. What is in another file of this machine, no message says."""
     try:
         source = base_source(job, ErrorLocations(job.document))
         if source is not None:
-            _check_computed(
-                parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
+            base = parse_job(
+                source.text, file=source.file, folder=Path(source.folder), environment={}
             )
+            _check_computed(base)
+            if names := _loads(base):
+                raise SpecError(
+                    f"the base of {job.name} runs {names[0]}, and code is not added to running servers; serve {job.name} by itself"
+                )
     except JobFileError:
         raise SpecError(
             f"the base of {job.name} cannot be read: the servers' machines need its job file, without variables"

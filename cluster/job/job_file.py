@@ -37,12 +37,19 @@ _FEATURES = "features"
 class Job:
     """A job file whose keys are all known and of the right type, and the file itself.
 
-    environment: the variables that it may speak of.
+    environment: the variables that it may speak of. served_from: the folder of the job whose servers answer with its model, if that
+    is another one.
     """
 
     settings: JobSettings
     document: Document
     environment: Mapping[str, str] = field(default_factory=dict, repr=False)
+    served_from: Path | None = None
+
+    @property
+    def code_folder(self) -> Path:
+        """Where the modules and encoders lie that it names."""
+        return self.served_from or self.document.folder
 
     @property
     def name(self) -> str:

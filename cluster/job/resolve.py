@@ -144,7 +144,7 @@ def resolve(
         cluster=cluster,
         make_shards=model.make_shards,
         fit_model=fit_model,
-        follow_model=partial(followed_model, resolve=resolve),
+        follow_model=partial(followed_model, resolve=resolve, host=job),
         data_notes=partial(data_notes, job, examples),
     )
     if spread is not None:
@@ -183,6 +183,11 @@ def _model_plan(
     with errors.located_at("model"):
         make_model = defaults.model_maker(features.layout)
     if bases is not None:
+        if job.settings.model.pools and features.layout.has_derived:
+            errors.refuse(
+                ("base",),
+                "what is learned over a base has no layers, which vectors and attention are to fm; use logistic, or leave them out",
+            )
         with errors.located_at("base"):
             bases = bases.beneath(describe_features(features))
             bases.check()

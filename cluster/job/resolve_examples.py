@@ -11,6 +11,7 @@ from trilith.model.computed import ComputedColumn, imported
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.explode import LABEL
 from trilith.model.features import FeatureSpec, ValueFeature
+from trilith.model.features.statistics import believed
 from trilith.model.heads import Head, HeadLabels
 from trilith.model.labels import LabelSpec
 from trilith.model.loss import LOSSES
@@ -96,7 +97,7 @@ def feature_spec(
                 'say where its values are split, such as separator: "|", or separator: "," for lists as Python, '
                 "JSON and PostgreSQL write them",
             )
-        features[place] = feature
+        features[place] = feature.beside(job.code_folder)
     missing = job.settings.missing
     with errors.located_at("features"):
         return FeatureSpec(
@@ -108,7 +109,34 @@ def feature_spec(
                 for section in sections
                 if (value := getattr(section, "in_requests", None)) is not None
             },
+            recommended=_recommended(job, features.values(), errors),
         )
+
+
+def _recommended(job: Job, features: Collection[Feature], errors: ErrorLocations) -> str | None:
+    """The feature with the items, where servers recommend them. Raises JobFileError."""
+    settings, path = job.settings, ("serve", "recommend")
+    if settings.serve.recommend is None:
+        return None
+    if settings.serve.parts > 1:
+        errors.refuse(path, "needs all rows in each server; leave serve.parts out")
+    held = {one.name for one in settings.features if getattr(one, "in_requests", None) is not None}
+    allowed = [
+        one.name
+        for one in features
+        if one.reads == "id"
+        and not one.is_remembered
+        and one.name not in held
+        and one.columns[0] not in (settings.computed or {})
+    ]
+    item = settings.serve.recommend.item
+    if item not in allowed:
+        errors.refuse(
+            (*path, "item"),
+            f"found {item}, which is no categorical feature that requests carry{did_you_mean(item, allowed)}; allowed: "
+            f"{', '.join(allowed) or 'none'}",
+        )
+    return item
 
 
 def _computed(job: Job, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
@@ -140,7 +168,7 @@ def named_features(job: Job, features: FeatureSpec) -> tuple[ValueFeature, ...]:
     return tuple(
         feature
         for feature in features.features
-        if isinstance(feature, ValueFeature) and feature.name in wanted
+        if isinstance(feature, ValueFeature) and feature.name in (*wanted, features.recommended)
     )
 
 
@@ -228,7 +256,15 @@ def explode_of(
         )
     columns: Any = section.lists
     lists = columns if isinstance(columns, dict) else {name: name for name in columns}
-    spec = replace(section, lists=lists, missing=features.missing, optional=features.logged)
+    vectors = {name for one in features.features if one.is_vector for name in one.columns}
+    whole = tuple(source for name, source in lists.items() if name in vectors)
+    spec = replace(
+        section,
+        lists=lists,
+        missing=features.missing,
+        optional=believed(features.statistics),
+        whole=whole,
+    )
     shared = dict.fromkeys(name for name in wanted if name not in spec.makes)
     return replace(spec, repeated=tuple(shared))
 

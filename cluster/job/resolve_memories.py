@@ -10,7 +10,8 @@ from trilith.cluster.job.resolve_examples import has_clock
 from trilith.cluster.job.resolve_statistics import page_of
 from trilith.model.features import Histories, History
 from trilith.model.features.attributes import attributes_of
-from trilith.ps.features import ATTRIBUTES, HISTORIES
+from trilith.model.features.vector import KeptVectors
+from trilith.ps.features import ATTRIBUTES, HISTORIES, VECTORS
 from trilith.ps.kernels.memories import ENTRY
 from trilith.ps.memories import memories_table
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
     from trilith.cluster.plan import Learned
-    from trilith.model.features import FeatureSpec
+    from trilith.model.features import DenseFeature, FeatureSpec
     from trilith.model.features.memories import Memory
     from trilith.ps.shard_spec import ShardSpec
     from trilith.worker.metrics.spec import MetricsSpec
@@ -36,11 +37,14 @@ def with_memories(
     # What is known of an id comes first: histories may be of that.
     attributes = attributes_of(features.features, features.layout.numbers, page, expires=expires)
     memories: list[Memory] = [] if attributes is None else [attributes]
+    if vectors := _vectors(features):
+        begins = tuple(features.layout.spans[one.name].start for one in vectors)
+        memories.append(KeptVectors(vectors, begins, page, expires))
     if histories:
         memories.append(Histories(histories, page, expires))
     if not memories:
         return features
-    for one in (*histories, *(() if attributes is None else attributes.features)):
+    for one in (one for memory in memories for one in memory.features):
         _check(job, one.name, errors)
     return replace(features, memories=tuple(memories), is_tallied=tallied_columns(job) is not None)
 
@@ -52,27 +56,41 @@ def with_remembered(
     slots that nobody needs expire.
     """
     histories = _histories(features)
-    attributes = [one.attribute_of for one in features.features if one.attribute_of is not None]
+    attributes = [
+        one.attribute_of for one in features.features if one.attribute_of and not one.is_vector
+    ]
+    vectors = _vectors(features)
     wanted = {
-        HISTORIES: ([one.by for one in histories], max((one.last for one in histories), default=0)),
-        ATTRIBUTES: (attributes, min(len(attributes), 1)),
+        HISTORIES: (
+            [one.by for one in histories],
+            max((ENTRY * one.last for one in histories), default=0),
+        ),
+        ATTRIBUTES: (attributes, ENTRY * bool(attributes)),
+        VECTORS: (
+            [one.attribute_of or "" for one in vectors],
+            max((1 + one.size for one in vectors), default=0),
+        ),
     }
     policies = {policy.slot: policy.ttl_s for table in shards[0].tables for policy in table.slots}
     slot_of = {one.name: one.slot for one in features.with_fids}
     tables = []
-    for name, (ids, entries) in wanted.items():
+    for name, (ids, width) in wanted.items():
         slots: dict[int, int | None] = {slot_of[one]: policies[slot_of[one]] for one in ids}
         stored = None if learned is None else learned.description.tables.get(name)
         if stored is not None and learned is not None and name not in learned.reset:
-            entries = max(entries, stored.width // ENTRY)
+            width = max(width, stored.width)
             slots = {**dict.fromkeys(stored.slots, 1), **slots}
-        if entries:
-            tables.append(memories_table(name, entries, slots))
+        if width:
+            tables.append(memories_table(name, width, slots))
     return tuple(replace(shard, tables=(*shard.tables, *tables)) for shard in shards)
 
 
 def _histories(features: FeatureSpec) -> tuple[History, ...]:
     return tuple(one for one in features.features if isinstance(one, History))
+
+
+def _vectors(features: FeatureSpec) -> tuple[DenseFeature, ...]:
+    return tuple(one for one in features.dense if one.is_vector and one.attribute_of)
 
 
 def _check(job: Job, name: str, errors: ErrorLocations) -> None:

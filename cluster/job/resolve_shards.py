@@ -23,7 +23,6 @@ from trilith.ps.features import NAMES, reserved_features
 from trilith.ps.initializers import Initializer
 from trilith.ps.names import names_table
 from trilith.ps.optimizers import GAINS, Kalman, Sgd
-from trilith.ps.section import as_written
 from trilith.ps.shard import ShardSpec
 from trilith.ps.store.description import ttl_in
 from trilith.ps.table.spec import SlotPolicy, TableSpec
@@ -77,7 +76,9 @@ def shard_specs(
         for name in features.tables
     )
     named = {feature.slot for feature in named_features(job, features)}
-    kept = (names_table(named),) if named else ()
+    items = {one.slot for one in features.with_fids if one.name == features.recommended}
+    ttl_s = {one.slot: one.ttl_s for table in tables for one in table.slots if one.slot in items}
+    kept = (names_table(named, ttl_s),) if named else ()
     with errors.located_at("dense"):
         dense = [
             DenseSpec(
@@ -86,6 +87,7 @@ def shard_specs(
                 shape.optimizer or defaults.dense_optimizer(name),
                 None if shape.init_scale is None else shape.init_scale * _LIMIT_OF_DEVIATION,
                 shape.parts,
+                shape.initial,
             )
             for name, shape in model.dense_shapes().items()
         ]
@@ -347,11 +349,7 @@ def _fingerprint(
     """
     described = {
         "features": features.fingerprint(),
-        "model": {
-            name: value
-            for name, value in as_written(job.settings.model).items()
-            if (name, value) != ("experts", None)  # stores from before there were any
-        },
+        "model": job.settings.model.identity(),
         "tables": {
             table.name: [table.width, table.optimizer.name, repr(table.initializer)]
             for table in tables

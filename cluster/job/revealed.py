@@ -26,7 +26,7 @@ class Revealed:
         self._ids: dict[str, dict[int, float]] = {field.name: {} for field in layout.fields}
         # By feature and label, the least and the largest number.
         self._ranges: dict[str, dict[float, tuple[float, float]]] = {
-            name: {} for name in layout.numbers
+            name: {} for name in layout.spans if name not in layout.vectors
         }
         self._counts = {0.0: 0, 1.0: 0}
 

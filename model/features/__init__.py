@@ -13,14 +13,14 @@ from trilith.model.features.feature import (
     ValueFeature,
 )
 from trilith.model.features.history import Histories, History
+from trilith.model.features.layout import FeatureLayout, FidField
 from trilith.model.features.numeric import Bucketised, Numeric
 from trilith.model.features.spec import (
     Extracted,
-    FeatureLayout,
     FeatureSpec,
-    FidField,
     describe_features,
 )
+from trilith.model.features.vector import EncodedText, Vector
 
 __all__ = [
     "KINDS",
@@ -48,5 +48,16 @@ __all__ = [
 # By name, in the order of docs/job-file.md.
 KINDS: Mapping[str, type[Feature]] = {
     one.kind: one
-    for one in (Categorical, MultiValued, Bucketised, Cross, History, HourOfDay, DayOfWeek, Numeric)
+    for one in (
+        Categorical,
+        MultiValued,
+        Bucketised,
+        Cross,
+        History,
+        HourOfDay,
+        DayOfWeek,
+        Numeric,
+        Vector,
+        EncodedText,
+    )
 }

@@ -59,7 +59,7 @@ class Attributes:
 
     def complete(self, batch: Batch, pages: I64, read: Read, views: Bool | None = None) -> Recalled:
         ids = [batch.columns[one.attribute_of or ""].fids for one in self.features]
-        keys = [fids ^ _pattern(one) for one, fids in zip(self.features, ids, strict=True)]
+        keys = [fids ^ pattern_of(one) for one, fids in zip(self.features, ids, strict=True)]
         fids, places = rows_of(keys, ids)
         known = read(fids)
         noted = np.zeros_like(known)
@@ -124,13 +124,13 @@ def attributes_of(
     features: tuple[Feature, ...], numbers: tuple[str, ...], page: str | None, *, expires: bool
 ) -> Attributes | None:
     """What completes features by attributes; None: none has any."""
-    found = tuple(one for one in features if one.attribute_of is not None)
+    found = tuple(one for one in features if one.attribute_of is not None and not one.is_vector)
     names = {one.name for one in found}
     crosses = (one for one in features if isinstance(one, Cross) and not names.isdisjoint(one.of))
     return Attributes(found, tuple(crosses), numbers, page, expires) if found else None
 
 
-def _pattern(feature: Feature) -> np.uint64:
+def pattern_of(feature: Feature) -> np.uint64:
     """What is kept of an id lies apart for each column, and for each way to read it."""
     said = sorted((k, str(v)) for k, v in feature.identity().items() if k not in _BESIDE)
     return np.uint64(xxh3_64_intdigest(repr((feature.kind, said)).encode()) & IDENTITY_MASK)

@@ -10,6 +10,7 @@ from trilith.ps.section import key
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from pathlib import Path
     from typing import Self
 
     from trilith.model.arrow import Column
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 DEFAULT_TABLE = "embedding"
 Pooling = Literal["sum", "mean"]
+AnyPooling = Literal["sum", "mean", "attention"]
 
 
 def pooling_key() -> Any:
@@ -55,6 +57,10 @@ class Feature:
     __slots__ = ()
 
     kind: ClassVar[str]
+    # Whether an example may have several values.
+    has_many: ClassVar[bool] = False
+    # Whether its values are the numbers of one vector.
+    is_vector: ClassVar[bool] = False
     reads: ClassVar[Literal["id", "number", "time", "features", "values"]]
 
     if TYPE_CHECKING:
@@ -112,6 +118,16 @@ class Feature:
         """Whether an example without a value cannot be used."""
         return False
 
+    @property
+    def loads(self) -> tuple[str, ...]:
+        """The names of what it runs beside Trilith's own code."""
+        return ()
+
+    def beside(self, folder: Path) -> Self:
+        """The feature, with the folder where it looks for those."""
+        del folder
+        return self
+
     def identity(self) -> dict[str, Any]:
         """All that decides what it gives, for fingerprints: what is off is left out, as where it was not known yet."""
         mine: Any = self
@@ -130,13 +146,10 @@ class Feature:
 
 
 class FidFeature(Feature):
-    """A feature with ids, which have rows in a table. has_many: whether an example may have any number of them. has_own_rows:
-    whether it has a slot to itself, and not that of a member.
-    """
+    """A feature with ids, which have rows in a table. has_own_rows: whether it has a slot to itself, and not that of a member."""
 
     __slots__ = ()
 
-    has_many: ClassVar[bool] = False
     has_own_rows: ClassVar[bool] = True
 
     if TYPE_CHECKING:
@@ -150,8 +163,18 @@ class FidFeature(Feature):
             """Where its rows are."""
 
     @property
-    def pooling(self) -> Pooling | None:
+    def pooling(self) -> AnyPooling | None:
         """How a model reduces the vectors of several ids to one, where there may be several."""
+        return None
+
+    @property
+    def target(self) -> str | None:
+        """The feature of which its ids are earlier ones, latest first; None: they have no order."""
+        return None
+
+    @property
+    def longest(self) -> int | None:
+        """How many ids an example has at most, where it may have several; None: any number."""
         return None
 
     def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
@@ -185,9 +208,22 @@ class ValueFeature(FidFeature):
 
 
 class DenseFeature(Feature):
-    """A feature that is a number, and has no rows."""
+    """A feature that is a number, or several, and has no rows."""
 
     __slots__ = ()
+
+    @property
+    def size(self) -> int:
+        """How many numbers it is."""
+        return 1
+
+    @property
+    def inputs(self) -> tuple[str, ...]:
+        """Their names: its own, then as ps.dense.Parts calls what is made of a feature."""
+        return (self.name, *(f"{at}\t{self.name}" for at in range(1, self.size)))
+
+    def check_request(self, rows: Rows) -> None:
+        """Raise FeatureError for rows of a request that would hold a server up."""
 
     @property
     def normalised(self) -> bool:
@@ -205,7 +241,7 @@ class DenseFeature(Feature):
         return 0.0
 
     def extract(self, rows: Rows) -> F32:
-        """The values, float32[n]; 0 for rejected rows. Raises FeatureError for a missing column."""
+        """The values, float32[n] or, of a vector, [n, size]; 0 for rejected rows. Raises FeatureError for a missing column."""
         raise NotImplementedError
 
 

@@ -13,9 +13,8 @@ from trilith.model.batch import FidColumn
 from trilith.model.features.categorical import MultiValued
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
+    AnyPooling,
     FidFeature,
-    Pooling,
-    pooling_key,
     with_one_id,
 )
 from trilith.model.features.memories import (
@@ -62,7 +61,11 @@ class History(FidFeature):
     of: Name = key("The feature that says what was acted on.", "article")
     by: Name = key("The feature that says who did.", "user")
     last: int = key("How many of the latest are kept.", 20, ge=1, le=200, default=20)
-    pooling: Pooling = pooling_key()
+    pooling: AnyPooling = key(
+        "How their embeddings become one. attention: each counts by how well it fits what is shown, and how late it is.",
+        "attention",
+        default="sum",
+    )
     slot: int = 0
     table: str = DEFAULT_TABLE
 
@@ -73,6 +76,14 @@ class History(FidFeature):
     @property
     def is_remembered(self) -> bool:
         return True
+
+    @property
+    def target(self) -> str:
+        return self.of
+
+    @property
+    def longest(self) -> int:
+        return self.last
 
     def meaning(self) -> dict[str, str]:
         """Without how many: the same vectors are added up."""
@@ -85,7 +96,7 @@ class History(FidFeature):
     def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
         """No ids yet: Histories.complete() puts them there."""
         del done
-        return FidColumn(np.empty(0, np.uint64), np.zeros(rows.size + 1, np.int64))
+        return FidColumn.empty(rows.size)
 
     def keys(self, who: U64) -> U64:
         """Where the histories of ids are, uint64[n]: others of the same ids, of other things, lie elsewhere."""
@@ -140,5 +151,6 @@ class Histories:
                 served = MultiValued(one.name, name, one.slot).extract(rows, {})
                 both = FidColumn.concatenated([served, columns[one.name]])
                 lacks = nulls(rows.column(one.name, name))
-                columns[one.name] = both.take(np.arange(batch.size) + lacks * batch.size)
+                # Another model may have been given more.
+                columns[one.name] = both.take(np.arange(batch.size) + lacks * batch.size, one.last)
         return replace(batch, columns=columns)

@@ -15,6 +15,7 @@ from trilith.model.batch import FidColumn
 from trilith.model.computed import SUBJECT, with_computed
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import DenseFeature, FidFeature
+from trilith.model.features.layout import FeatureLayout, FidField
 from trilith.model.features.memories import served_column
 from trilith.model.features.rows import Rows
 from trilith.model.features.statistics import believed
@@ -25,62 +26,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from trilith.model.computed import ComputedColumn
-    from trilith.model.features.feature import Feature, Pooling
+    from trilith.model.features.feature import Feature
     from trilith.model.features.memories import Memory
     from trilith.model.features.rows import Rejection
     from trilith.model.features.statistics import Statistics
     from trilith.ps.arrays import F32, I64
-    from trilith.ps.dense import Parts
     from trilith.ps.features import Features
 
 # Part of every fingerprint: raise it when the same specification starts to give other fids.
 _RULES_VERSION = 1
-
-
-@dataclass(frozen=True, slots=True)
-class FidField:
-    """A feature with fids. pooling: None: exactly one fid per example."""
-
-    name: str
-    slot: int
-    table: str
-    pooling: Pooling | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class FeatureLayout:
-    """The features with fids, and the names of the dense inputs, in the order of the specification.
-
-    normalised: those of the dense inputs that models are given on a scale learned from the stream. counted: how many of them, the
-    last ones, are statistics.
-    """
-
-    fields: tuple[FidField, ...]
-    numbers: tuple[str, ...] = ()
-    normalised: tuple[str, ...] = ()
-    counted: int = 0
-
-    @property
-    def things(self) -> int:
-        """How many things an example says of itself. Statistics say one, in many ways."""
-        return len(self.fields) + self.dense_width - self.counted + bool(self.counted)
-
-    @property
-    def dense_width(self) -> int:
-        return len(self.numbers)
-
-    def parts(self, dim: int) -> Parts:
-        """What the inputs [a vector of dim for each field | dense inputs] of a layer belong to."""
-        vectors = ((field.name, dim) for field in self.fields)
-        return (*vectors, *((name, 1) for name in self.numbers))
-
-    @property
-    def tables(self) -> dict[str, tuple[str, ...]]:
-        """Table -> names of the features in it, both in order of appearance."""
-        named: dict[str, tuple[str, ...]] = {}
-        for one in self.fields:
-            named[one.table] = (*named.get(one.table, ()), one.name)
-        return named
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +71,8 @@ class FeatureSpec:
     held: Mapping[str, float | str] = field(default_factory=dict)
     # Whether the job's own joiner writes records to be counted, which then have all that memories are made of.
     is_tallied: bool = False
+    # The feature whose ids servers recommend; None: none.
+    recommended: str | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "features", tuple(self.features))
@@ -218,14 +174,17 @@ class FeatureSpec:
                 f.slot,
                 f.table,
                 None if several.isdisjoint((f.name, *f.members)) else f.pooling,
+                f.target,
+                f.longest,
             )
             for f in self.with_fids
         )
         return FeatureLayout(
             fields,
-            tuple(f.name for f in self.dense),
+            tuple(name for f in self.dense for name in f.inputs),
             tuple(f.name for f in self.dense if f.normalised),
             0 if self.statistics is None else len(self.statistics.inputs),
+            tuple(f.name for f in self.dense if f.is_vector),
         )
 
     @property
@@ -240,12 +199,12 @@ class FeatureSpec:
 
     @property
     def dense_width(self) -> int:
-        return len(self.dense)
+        return self.layout.dense_width
 
     @property
     def unknown_inputs(self) -> F32:
         """The dense inputs of an example of whose numbers nothing is known: float32[dense_width]."""
-        return np.array([feature.unknown for feature in self.dense], np.float32)
+        return np.array([one.unknown for one in self.dense for _ in range(one.size)], np.float32)
 
     def fingerprint(self) -> str:
         """16 hex digits that differ if the same raw row may give other fids or floats."""
@@ -307,11 +266,13 @@ class FeatureSpec:
                 budget.spend(feature.name, len(found.fids))
                 done[feature.name] = found
         dense = np.empty((size, self.dense_width), np.float32)
-        for i, number in enumerate(self.dense):
+        for number, span in zip(self.dense, self.layout.spans.values(), strict=True):
             shared_rows = held.get(number.name, once)
             is_shared = shared_rows is not None and _all_in(shared_rows, number)
             rows = shared_rows if shared_rows is not None and is_shared else each
-            dense[:, i] = number.extract(rows)
+            if max_ids is not None:
+                number.check_request(rows)
+            dense[:, span if number.is_vector else span.start] = number.extract(rows)
         rejections = each.rejections
         if once is not None and once.rejections:
             rejections = dict.fromkeys(range(size), once.rejections[0])

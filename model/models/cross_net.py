@@ -13,6 +13,7 @@ from trilith.model.model import DenseShape
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.model.graph import Value
     from trilith.model.scratch import Scratch
     from trilith.ps.arrays import F32
     from trilith.ps.dense import Parts
@@ -71,6 +72,15 @@ class CrossNet:
             cross(x0, x, z, dense[self._variable(i, "bias")], out)
             self._inputs.append(out)
         return self._inputs[-1]
+
+    def graph(self, x0: Value, dense: Mapping[str, F32]) -> Value:
+        x = x0
+        for i in range(self._layers):
+            z = x
+            for part in ("weight",) if self._rank is None else ("v", "u"):
+                z = z @ dense[self._variable(i, part)]
+            x = x0 * (z + dense[self._variable(i, "bias")]) + x
+        return x
 
     def backward(self, dout: F32, dense: Mapping[str, F32], grads: dict[str, F32]) -> F32:
         """The gradient by x0, in scratch memory; puts the variables' summed gradients into grads.

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
+    from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import Model
     from trilith.ps.arrays import F32
 
@@ -104,6 +105,13 @@ class Dcn:
         self._pending.put(inputs, (crossed, deep))
         return logits
 
+    def graph(self, given: GraphInputs) -> Value:
+        x0 = given.beside(given.stacked(self._layout))
+        crossed = self._cross.graph(x0, given.dense)
+        deep = self._mlp.graph(x0 if self._parallel else crossed, given.dense)
+        logits = given.linear(LINEAR) + deep @ given.dense[_OUT_DEEP][:, None]
+        return logits + crossed @ given.dense[_OUT_CROSS][:, None] if self._parallel else logits
+
     def backward(self, dlogits: F32) -> Gradients:
         """Row and dense gradients of the last forward pass."""
         inputs, (crossed, deep) = self._pending.take()
@@ -132,6 +140,7 @@ class DcnModel(ModelOptions):
     """DCN-v2: cross layers and an MLP."""
 
     has_layers = True
+    pools = True
 
     dim: int = dim_key()
     hidden: Widths = hidden_key()

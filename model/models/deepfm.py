@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from trilith.model.batch import Gradients
 from trilith.model.errors import ModelOptionsError
 from trilith.model.model import DenseShape, Layered
+from trilith.model.models.fm import machine_graph
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.mlp import Mlp
 from trilith.model.models.multi_head import MultiHeadDeepFm
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import Model
     from trilith.ps.arrays import F32, I64
 
@@ -107,6 +109,11 @@ class DeepFm:
             found = self._lines[key] = self._packed.lines(np.concatenate([vectors, numbers]))
         return found
 
+    def graph(self, given: GraphInputs) -> Value:
+        rows = given.stacked(self._layout)
+        top = self._mlp.graph(given.beside(rows.columns(1, self.row_width)), given.dense)
+        return machine_graph(given, rows, self._dim) + top @ given.dense[_OUT][:, None]
+
     def backward(self, dlogits: F32) -> Gradients:
         """Row and dense gradients of the last forward pass."""
         inputs, (columns, x, sums, h) = self._pending.take()
@@ -147,6 +154,7 @@ class DeepFmModel(ModelOptions):
     by_example = True
     has_layers = True
     has_heads = True
+    pools = True
 
     dim: int = dim_key()
     hidden: Widths = hidden_key()
@@ -158,6 +166,12 @@ class DeepFmModel(ModelOptions):
         default=None,
     )
     kind: Literal["deepfm"] = kind_key()
+
+    def identity(self) -> dict[str, Any]:
+        settings = ModelOptions.identity(self)
+        if self.experts is None:  # as in stores from before there were any
+            del settings["experts"]
+        return settings
 
     def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         if heads:

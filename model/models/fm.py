@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 from trilith.model.batch import Gradients
+from trilith.model.graph import pairs_of
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.options import ModelOptions, dim_key, kind_key
 from trilith.model.models.pairs import PairEmbedding
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import DenseShape, Model
     from trilith.ps.arrays import F32
 
@@ -67,6 +69,9 @@ class FactorisationMachine:
         self._embedding.add_candidates(candidates, logits, nowhere.reshape(-1), nowhere)
         return logits
 
+    def graph(self, given: GraphInputs) -> Value:
+        return machine_graph(given, given.stacked(self._layout), self._dim)
+
     def backward(self, dlogits: F32) -> Gradients:
         """Row and dense gradients of the last forward pass."""
         inputs, (x, sums) = self._pending.take()
@@ -76,11 +81,18 @@ class FactorisationMachine:
         return Gradients(rows, {LINEAR: linear_gradient(dlogits, inputs.batch.dense)})
 
 
+def machine_graph(given: GraphInputs, rows: Value, dim: int) -> Value:
+    """The logits of a factorisation machine, [n, 1], of rows [n, fields, 1 + dim]."""
+    pairs = pairs_of(rows.columns(1, 1 + dim)).sum(1, keepdims=True)
+    return given.linear(LINEAR) + rows.columns(0, 1).sum(1) + pairs
+
+
 @section
 class FmModel(ModelOptions):
     """A factorisation machine."""
 
     by_example = True
+    pools = True
 
     dim: int = dim_key()
     kind: Literal["fm"] = kind_key()

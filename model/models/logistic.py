@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import DenseShape, Model
     from trilith.ps.arrays import F32
 
@@ -62,6 +63,9 @@ class LogisticRegression:
         add = add_weights_of_few if len(candidates.places) <= BRIEF else add_weights
         add(rows, candidates.places, candidates.shared, logits)
         return logits
+
+    def graph(self, given: GraphInputs) -> Value:
+        return sum(given.rows.values(), given.linear(LINEAR))
 
     def backward(self, dlogits: F32) -> Gradients:
         """Row and dense gradients of the last forward pass."""

@@ -15,6 +15,7 @@ from trilith.ps.table.arrays import for_kernel
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.model.graph import Value
     from trilith.model.scratch import Scratch
     from trilith.ps.arrays import F32
     from trilith.ps.dense import Parts
@@ -89,6 +90,11 @@ class Mlp:
             bias_relu(h, for_kernel(dense[self._bias(i)]))
             self._outputs.append(h)
         return self._outputs[-1]
+
+    def graph(self, x: Value, dense: Mapping[str, F32]) -> Value:
+        for i in range(len(self._widths) - 1):
+            x = (x @ dense[self._weight(i)] + dense[self._bias(i)]).then("Relu")
+        return x
 
     def packed(self, out: str) -> PackedMlp:
         """The same for candidates, with the variable that its output is multiplied by."""

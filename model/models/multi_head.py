@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.batch import Gradients
+from trilith.model.graph import joined, pairs_of
 from trilith.model.model import DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
+    from trilith.model.graph import GraphInputs, Value
     from trilith.ps.arrays import F32
 
 
@@ -105,6 +107,22 @@ class MultiHeadDeepFm:
             logits[:, number] += own
         self._pending.put(inputs, (x, sums, pairs, bottoms, gates))
         return logits
+
+    def graph(self, given: GraphInputs) -> Value:
+        rows, dense = given.stacked(self._layout), given.dense
+        vectors = rows.columns(len(self._heads), self.row_width)
+        x, pairs = given.beside(vectors), pairs_of(vectors)
+        bottoms = [mlp.graph(x, dense) for mlp in self._mlps]
+        logits = []
+        for head in self._heads:
+            scores = joined([bottom @ dense[f"{head}.out"][:, None] for bottom in bottoms])
+            if self._has_gates:
+                scores = (scores * (x @ dense[f"{head}.gate"]).then("Softmax")).sum(
+                    1, keepdims=True
+                )
+            paired = pairs @ (1 + dense[f"{head}.pairs"][:, None])
+            logits.append(given.linear(f"{head}.{LINEAR}") + paired + scores)
+        return joined(logits) + rows.columns(0, len(self._heads)).sum(1)
 
     def backward(self, dlogits: F32) -> Gradients:
         """Row and dense gradients of the last forward pass. dlogits: float32[size, heads]."""

@@ -6,10 +6,13 @@ from dataclasses import field
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, get_args, get_type_hints
 
 from trilith.model.errors import ModelOptionsError
-from trilith.ps.section import bounded, key
+from trilith.model.models.derived import DerivedLayers, DerivedModel
+from trilith.ps.section import as_written, bounded, key
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from pathlib import Path
+    from typing import Self
 
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
@@ -51,7 +54,7 @@ class ModelOptions:
     by_example: whether a kernel can learn it example by example (worker.example_learners). has_layers: whether some of it
     learns from a batch at a time, whatever the rest does. has_heads: whether it can predict several labels. needs_ids:
     whether there must be a feature with ids. is_linear: whether a row is a single weight, which starts at zero.
-    predicts: False for what is no model, but a probe.
+    predicts: False for what is no model, but a probe. pools: whether it pools vectors of histories itself, and projects given ones.
     """
 
     __slots__ = ()
@@ -62,6 +65,7 @@ class ModelOptions:
     needs_ids: ClassVar[bool] = True
     is_linear: ClassVar[bool] = False
     predicts: ClassVar[bool] = True
+    pools: ClassVar[bool] = False
 
     if TYPE_CHECKING:
 
@@ -86,7 +90,28 @@ class ModelOptions:
             raise ModelOptionsError(self.kind, ["it predicts one label; several need deepfm"])
         if self.needs_ids and not layout.fields:
             raise ModelOptionsError(self.kind, ["it needs at least one feature with fids"])
+        if self.pools and layout.has_derived:
+            derived = DerivedLayers if self.by_example and not heads else DerivedModel
+            return derived(layout, lambda within: self._built(within, heads))
+        for one in layout.fields:
+            if one.is_attended:
+                problem = f"{one.name} has pooling: attention, which is for fm, deepfm and dcn; leave it out"
+                raise ModelOptionsError(self.kind, [problem])
         return self._built(layout, heads)
+
+    @property
+    def loads(self) -> tuple[str, ...]:
+        """The names of what it runs beside Trilith's own code."""
+        return ()
+
+    def in_job(self, folder: Path, seed: int) -> Self:
+        """The options, with the folder where it looks for those, and the job's seed."""
+        del folder, seed
+        return self
+
+    def identity(self) -> dict[str, Any]:
+        """All that decides what its weights mean, for fingerprints."""
+        return dict(as_written(self))
 
     def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         """The model; heads: none unless it can have several."""

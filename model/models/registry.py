@@ -12,6 +12,7 @@ from trilith.model.models.dcn import DcnModel
 from trilith.model.models.deepfm import DeepFmModel
 from trilith.model.models.fm import FmModel
 from trilith.model.models.logistic import LogisticModel
+from trilith.model.models.pytorch import PyTorchModel
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -26,6 +27,7 @@ _KINDS: Sequence[type[ModelOptions]] = (
     FmModel,
     DeepFmModel,
     DcnModel,
+    PyTorchModel,
     CountingModel,
 )
 MODELS: Mapping[str, type[ModelOptions]] = MappingProxyType({one.name(): one for one in _KINDS})
@@ -53,7 +55,10 @@ def build_model(
         parsed: ModelOptions = adapter.validate_python([{**(options or {}), "kind": kind}])[0]
     except ValidationError as error:
         settings: Any = parser
-        known = ", ".join(one.name for one in fields(settings) if one.name != "kind") or "none"
+        known = (
+            ", ".join(one.name for one in fields(settings) if "description" in one.metadata)
+            or "none"
+        )
         problems = [
             f"{'.'.join(map(str, e['loc'][1:]))}: {e['msg']}, found {e['input']!r}"
             for e in error.errors()

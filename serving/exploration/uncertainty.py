@@ -48,6 +48,8 @@ def uncertainty(
     gains = _gains(inputs.dense, len(fields))
     whole, own = np.zeros(n), np.zeros(n)
     for field, gain in zip(fields, gains.tolist(), strict=True):
+        if field.is_attended:  # its weights are no part of the logit
+            continue
         name = tables[field.table]
         prior = _prior_variance(stores[name], len(fields))
         variances = gain / (1 / prior + evidence[name][:, 0].astype(np.float64))

@@ -20,6 +20,13 @@ _BASE: dict[str, Any] = {
     "train": {"batch_size": 256},
     "serve": {"listen": "127.0.0.1:0", "sync_interval": "50ms"},
 }
+# With dropout, a batch norm, a layer norm and a frozen layer.
+TORCH = {
+    "kind": "torch",
+    "module": "tests.model.modules:Everything",
+    "dim": 4,
+    "served_by": "torch",
+}
 
 
 def job_text(**changes: Any) -> str:

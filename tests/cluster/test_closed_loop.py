@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.cluster.fleet.local.operated import caught_up
-from tests.cluster.jobs import job_text, write_job
+from tests.cluster.jobs import TORCH, job_text, write_job
 from tests.cluster.serving import serving
 from tests.conditions import until
+from tests.more import more
 from tests.worker.kafka.broker import broker, make_topic, produce
 from trilith.cluster.errors import JobFileError
 from trilith.cluster.job import load_job, parse_job, resolve
@@ -57,10 +58,11 @@ def looping(folder: Path, **sections: Any) -> Iterator[tuple[LocalRun, Callable[
         yield run, wait_learned
 
 
-def test_the_model_learns_from_what_it_showed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("model", [{"kind": "logistic"}, *more([TORCH])], ids=str)
+def test_the_model_learns_from_what_it_showed(tmp_path: Path, model) -> None:
     """Users click on item 1 whenever they see it, and on nothing else."""
     shown, rng, pause, clock = 0, random.Random(1), threading.Event(), SystemClock()  # noqa: S311
-    with looping(tmp_path) as (run, wait_learned):
+    with looping(tmp_path, model=model) as (run, wait_learned):
         assert run.events_address is not None
         with (
             PredictClient(run.addresses, timeout_s=60.0) as predict,

@@ -6,12 +6,14 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pytest
 
 from tests.cluster.counted import counted
-from tests.cluster.jobs import write_job
+from tests.cluster.jobs import TORCH, write_job
 from tests.cluster.serving import answered_batches, serving
 from tests.cluster.test_closed_loop import LOOP, looping
 from tests.conditions import until
+from tests.more import more
 from tests.seeds import seed_of
 from trilith.cluster.face.client import Client
 from trilith.cluster.job import load_job, resolve
@@ -27,8 +29,6 @@ from trilith.worker.sources.log_source import LogSource
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-    import pytest
 
     from trilith.model.batch import Batch
     from trilith.serving.prediction import Prediction
@@ -156,6 +156,7 @@ REMEMBERED = [
     {"name": "brand", "kind": "categorical", "attribute_of": "item"},
     {"name": "price", "kind": "numeric", "attribute_of": "item"},
     {"name": "both", "kind": "cross", "of": ["user", "brand"]},
+    {"name": "look", "kind": "vector", "size": 3, "attribute_of": "item"},
 ]
 
 
@@ -164,7 +165,10 @@ def inputs_of(batch, row):
     return {name: own.fids.tolist() for name, own in one.columns.items()}, one.dense.tobytes()
 
 
-def test_histories_and_attributes_are_learned_from_as_they_were_served(tmp_path, monkeypatch):
+@pytest.mark.parametrize("model", [{"kind": "fm", "dim": 2}, *more([TORCH])], ids=str)
+def test_histories_and_attributes_are_learned_from_as_they_were_served(
+    tmp_path, monkeypatch, model
+):
     rng, answered = np.random.default_rng(seed_of()), answered_batches(monkeypatch)
     served, learned = {}, {}
 
@@ -172,7 +176,7 @@ def test_histories_and_attributes_are_learned_from_as_they_were_served(tmp_path,
         for row, record in enumerate(records.columns.to_pylist()):
             learned[record["request_id"], record["item_id"]] = inputs_of(batch, row)
 
-    job = write_job(tmp_path, **LOOP, features=REMEMBERED)
+    job = write_job(tmp_path, **LOOP, features=REMEMBERED, model=model)
     with (
         serving(resolve(load_job(job), follow=True), on_batch=observe) as run,
         Client(run.addresses, run.events_address, timeout_s=60.0) as client,
@@ -181,7 +185,11 @@ def test_histories_and_attributes_are_learned_from_as_they_were_served(tmp_path,
         def visit():
             items = rng.choice(9, 3, replace=False).tolist()
             candidates = [{"item_id": item} for item in items]
-            candidates[0] |= {"brand": f"b{rng.integers(9)}", "price": rng.random()}
+            candidates[0] |= {
+                "brand": f"b{rng.integers(9)}",
+                "price": rng.random(),
+                "look": rng.random(3),
+            }
             answer = client.predict({"user_id": int(rng.integers(3))}, candidates)
             for row, item in enumerate(items):
                 served[answer.request_id, item] = inputs_of(answered[-1], row)
@@ -207,7 +215,7 @@ def test_a_click_is_in_the_history_before_its_example_is_due(tmp_path, monkeypat
 
         def known():
             client.predict({"user_id": 1}, [{"item_id": 5}], event_ts_us=later_us + 8_000_000)
-            return answered[-1].columns["before"].fids.tolist(), answered[-1].dense.tolist()
+            return answered[-1].columns["before"].fids.tolist(), answered[-1].dense[:, :1].tolist()
 
         until(lambda: known() == ([fid(2, 5)], [[1.0]]), "the click and the price are known")
         assert run.progress().examples == 0

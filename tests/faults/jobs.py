@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from tests.cluster.jobs import TORCH
 from trilith.model.fids import fid
 from trilith.ps.stream import title_of
 
@@ -64,12 +65,15 @@ def write_stream(folder: Path, seed: int, records: int, partitions: int) -> Stre
     return Stream(folder, fids)
 
 
+MODELS = {"counting": {"kind": "counting"}, "fm": {"kind": "fm", "dim": 4}, "torch": TORCH}
+
+
 def write_job(
     folder: Path, stream: Stream, *, model: str, shards: int, store: Path | None, **train: Any
 ) -> Path:
     """A job that saves as often as it can, compacts often, and keeps little.
 
-    model: counting, whose weights are the numbers of occurrences, or fm, whose tables have admission
+    model: counting, whose weights are the numbers of occurrences, or fm or torch, whose tables have admission
     and expiry.
     """
     counting = model == "counting"
@@ -84,7 +88,7 @@ def write_job(
         "event_time": {"column": "ts", "unit": "s"},
         "label": {"column": "click"},
         "features": [user, item],
-        "model": {"kind": "counting"} if counting else {"kind": "fm", "dim": 4},
+        "model": MODELS[model],
         "train": {
             "batch_size": 16,
             "shards": shards,

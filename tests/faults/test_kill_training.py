@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from itertools import product
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -12,6 +13,7 @@ import pytest
 from tests.faults.jobs import ITEM_SLOT, USER_SLOT, write_job, write_stream
 from tests.faults.killing import train_and_kill, train_whole
 from tests.faults.trainee import equal_counts
+from tests.more import more
 from tests.seeds import seed_of
 from tests.worker.replay import Example, Replay
 from trilith.cluster.job import load_job, resolve
@@ -29,8 +31,9 @@ LONGEST_LIFE_S = 1.0 if ALL else 0.4
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("run", RUNS)
-@pytest.mark.parametrize("shards", [1, 4])
-@pytest.mark.parametrize("model", ["counting", "fm"])
+@pytest.mark.parametrize(
+    ("model", "shards"), [*product(["counting", "fm"], [1, 4]), *more([("torch", 2)])]
+)
 def test_a_killed_run_ends_as_one_that_nobody_touched(
     tmp_path: Path,
     model: str,

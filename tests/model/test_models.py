@@ -181,13 +181,14 @@ def test_leading_zeros_lie_within_a_row(model: str) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_kind_of_model_is_what_it_says(kind: str) -> None:
     says, layout = KINDS[kind], LAYOUTS["single"]
-    built = build_model(kind, layout)
+    options = {"module": "tests.model.modules:Everything"} if kind == "torch" else {}
+    built = build_model(kind, layout, options)
     assert says.is_linear == (built.row_width == 1)
     assert says.has_layers == any(len(one.shape) > 1 for one in built.dense_shapes().values())
     with pytest.raises(ModelOptionsError) if says.needs_ids else nullcontext():
-        build_model(kind, FeatureLayout((), ("x",)))
+        build_model(kind, FeatureLayout((), ("x",)), options)
     with nullcontext() if says.has_heads else pytest.raises(ModelOptionsError):
-        build_model(kind, layout, heads=["click", "buy"])
+        build_model(kind, layout, options, heads=["click", "buy"])
 
 
 def test_unknown_kinds_and_options_are_named() -> None:

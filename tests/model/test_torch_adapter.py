@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import sys
 from typing import Any
 
 import numpy as np
@@ -91,7 +92,7 @@ def test_modules_with_buffers_or_a_wrong_output_are_refused() -> None:
         model.forward(inputs)
 
 
-@pytest.mark.skipif(HAS_TORCH, reason="torch is installed")
-def test_without_torch_the_error_says_what_to_install() -> None:
+def test_without_torch_the_error_says_what_to_install(monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)
     with pytest.raises(MissingExtraError, match=r"pip install 'trilith\[torch\]'"):
         TorchModel(LAYOUT, 4, None, init_scale=0.3)

@@ -21,17 +21,24 @@ MISSING = BUCKETS - 1
 
 @dataclass(frozen=True, slots=True)
 class ObservedColumns:
-    """Names of the columns observed: ids first, then numbers. of_numbers: labels are numbers, not yes or no."""
+    """Names of the columns observed: ids first, then numbers. of_numbers: labels are numbers, not yes or no.
+
+    inputs: where the numbers lie among the dense inputs, of a vector its first; None: they are all of these.
+    """
 
     ids: tuple[str, ...]
     numbers: tuple[str, ...] = ()
     of_numbers: bool = False
+    inputs: tuple[int, ...] | None = None
 
     @classmethod
     def of(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
         """Those of a model's features; it is judged by its first label."""
         of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
-        return cls(tuple(field.name for field in layout.fields), layout.numbers, of_numbers)
+        inputs = tuple(span.start for span in layout.spans.values()) if layout.vectors else None
+        return cls(
+            tuple(field.name for field in layout.fields), (*layout.spans,), of_numbers, inputs
+        )
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
+from trilith.model.model import BUFFER
 from trilith.model.normalised import QUANTILES
 from trilith.model.platt import SCALING
 from trilith.model.tiers import BASE
@@ -113,7 +114,7 @@ class StreamObserver:
             if norm > 0:
                 value = float(np.log(norm))
                 sums[-3:] += (1.0, value, value * value)
-        self._waiting.append(_sample_of(batch, predictions, window, windows))
+        self._waiting.append(_sample_of(batch, self._columns, predictions, window, windows))
         self._n_waiting += len(self._waiting[-1].labels)
         if self._n_waiting >= _TOGETHER:
             self._sum_up()
@@ -264,7 +265,9 @@ class _KnownIds:
         return found
 
 
-def _sample_of(batch: Batch, predictions: F32, window: int, windows: I64 | None) -> _Sample:
+def _sample_of(
+    batch: Batch, columns: ObservedColumns, predictions: F32, window: int, windows: I64 | None
+) -> _Sample:
     """Some examples of a batch, evenly spread. window: that of all, unless there are several."""
     step = slice(None, None, -(-batch.size // _SAMPLED))
     labels = batch.labels if batch.labels is not None else predictions
@@ -276,7 +279,7 @@ def _sample_of(batch: Batch, predictions: F32, window: int, windows: I64 | None)
     return _Sample(
         np.full(n, window) if windows is None else windows[step],
         np.concatenate(fids).reshape(len(fids), n) if fids else np.empty((0, n), np.uint64),
-        batch.dense[step],
+        batch.dense[step] if columns.inputs is None else batch.dense[step][:, columns.inputs],
         labels,
         predictions[step],
     )
@@ -297,6 +300,6 @@ def _norm(gradients: Mapping[str, F32]) -> float:
     flat = (
         one.reshape(-1)
         for name, one in gradients.items()
-        if name not in _STATISTICS and not name.startswith(_OF_LABELS)
+        if name not in _STATISTICS and not name.startswith((_OF_LABELS, BUFFER))
     )
     return float(np.sqrt(sum(float(one @ one) for one in flat)))

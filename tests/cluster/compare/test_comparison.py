@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from typer.testing import CliRunner
 
-from tests.cluster.jobs import write_job
+from tests.cluster.jobs import TORCH, write_job
 from tests.cluster.pages import check_self_contained
+from tests.more import more
 from trilith.cluster.cli.app import app
 from trilith.cluster.compare.comparison import Setting, compare
 from trilith.cluster.compare.contenders import contending, settings_of, variation
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.cluster.job.document import KeyPath
 
 MODELS = "model={kind: logistic},{kind: fm, dim: 2},{kind: deepfm, dim: 2, hidden: [4]}"
+WITH_TORCH = f"model={{kind: fm}},{json.dumps(TORCH)},{json.dumps({**TORCH, 'dim': 2})}"
 # Figures that tell how long a run took.
 _TIMES = ("elapsed_s", "examples_per_s")
 
@@ -39,7 +41,8 @@ def figures_of(found: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in found.items() if name not in _TIMES}
 
 
-def test_each_setting_has_the_figures_that_it_has_alone(tmp_path: Path) -> None:
+@pytest.mark.parametrize("models", [MODELS, *more([WITH_TORCH])], ids=["built in", "torch"])
+def test_each_setting_has_the_figures_that_it_has_alone(tmp_path: Path, models: str) -> None:
     """Bit for bit: metrics, windows, rows and the hash of all that was learned."""
     changes = {
         "source": {"format": "synthetic", "records": 6_000},
@@ -51,7 +54,7 @@ def test_each_setting_has_the_figures_that_it_has_alone(tmp_path: Path) -> None:
     }
     job, file, report = write_job(tmp_path, **changes), tmp_path / "c.json", tmp_path / "c.html"
     result = run(
-        *("compare", job, "--vary", MODELS, "--all", "--digest", "--quiet"),
+        *("compare", job, "--vary", models, "--all", "--digest", "--quiet"),
         *("--json", file, "--out", report),
     )
     assert result.exit_code == 0, result.output

@@ -1,0 +1,54 @@
+"""PyTorch modules for `model: {kind: torch}`; docs/pytorch.md says what they are given."""
+
+from itertools import pairwise
+
+import torch
+from torch import nn
+
+
+def mlp(*widths):
+    """Layers with ReLU between them. The last begins at zero, so it adds nothing before it has learned something."""
+    layers = []
+    for width, out in pairwise(widths):
+        layers += [nn.Linear(width, out), nn.ReLU()]
+        nn.init.kaiming_uniform_(layers[-2].weight, nonlinearity="relu")
+        nn.init.zeros_(layers[-2].bias)
+    nn.init.zeros_(layers[-2].weight)
+    return nn.Sequential(*layers[:-1])
+
+
+class DeepFm(nn.Module):
+    """What `kind: deepfm` computes."""
+
+    def __init__(self, shapes, hidden=(256, 128)):
+        super().__init__()
+        self.linear = nn.Parameter(torch.zeros(1 + len(shapes.numbers)))
+        self.mlp = mlp(len(shapes.ids) * shapes.dim + len(shapes.numbers), *hidden, 1)
+
+    def forward(self, x):
+        pairs = 0.5 * (x.ids.sum(1).square().sum(1) - (x.ids * x.ids).sum((1, 2)))
+        deep = self.mlp(torch.cat([x.ids.flatten(1), x.numbers], 1))[:, 0]
+        return x.linear + nn.functional.pad(x.numbers, (1, 0), value=1) @ self.linear + pairs + deep
+
+
+class Ranker(nn.Module):
+    """What is shown attends to what the user did before; layers weigh that against all else."""
+
+    def __init__(self, shapes, item, hidden=(64, 32)):
+        super().__init__()
+        self.item = shapes.ids.index(item)
+        self.query = nn.Linear(shapes.dim, shapes.dim)
+        width = (len(shapes.ids) + len(shapes.histories)) * shapes.dim
+        self.mlp = mlp(
+            width + len(shapes.numbers) + sum(shapes.vectors.values()), *hidden, shapes.labels
+        )
+
+    def forward(self, x):
+        item = x.ids[:, self.item]
+        parts = [x.ids.flatten(1), x.numbers, *x.vectors.values()]
+        for name, history in x.histories.items():
+            fits = (history * self.query(item)[:, None]).sum(2)
+            is_padding = torch.arange(fits.shape[1], device=fits.device) >= x.lengths[name][:, None]
+            shares = fits.masked_fill(is_padding, -1e9).softmax(1)
+            parts.append((shares[:, :, None] * history).sum(1) * item)
+        return x.linear[:, None] + self.mlp(torch.cat(parts, 1))

@@ -1,0 +1,248 @@
+"""Vectors: lists of numbers of one size, as other models make them of images and texts; and texts, which become such."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.model.arrow import Lists, dictionary, is_list, lists_of, plain, trimmed
+from trilith.model.errors import FeatureError
+from trilith.model.features.attributes import pattern_of
+from trilith.model.features.feature import DenseFeature, attribute_key
+from trilith.model.features.memories import Entries, Recalled, recalled, rows_of, served_column
+from trilith.model.features.numeric import LARGEST_INPUT
+from trilith.model.features.rows import NOT_TEXT
+from trilith.model.numbers import numbers_of
+from trilith.model.text_encoder import DEFAULT_ENCODER, TextEncoder, text_encoder
+from trilith.model.values import texts
+from trilith.ps.features import VECTORS
+from trilith.ps.kernels.memories import ENTRY
+from trilith.ps.section import Name, Text, key, section
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+    from typing import Self
+
+    from trilith.model.arrow import Column
+    from trilith.model.batch import Batch
+    from trilith.model.features.memories import Read
+    from trilith.model.features.rows import Rows
+    from trilith.ps.arrays import F32, I64, Bool
+
+_LARGEST_SIZE = 4_096
+# Each takes some milliseconds, in which nobody else is answered.
+_MOST_NEW_TEXTS = 256
+
+
+class _VectorFeature(DenseFeature):
+    """What both kinds share. An example without a value has zeros."""
+
+    __slots__ = ()
+
+    reads = "values"
+    is_vector = True
+
+    if TYPE_CHECKING:
+
+        @property
+        def column(self) -> str:
+            """The column."""
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (self.column,)
+
+    def extract(self, rows: Rows) -> F32:
+        found = self.given(rows)
+        # What is not said of an id is filled in by KeptVectors.
+        return np.nan_to_num(found, copy=False) if self.attribute_of is None else found
+
+    def given(self, rows: Rows) -> F32:
+        """The vectors, float32[n, size], new; NaN where a row has none."""
+        raise NotImplementedError
+
+
+@section
+class Vector(_VectorFeature):
+    """A list of numbers of one size, as a model of images or texts makes them. It has no rows."""
+
+    kind = "vector"
+    has_many = True
+
+    name: str
+    column: str
+    size: int = key("How many numbers a vector has.", 512, ge=1, le=_LARGEST_SIZE)
+    unit_length: bool = key(
+        "Whether each vector is scaled to length 1, so that its direction alone counts.",
+        False,
+        default=True,
+    )
+    attribute_of: Name | None = attribute_key()
+
+    def given(self, rows: Rows) -> F32:
+        """Of lists, or of texts such as [0.1, 0.2] and 0.1 0.2. Rejects other sizes, and what is no finite number."""
+        lists = _split(rows.column(self.name, self.column), rows.missing.texts)
+        lengths = np.diff(lists.offsets)
+        whole = lengths == self.size
+        problem = f"is no list of {self.size} numbers"
+        rows.reject(~whole & (lengths > 0), self.name, self.column, problem)
+        values = numbers_of(lists.values).values[np.repeat(whole, lengths)].reshape(-1, self.size)
+        usable = whole.copy()
+        usable[whole] = (np.abs(values) <= LARGEST_INPUT).all(axis=1)
+        problem = f"has a value that is no number, or beyond {LARGEST_INPUT:g}"
+        rows.reject(whole & ~usable, self.name, self.column, problem)
+        values = values[usable[whole]]
+        if self.unit_length:
+            length = np.linalg.norm(values, axis=1, keepdims=True)
+            values /= np.where(length > 0, length, 1.0)
+        found = np.full((rows.size, self.size), np.nan, np.float32)
+        found[usable] = values
+        return found
+
+
+def _split(column: Column, missing: tuple[str, ...]) -> Lists:
+    """The values of each row."""
+    given: Any = plain(column)
+    if is_list(given.type) and pt.is_string(given.type.value_type):
+        given = pc.binary_join(given, " ") if not given.values.null_count else given
+    if pt.is_string(given.type):
+        bare = trimmed(pc.utf8_trim(given, "[]{}() \t\r\n"))
+        absent = pc.is_in(bare, value_set=pa.array(missing, pa.string()))
+        there: Any = pc.if_else(absent, pa.scalar(None, pa.string()), bare)
+        given = pc.split_pattern_regex(there, r"\s*[,;|]\s*|\s+")
+    return lists_of(given)
+
+
+@section
+class EncodedText(_VectorFeature):
+    """A title or description, as the vector that a language model makes of it. It has no rows, and needs the extra `text`."""
+
+    kind = "text"
+
+    name: str
+    column: str
+    encoder: Text = key(
+        "The language model: its name on huggingface.co, or a folder with tokenizer.json and onnx/model.onnx.",
+        "models/minilm",
+        default=DEFAULT_ENCODER,
+    )
+    size: int = key(
+        "How many numbers the encoder makes of a text.", 768, ge=1, le=_LARGEST_SIZE, default=384
+    )
+    attribute_of: Name | None = attribute_key()
+    # Where a relative path begins.
+    folder: str = ""
+
+    @property
+    def loads(self) -> tuple[str, ...]:
+        return (self.encoder,)
+
+    def beside(self, folder: Path) -> Self:
+        return replace(self, folder=str(folder))
+
+    def identity(self) -> dict[str, Any]:
+        settings = DenseFeature.identity(self)
+        del settings["folder"]
+        return settings
+
+    def check_request(self, rows: Rows) -> None:
+        new = self._encoder().count_new(self._texts(rows)[0])
+        if new > _MOST_NEW_TEXTS:
+            raise FeatureError(
+                self.name,
+                f"has {new:,} texts that this server has not met; send at most {_MOST_NEW_TEXTS} at once, or have the stream keep "
+                "them (attribute_of)",
+            )
+
+    def given(self, rows: Rows) -> F32:
+        """Raises FeatureError for an encoder that cannot be had."""
+        distinct, codes = self._texts(rows)
+        # The last is for rows without a text.
+        found = np.full((len(distinct) + 1, self.size), np.nan, np.float32)
+        for at, text in enumerate(distinct):
+            if text not in rows.missing.texts:
+                found[at] = self._encoder().vector(text)
+        return found[codes]
+
+    def _texts(self, rows: Rows) -> tuple[list[Any], I64]:
+        """Each text once, and which of them each row has; -1: none."""
+        column, failed = texts(rows.scalars(self.name, self.column))
+        if failed is not None:
+            rows.reject(failed, self.name, self.column, NOT_TEXT)
+        distinct, codes = dictionary(trimmed(column))
+        return distinct.to_pylist(), codes
+
+    def _encoder(self) -> TextEncoder:
+        found = text_encoder(self.encoder, self.folder)
+        if found.size != self.size:
+            raise FeatureError(
+                self.name, f"{self.encoder} makes {found.size} numbers; set size: {found.size}"
+            )
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class KeptVectors:
+    """The vectors of a job that have attribute_of; see model.features.memories.Memory. begins: where each lies among the dense inputs."""
+
+    features: tuple[DenseFeature, ...]
+    begins: tuple[int, ...]
+    page: str | None = None
+    expires: bool = False
+
+    @property
+    def table(self) -> str:
+        return VECTORS
+
+    def complete(self, batch: Batch, pages: I64, read: Read, views: Bool | None = None) -> Recalled:
+        ids = [batch.columns[one.attribute_of or ""].fids for one in self.features]
+        keys = [fids ^ pattern_of(one) for one, fids in zip(self.features, ids, strict=True)]
+        fids, places = rows_of(keys, ids)
+        known, dense = read(fids), batch.dense.copy()
+        noted = np.zeros_like(known)
+        for vectors, own in zip(self._within(dense), places, strict=True):
+            lacks, values = np.isnan(vectors[:, 0]), slice(1, 1 + vectors.shape[1])
+            # As a memory of who said it last: the number of the example, from 1; 0: the row.
+            last, said = np.zeros((2, len(fids), ENTRY), np.float32)
+            last[:, 0] = known[:, 0]
+            says = Entries(~lacks if views is None else ~lacks & views, 1 + np.arange(batch.size))
+            found = recalled(batch, pages, own, says, last, said, 1)
+            who = np.full(batch.size, -1)
+            who[found.lengths > 0] = found.fids
+            vectors[lacks & (who < 0)] = 0
+            vectors[lacks & (who == 0)] = known[own[lacks & (who == 0)], values]
+            vectors[lacks & (who > 0)] = vectors[who[lacks & (who > 0)] - 1]
+            ticks, low, high = said.view(np.uint32).T
+            new = np.flatnonzero(ticks)
+            noted[new, 0] = said[new, 0]
+            noted[new, values] = vectors[(high[new] << 24 | low[new]) - 1]
+        return Recalled(replace(batch, dense=dense), fids, noted, known)
+
+    def logged(self, batch: Batch) -> Mapping[str, Column]:
+        each = zip(self.features, self._within(batch.dense), strict=True)
+        ends = np.arange(batch.size + 1)
+        return {
+            served_column(one): Lists(ends * one.size, pa.array(vectors.flatten())).column
+            for one, vectors in each
+        }
+
+    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+        dense = batch.dense.copy()
+        for one, vectors in zip(self.features, self._within(dense), strict=True):
+            name = served_column(one)
+            if rows.says(name):
+                served = Vector(one.name, name, one.size, unit_length=False).given(rows)
+                np.copyto(vectors, served, where=~np.isnan(served))
+            vectors[np.isnan(vectors[:, 0])] = 0
+        return replace(batch, dense=dense)
+
+    def _within(self, dense: F32) -> list[F32]:
+        """Those of each feature: views."""
+        each = zip(self.features, self.begins, strict=True)
+        return [dense[:, begin : begin + one.size] for one, begin in each]

@@ -1,0 +1,191 @@
+"""A model's forward pass as a graph of ONNX: what a model's graph() is given, and writes with.
+
+Values combine as arrays do. The library onnx is imported when a graph is made.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from trilith.model.errors import ModelError
+from trilith.model.extras import import_extra
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.model.features import FeatureLayout
+    from trilith.ps.arrays import F32
+
+OPSET = 20
+_IR_VERSION = 10
+_FLOAT = 1  # onnx.TensorProto.FLOAT
+
+
+@dataclass(frozen=True, slots=True)
+class Value:
+    """A tensor of a graph. What it is combined with may be an array or a number."""
+
+    graph: Graph
+    name: str
+
+    def then(self, operator: str, *others: Any, **attributes: Any) -> Value:
+        """What an operator of ONNX makes of it and others."""
+        return self.graph.node(operator, self, *others, **attributes)
+
+    def __add__(self, other: Any) -> Value:
+        return self.then("Add", other)
+
+    def __sub__(self, other: Any) -> Value:
+        return self.then("Sub", other)
+
+    def __mul__(self, other: Any) -> Value:
+        return self.then("Mul", other)
+
+    def __matmul__(self, other: Any) -> Value:
+        return self.then("MatMul", other)
+
+    def scaled(self, factor: Any, offset: Any) -> Value:
+        return self.then("Mul", factor).then("Add", offset)
+
+    def sum(self, axis: int, *, keepdims: bool = False) -> Value:
+        return self.then("ReduceSum", [axis], keepdims=int(keepdims))
+
+    def columns(self, begin: int, end: int) -> Value:
+        """[..., begin:end]"""
+        return self.then("Slice", [begin], [end], [-1])
+
+    def expanded(self, axis: int) -> Value:
+        """With one more axis, of extent 1."""
+        return self.then("Unsqueeze", [axis])
+
+    def floats(self) -> Value:
+        return self.then("Cast", to=_FLOAT)
+
+
+def joined(values: Sequence[Value]) -> Value:
+    """Side by side, along the axis after that of examples."""
+    return values[0].then("Concat", *values[1:], axis=1)
+
+
+class Graph:
+    """Nodes in the order in which they compute."""
+
+    def __init__(self) -> None:
+        self._onnx = import_extra("onnx", "onnx", "writing ONNX")
+        self._graph = self._onnx.GraphProto(name="trilith")
+
+    def input(self, name: str, dtype: type, *shape: int | str) -> Value:
+        """One that callers give. shape: after the axis of examples."""
+        self._graph.input.append(self._described(name, dtype, shape))
+        return Value(self, name)
+
+    def node(self, operator: str, *inputs: Any, **attributes: Any) -> Value:
+        name = f"@{operator}.{len(self._graph.node)}"
+        self._add(operator, inputs, name, **attributes)
+        return Value(self, name)
+
+    def inlined(self, model: bytes, inputs: Mapping[str, Any]) -> Value:
+        """The only output of another model of OPSET, which is given these by name."""
+        prefix = f"@{len(self._graph.node)}/"
+        other = self._onnx.compose.add_prefix(self._onnx.load_from_string(model), prefix).graph
+        for one in other.input:
+            self._add("Identity", [inputs[one.name.removeprefix(prefix)]], one.name)
+        self._graph.initializer.extend(other.initializer)
+        self._graph.node.extend(other.node)
+        return Value(self, other.output[0].name)
+
+    def serialized(self, name: str, output: Value, width: int) -> bytes:
+        """The model whose output is called so, float32[n, width]."""
+        helper = self._onnx.helper
+        self._add("Identity", [output], name)
+        self._graph.output.append(self._described(name, np.float32, (width,)))
+        model = helper.make_model(
+            self._graph,
+            producer_name="trilith",
+            ir_version=_IR_VERSION,
+            opset_imports=[helper.make_opsetid("", OPSET)],
+        )
+        self._onnx.checker.check_model(model)
+        return bytes(model.SerializeToString())
+
+    def _add(self, operator: str, inputs: Sequence[Any], name: str, **attributes: Any) -> None:
+        names = [one.name if isinstance(one, Value) else self._constant(one) for one in inputs]
+        self._graph.node.append(self._onnx.helper.make_node(operator, names, [name], **attributes))
+
+    def _constant(self, value: Any) -> str:
+        array, name = np.asarray(value), f"@constant.{len(self._graph.initializer)}"
+        array = array.astype(np.float32) if array.dtype.kind == "f" else array
+        self._graph.initializer.append(self._onnx.numpy_helper.from_array(array, name))
+        return name
+
+    def _described(self, name: str, dtype: type, shape: Sequence[int | str]) -> Any:
+        kind = self._onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
+        return self._onnx.helper.make_tensor_value_info(name, kind, ["n", *shape])
+
+
+class Padded(NamedTuple):
+    """A field with any number of ids. rows: [n, longest, width], zeros after the last. lengths: int64[n]."""
+
+    rows: Value
+    lengths: Value
+
+    @property
+    def share(self) -> Value:
+        """What each row counts in the mean, [n, 1]."""
+        return self.lengths.floats().then("Max", 1.0).then("Reciprocal").expanded(1)
+
+
+class GraphInputs(NamedTuple):
+    """rows: by field, [n, width], summed or averaged where there are several. lists: those before. numbers: [n, dense_width].
+    dense: the variables, which become constants.
+    """
+
+    rows: Mapping[str, Value]
+    lists: Mapping[str, Padded]
+    numbers: Value
+    dense: Mapping[str, F32]
+
+    @classmethod
+    def of(cls, layout: FeatureLayout, width: int, dense: Mapping[str, F32]) -> GraphInputs:
+        """The inputs of a new graph: `rows:FEATURE`, `lengths:FEATURE` where there may be several, and `numbers`."""
+        graph, rows, lists = Graph(), {}, {}
+        for field in layout.fields:
+            name = field.name
+            if field.pooling is None:
+                rows[name] = graph.input(f"rows:{name}", np.float32, width)
+                continue
+            own = lists[name] = Padded(
+                graph.input(f"rows:{name}", np.float32, field.longest or f"longest:{name}", width),
+                graph.input(f"lengths:{name}", np.int64),
+            )
+            rows[name] = own.rows.sum(1) * own.share if field.pooling == "mean" else own.rows.sum(1)
+        return cls(rows, lists, graph.input("numbers", np.float32, layout.dense_width), dense)
+
+    def through(self, model: object) -> Value:
+        """What a model's forward() gives, [n, labels]. Raises ModelError for one that cannot say."""
+        write = getattr(model, "graph", None)
+        if write is None:
+            raise ModelError("this model has no form in ONNX; export it with --format parquet")
+        found: Value = write(self)
+        return found
+
+    def stacked(self, layout: FeatureLayout) -> Value:
+        """The rows of all fields, [n, fields, width]."""
+        return joined([self.rows[field.name].expanded(1) for field in layout.fields])
+
+    def linear(self, variable: str) -> Value:
+        """The bias and the weighted numbers, [n, 1]; see model.models.linear."""
+        return self.numbers.then("Pad", [0, 1, 0, 0], 1.0) @ self.dense[variable][:, None]
+
+    def beside(self, vectors: Value) -> Value:
+        """The inputs of a first layer, of vectors [n, fields, dim]."""
+        return joined([vectors.then("Flatten"), self.numbers])
+
+
+def pairs_of(vectors: Value) -> Value:
+    """The products of all pairs of fields, added up: [n, fields, dim] -> [n, dim]."""
+    sums = vectors.sum(1)
+    return (sums * sums - (vectors * vectors).sum(1)) * 0.5

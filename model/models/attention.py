@@ -1,0 +1,89 @@
+"""A history, pooled by how well each of its entries fits what is shown; see model.kernels.attention."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.kernels.attention import PLACES, UNITS, attend, attend_gradient
+from trilith.model.model import DenseShape
+from trilith.model.models.embedding import offsets_of
+from trilith.model.scratch import Scratch
+from trilith.ps.table.arrays import for_kernel
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.model.batch import Inputs
+    from trilith.model.features import FidField
+    from trilith.model.graph import GraphInputs, Value
+    from trilith.ps.arrays import F32, I64
+
+
+class Attention:
+    """A model.models.derived.Derivation, which begins as the mean."""
+
+    def __init__(self, field: FidField, width: int, lead: int) -> None:
+        """width: of rows; lead: how many of their floats come before the vector."""
+        self.name = field.name
+        self._field = field
+        self._target = field.target or ""
+        self._width, self._lead, self._dim = width, lead, width - lead
+        self._variables = [f"{field.name}.attention.{one}" for one in ("weight", "places", "out")]
+        self._scratch = Scratch()
+
+    def dense_shapes(self) -> dict[str, DenseShape]:
+        weight, places, out = self._variables
+        return {
+            weight: DenseShape((3, self._dim, UNITS), math.sqrt(2.0 / self._dim)),
+            places: DenseShape((PLACES, UNITS), 0.1),
+            out: DenseShape((UNITS,)),
+        }
+
+    def forward(self, inputs: Inputs, rows: F32) -> None:
+        weight, places, out = self._flat(inputs.dense)
+        own = self._scratch.matrix("own", self._dim + 1, UNITS).reshape(-1)
+        attend(*self._read(inputs), weight, places, out, own, *self._kept(inputs), rows.reshape(-1))
+
+    def backward(self, inputs: Inputs, drows: F32, tables: Mapping[str, F32]) -> dict[str, F32]:
+        weight, _, out = self._flat(inputs.dense)
+        grads = {name: np.zeros_like(inputs.dense[name]) for name in self._variables}
+        attend_gradient(
+            *self._read(inputs),
+            weight,
+            out,
+            *self._kept(inputs),
+            drows.reshape(-1),
+            self._scratch.matrix("turned", UNITS, self._dim).reshape(-1),
+            self._scratch.matrix("own", self._dim + 1, UNITS).reshape(-1),
+            tables[self._field.table].reshape(-1),
+            *self._flat(grads),
+        )
+        return grads
+
+    def graph(self, given: GraphInputs) -> Value:
+        weight, places, out = (given.dense[name] for name in self._variables)
+        padded = given.lists[self.name]
+        h = padded.rows.columns(self._lead, self._width)
+        q = given.rows[self._target].columns(self._lead, self._width).expanded(1)
+        by_place = places[np.minimum(np.arange(self._field.longest or 0), PLACES - 1)]
+        units: Value = (h @ weight[0] + (h * q) @ weight[1] + q @ weight[2] + by_place).then("Relu")
+        return ((units @ out[:, None] + padded.share.expanded(1)) * h).sum(1)
+
+    def _read(self, inputs: Inputs) -> tuple[F32, int, int, I64, I64, I64]:
+        rows = for_kernel(inputs.rows[self._field.table]).reshape(-1)
+        inverse = inputs.lookups[self._field.table].inverse
+        targets, entries = for_kernel(inverse[self._target]), for_kernel(inverse[self.name])
+        return rows, self._width, self._lead, targets, entries, offsets_of(inputs, self.name)
+
+    def _kept(self, inputs: Inputs) -> tuple[F32, F32]:
+        """What forward leaves for backward."""
+        entries = len(inputs.batch.columns[self.name].fids)
+        units = self._scratch.matrix("units", entries, UNITS)
+        return units.reshape(-1), self._scratch.matrix("shares", entries, 1).reshape(-1)
+
+    def _flat(self, dense: Mapping[str, F32]) -> tuple[F32, F32, F32]:
+        weight, places, out = (for_kernel(dense[name]).reshape(-1) for name in self._variables)
+        return weight, places, out

@@ -1,0 +1,191 @@
+"""Fields whose vector is computed for each example: a history by attention, a given vector by a projection.
+
+The model within takes each for a field with one id, whose rows lie in a table of their own, and hands back their gradients. So
+it knows nothing of either (ADR 0060).
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Protocol
+
+import numpy as np
+
+from trilith.model.batch import Gradients, Inputs, Lookup
+from trilith.model.features import FidField
+from trilith.model.model import DenseShape, Layered, LayeredModel
+from trilith.model.models.attention import Attention
+from trilith.model.models.embedding import Embedding
+from trilith.model.scratch import Pending
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from trilith.model.features import FeatureLayout
+    from trilith.model.graph import GraphInputs, Value
+    from trilith.model.model import Model
+    from trilith.ps.arrays import F32
+
+_TABLE = "@derived"
+
+
+class Derivation(Protocol):
+    """Computes the vector of one field, called `name`."""
+
+    name: str
+
+    def dense_shapes(self) -> dict[str, DenseShape]: ...
+
+    def forward(self, inputs: Inputs, rows: F32) -> None:
+        """Write the vectors into rows of zeros, float32[n, width]."""
+
+    def backward(self, inputs: Inputs, drows: F32, tables: Mapping[str, F32]) -> dict[str, F32]:
+        """The gradients of its variables, summed over examples. Adds to those of the rows that it read, by table."""
+
+    def graph(self, given: GraphInputs) -> Value:
+        """The vectors, [n, dim]."""
+
+
+class Projection:
+    """A Derivation: a vector of the records, times a matrix. A new item has it before anybody has seen its id."""
+
+    def __init__(self, feature: str, columns: slice, width: int, lead: int) -> None:
+        self.name = _projected(feature)
+        self._variable = projection_of(feature)
+        self._columns, self._dim, self._lead = columns, width - lead, lead
+
+    def dense_shapes(self) -> dict[str, DenseShape]:
+        """A vector of length 1 begins as that of an id does."""
+        size = self._columns.stop - self._columns.start
+        return {self._variable: DenseShape((size, self._dim), 0.01)}
+
+    def forward(self, inputs: Inputs, rows: F32) -> None:
+        rows[:, self._lead :] = inputs.batch.dense[:, self._columns] @ inputs.dense[self._variable]
+
+    def backward(self, inputs: Inputs, drows: F32, tables: Mapping[str, F32]) -> dict[str, F32]:
+        del tables
+        return {self._variable: inputs.batch.dense[:, self._columns].T @ drows[:, self._lead :]}
+
+    def graph(self, given: GraphInputs) -> Value:
+        own = given.numbers.columns(self._columns.start, self._columns.stop)
+        return own @ given.dense[self._variable]
+
+
+def projection_of(feature: str) -> str:
+    """The dense variable by which a vector becomes one of the model's: float32[size, dim]."""
+    return f"{feature}.projection"
+
+
+def _projected(feature: str) -> str:
+    """As ps.dense.Parts calls what is made of a feature."""
+    return f"projected\t{feature}"
+
+
+class DerivedModel:
+    """A Model with derived fields. build: makes the model within, for a layout."""
+
+    def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:
+        fields = [FidField(f.name, 0, _TABLE) if f.is_attended else f for f in layout.fields]
+        fields += [FidField(_projected(name), 0, _TABLE) for name in layout.vectors]
+        self.inner = build(replace(layout, fields=tuple(fields)))
+        shape = self.row_width, self.leading_zeros
+        self._derivations: list[Derivation] = [
+            *(Attention(field, *shape) for field in layout.fields if field.is_attended),
+            *(Projection(name, layout.spans[name], *shape) for name in layout.vectors),
+        ]
+        self._pending: Pending[None] = Pending()
+
+    @property
+    def row_width(self) -> int:
+        return self.inner.row_width
+
+    @property
+    def leading_zeros(self) -> int:
+        return self.inner.leading_zeros
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        shapes = dict(self.inner.dense_shapes())
+        for one in self._derivations:
+            shapes |= one.dense_shapes()
+        return shapes
+
+    def forward(self, inputs: Inputs) -> F32:
+        self._pending.put(inputs, None)
+        return self.inner.forward(self._derived(inputs))
+
+    def backward(self, dlogits: F32) -> Gradients:
+        inputs, _ = self._pending.take()
+        return self._passed_on(inputs, self.inner.backward(dlogits))
+
+    def graph(self, given: GraphInputs) -> Value:
+        lead = np.array([0, self.leading_zeros, 0, 0])
+        rows = {one.name: one.graph(given).then("Pad", lead) for one in self._derivations}
+        return given._replace(rows={**given.rows, **rows}).through(self.inner)
+
+    def _derived(self, inputs: Inputs) -> Inputs:
+        """With a row for each derived field of each example."""
+        names, n = [one.name for one in self._derivations], inputs.batch.size
+        rows = np.zeros((len(names), n, self.row_width), np.float32)
+        for one, own in zip(self._derivations, rows, strict=True):
+            one.forward(inputs, own)
+        each = np.arange(len(names) * n)
+        inverse = dict(zip(names, each.reshape(len(names), n), strict=True))
+        lookup = Lookup(each.view(np.uint64), np.ones(len(each), np.uint32), inverse, each)
+        return Inputs(
+            inputs.batch,
+            {**inputs.lookups, _TABLE: lookup},
+            {**inputs.rows, _TABLE: rows.reshape(-1, self.row_width)},
+            inputs.dense,
+        )
+
+    def _passed_on(self, inputs: Inputs, found: Gradients) -> Gradients:
+        """With the gradients of derived rows handed to what these were made of."""
+        tables, dense, n = dict(found.rows), dict(found.dense), inputs.batch.size
+        drows = tables.pop(_TABLE).reshape(len(self._derivations), n, self.row_width)
+        for one, own in zip(self._derivations, drows, strict=True):
+            summed = one.backward(inputs, own, tables)
+            dense |= {name: grad / np.float32(max(n, 1)) for name, grad in summed.items()}
+        return Gradients(tables, dense)
+
+
+class DerivedLayers(DerivedModel):
+    """The same of a factorisation machine, with layers or without.
+
+    What learns by example knows ids alone. So pairs with a derived field count as layers, and learn from the batch.
+    """
+
+    def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:
+        super().__init__(layout, build)
+        self._layered = self.inner if isinstance(self.inner, LayeredModel) else None
+        self._dim = self.row_width - 1
+        plain = tuple(field for field in layout.fields if not field.is_attended)
+        self._plain = Embedding(replace(layout, fields=plain), self._dim, lead=True)
+        self._all_at_once = np.zeros(len(plain), np.int64)
+        self._paired: Pending[tuple[F32, F32]] = Pending()
+
+    def forward_layered(self, inputs: Inputs) -> Layered:
+        inputs, n = self._derived(inputs), inputs.batch.size
+        if self._layered is None:
+            found = Layered(self.inner.forward(inputs), np.zeros(n, np.float32), inputs.batch.dense)
+        else:
+            found = self._layered.forward_layered(inputs)
+        plain = np.empty((n, self._plain.width), np.float32)
+        self._plain.forward(inputs, np.zeros(n, np.float32), plain)
+        others = np.einsum("nfd->nd", plain.reshape(n, -1, self._dim))
+        each = inputs.rows[_TABLE].reshape(-1, n, self.row_width)[:, :, 1:]
+        derived = each.sum(axis=0)
+        beside = derived - each
+        pairs = np.einsum("fnd,fnd->n", each, others + np.float32(0.5) * beside)
+        self._paired.put(inputs, (derived, others + beside))
+        return found._replace(layers=found.layers + pairs)
+
+    def backward_layers(self, dlogits: F32) -> Gradients:
+        inputs, (derived, partners) = self._paired.take()
+        by = dlogits[:, None]
+        rows = self._plain.backward(inputs, np.zeros_like(dlogits), by * derived, self._all_at_once)
+        rows[_TABLE][:, 1:] = (by * partners).reshape(-1, self._dim)
+        if self._layered is None:
+            return self._passed_on(inputs, Gradients(rows, {}))
+        found = self._layered.backward_layers(dlogits)
+        rows = {table: own + found.rows[table] for table, own in rows.items()}
+        return self._passed_on(inputs, Gradients(rows, found.dense))

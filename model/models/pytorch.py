@@ -1,0 +1,280 @@
+"""A PyTorch module as a model. Rows stay in the shards; its parameters and buffers are dense variables (ADR 0061)."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+from xxhash import xxh3_64_intdigest
+
+from trilith.model.batch import Gradients
+from trilith.model.kernels.embedding import scatter
+from trilith.model.model import BUFFER, DenseShape
+from trilith.model.models.embedding import Embedding
+from trilith.model.models.options import ModelOptions, dim_key, kind_key
+from trilith.model.models.torch_module import ModuleSpec, import_torch, saved_buffers, seeded
+from trilith.model.models.torch_onnx import by_name, exported, runtime_of, start_runtime
+from trilith.model.scratch import Pending, Scratch
+from trilith.ps.machine import processors
+from trilith.ps.optimizers import RunningMean
+from trilith.ps.section import key, section
+from trilith.ps.table.arrays import for_kernel
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from pathlib import Path
+    from typing import Self
+
+    from trilith.model.batch import Inputs
+    from trilith.model.features import FeatureLayout, FidField
+    from trilith.model.graph import GraphInputs, Value
+    from trilith.model.model import Model
+    from trilith.model.models.torch_onnx import Runtime
+    from trilith.ps.arrays import F32, Bool
+
+# Examples times parameters that are worth a thread: with less, threads mostly wait for each other.
+_WORK_OF_A_THREAD = 1 << 25
+# A mean in which a batch weighs so much more than all before it is that of the batch.
+_REPLACES = np.float32(2.0**30)
+# The threads of OpenMP do not survive a fork.
+_FIRST_PROCESS = os.getpid()
+
+
+class ModuleModel:
+    """Rows are [weight | vector]. A batch with labels is one to learn from; all others find the module in eval()."""
+
+    def __init__(self, spec: ModuleSpec, options: PyTorchModel, *, has_heads: bool) -> None:
+        """Raises ModelOptionsError, MissingExtraError."""
+        self._spec, self._options, self._has_heads = spec, options, has_heads
+        self._torch = import_torch()
+        self._use_threads(1)
+        self._module = spec.make()
+        self._parameters = {f"module.{name}": one for name, one in self._module.named_parameters()}
+        self._initial = {name: _array(one).copy() for name, one in self._parameters.items()}
+        self._buffers = {n: _array(one).copy() for n, one in saved_buffers(self._module).items()}
+        self._size = sum(one.size for one in self._initial.values())
+        self._processors = processors()
+        self._device: str | None = None
+        self._runtime: Runtime | None = None
+        self._embedding = Embedding(replace(spec.layout, fields=spec.ids), spec.dim, lead=True)
+        self._scratch = Scratch()
+        self._pending: Pending[tuple[list[Any], Any]] = Pending()
+
+    @property
+    def row_width(self) -> int:
+        return 1 + self._spec.dim
+
+    @property
+    def leading_zeros(self) -> int:
+        return 1
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        """module.NAME for each parameter; buffer.NAME: 0 as long as the module has not changed it, and its values."""
+        shapes = {
+            name: DenseShape(one.shape or (1,), initial=one)
+            for name, one in self._initial.items()
+            if one.size
+        }
+        for name, one in self._buffers.items():
+            latest = RunningMean(group=1 + one.size, horizon=1.0)
+            shapes[BUFFER + name] = DenseShape((1 + one.size,), optimizer=latest)
+        return shapes
+
+    def prepare_to_serve(self) -> None:
+        if self._options.served_by == "onnx":
+            self._use_threads(1)
+            start_runtime(self._spec)
+
+    def forward(self, inputs: Inputs) -> F32:
+        """Raises ModelOptionsError for whatever the module does."""
+        arrays, state = self._arrays(inputs), self._state(inputs.dense)
+        if inputs.batch.labels is not None:
+            logits = self._learning(inputs, arrays, state)
+        else:
+            logits = self._predicting(arrays, state)
+        return logits if self._has_heads else logits.reshape(-1)
+
+    def backward(self, dlogits: F32) -> Gradients:
+        inputs, (leaves, logits) = self._pending.take()
+        moved = {n: one for n, one in self._parameters.items() if one.requires_grad and one.numel()}
+        with self._spec.blamed("has no gradient"):
+            found = self._torch.autograd.grad(
+                logits,
+                [*leaves, *moved.values()],
+                self._tensor(dlogits).reshape(logits.shape),
+                materialize_grads=True,
+            )
+        dids, dlinear, *dhistories = (for_kernel(_array(one)) for one in found[: len(leaves)])
+        rows = self._embedding.backward(inputs, dlinear, dids)
+        for field, padded in zip(self._spec.histories, dhistories, strict=True):
+            places = for_kernel(inputs.lookups[field.table].inverse[field.name])
+            entries, out = padded[_there(inputs, field)].reshape(-1), rows[field.table].reshape(-1)
+            none, first = np.zeros(len(places), np.float32), np.zeros(1, np.int64)
+            scatter(none, entries, np.float32(1), first, places, self.row_width, 1, out)
+        mean = np.float32(1 / len(dlogits))
+        dense = {
+            name: np.ascontiguousarray(_array(one.to_dense()) * mean)
+            for name, one in zip(moved, found[len(leaves) :], strict=True)
+        }
+        for name in self._buffers:
+            now = _array(self._module.get_buffer(name))
+            if not np.array_equal(now, self._buffer(name, inputs.dense)):
+                dense[BUFFER + name] = np.append(_REPLACES, now.astype(np.float32))
+        return Gradients(rows, dense)
+
+    def graph(self, given: GraphInputs) -> Value:
+        rows, width = (
+            given.stacked(replace(self._spec.layout, fields=self._spec.ids)),
+            self.row_width,
+        )
+        values = [rows.columns(1, width), rows.columns(0, 1).sum(1).sum(1), given.numbers]
+        for padded in (given.lists[field.name] for field in self._spec.histories):
+            values += [padded.rows.columns(1, width), padded.lengths]
+        return rows.graph.inlined(exported(self._spec), by_name(values + self._state(given.dense)))
+
+    def _learning(self, inputs: Inputs, arrays: list[Any], state: list[Any]) -> F32:
+        batch = inputs.batch
+        if self._device is None:
+            has_gpu = self._torch.cuda.is_available()
+            self._device = self._options.device or ("cuda" if has_gpu else "cpu")
+            with self._spec.blamed(f"cannot be moved to device {self._device}"):
+                self._module.to(self._device)
+        worth = min(max(batch.size * self._size // _WORK_OF_A_THREAD, 1), self._processors)
+        self._use_threads(self._options.threads or worth)
+        # A batch norm refuses to learn from a single example.
+        self._load(state, training=batch.size > 1)
+        tensors = [*map(self._tensor, arrays)]
+        leaves = [one.requires_grad_() for one in (*tensors[:2], *tensors[3::2])]
+        # By its place in the stream: a batch that is read again drops the same units.
+        place = repr([self._spec.seed, *((int(span.begin), int(span.end)) for span in batch.spans)])
+        with seeded(xxh3_64_intdigest(place.encode())), self._torch.enable_grad():
+            logits = self._spec.logits(self._module, tensors)
+        self._pending.put(inputs, (leaves, logits))
+        return np.array(_array(logits), order="C")
+
+    def _predicting(self, arrays: list[Any], state: list[Any]) -> F32:
+        if not len(arrays[0]):
+            return np.empty((0, self._spec.labels), np.float32)
+        if self._runtime is None and self._options.served_by == "onnx":
+            self._runtime = runtime_of(self._spec)
+        if self._runtime is not None:
+            return np.array(self._runtime(arrays + state))
+        self._use_threads(1)
+        self._load(state, training=False)
+        with self._torch.no_grad():
+            logits = self._spec.logits(self._module, [*map(self._tensor, arrays)])
+        return np.array(_array(logits), order="C")
+
+    def _arrays(self, inputs: Inputs) -> list[Any]:
+        """The flat list of ModuleSpec. The module may write into all of it."""
+        n, spec = inputs.batch.size, self._spec
+        ids, linear = self._scratch.matrix("ids", n, self._embedding.width), np.zeros(n, np.float32)
+        self._embedding.forward(inputs, linear, ids)
+        found: list[Any] = [
+            ids.reshape(n, len(spec.ids), spec.dim),
+            linear,
+            inputs.batch.dense.copy(),
+        ]
+        for field in spec.histories:
+            there = _there(inputs, field)
+            padded = np.zeros((*there.shape, spec.dim), np.float32)
+            places = inputs.lookups[field.table].inverse[field.name]
+            padded[there] = inputs.rows[field.table][places, 1:]
+            found += [padded, inputs.batch.columns[field.name].lengths]
+        return found
+
+    def _state(self, dense: Mapping[str, F32]) -> list[Any]:
+        """The values of all parameters, then of all buffers."""
+        each = self._initial.items()
+        parameters = [dense[name].reshape(one.shape) if one.size else one for name, one in each]
+        return parameters + [self._buffer(name, dense) for name in self._buffers]
+
+    def _buffer(self, name: str, dense: Mapping[str, F32]) -> Any:
+        kept, initial = dense[BUFFER + name], self._buffers[name]
+        return kept[1:].reshape(initial.shape).astype(initial.dtype) if kept[0] else initial
+
+    def _load(self, state: Sequence[Any], *, training: bool) -> None:
+        if self._module.training != training:
+            self._module.train(training)
+        own = [*self._parameters.values(), *map(self._module.get_buffer, self._buffers)]
+        with self._torch.no_grad():
+            for one, values in zip(own, state, strict=True):
+                one.copy_(self._torch.from_numpy(for_kernel(values)))
+
+    def _tensor(self, array: Any) -> Any:
+        return self._torch.from_numpy(for_kernel(array)).to(self._device or "cpu")
+
+    def _use_threads(self, threads: int) -> None:
+        """For what the calling thread computes."""
+        threads = threads if os.getpid() == _FIRST_PROCESS else 1
+        if self._torch.get_num_threads() != threads:
+            self._torch.set_num_threads(threads)
+
+
+def _array(tensor: Any) -> Any:
+    """On the processor, a view."""
+    return tensor.numpy(force=True)
+
+
+def _there(inputs: Inputs, history: FidField) -> Bool:
+    """Which places of each example's history have an entry: bool[n, longest]."""
+    return np.arange(history.longest or 0) < inputs.batch.columns[history.name].lengths[:, None]
+
+
+@section
+class PyTorchModel(ModelOptions):
+    """A PyTorch module of your own, over the embeddings. Needs the extra `torch`."""
+
+    has_layers = True
+    has_heads = True
+
+    module: str = key(
+        "MODULE:NAME of its class, which may lie beside the job file.",
+        "my_ranker:Ranker",
+        pattern=r"^[\w.]+:[\w.]+$",
+    )
+    dim: int = dim_key()
+    arguments: dict[str, Any] | None = key(
+        "What the class is given by name, after the shapes. null: nothing.",
+        {"hidden": [64, 32]},
+        default=None,
+    )
+    device: str | None = key(
+        "Where it learns, as PyTorch calls it. null: on a GPU if there is one.",
+        "cpu",
+        min_length=1,
+        default=None,
+    )
+    threads: int | None = key(
+        "Threads of a worker that compute a batch. null: as many as the batch keeps busy, up to all cores.",
+        4,
+        ge=1,
+        le=1_024,
+        default=None,
+    )
+    served_by: Literal["onnx", "torch"] = key(
+        "What answers requests. onnx: ONNX Runtime if the module can be exported, which takes some seconds at a start; else PyTorch.",
+        "torch",
+        default="onnx",
+    )
+    kind: Literal["torch"] = kind_key()
+    folder: str = "."
+    seed: int = 0
+
+    @property
+    def loads(self) -> tuple[str, ...]:
+        return (self.module,)
+
+    def in_job(self, folder: Path, seed: int) -> Self:
+        return replace(self, folder=str(folder), seed=seed)
+
+    def identity(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in ("kind", "module", "dim", "arguments")}
+
+    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+        arguments, labels = json.dumps(self.arguments or {}), max(len(heads), 1)
+        spec = ModuleSpec(self.module, self.folder, arguments, layout, self.dim, labels, self.seed)
+        return ModuleModel(spec, self, has_heads=bool(heads))

@@ -1,0 +1,189 @@
+"""A PyTorch module of one's own: how it is made, and what it is given. torch is imported when one is made."""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+import traceback
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from trilith.model.computed import imported, other_source
+from trilith.model.errors import FeatureError, ModelOptionsError
+from trilith.model.extras import import_extra
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from trilith.model.features import FeatureLayout, FidField
+
+# PyTorch has one source of chance for a process.
+_chance = threading.RLock()
+
+
+class ModuleShapes(NamedTuple):
+    """What a module is made for: the first argument of its class.
+
+    dim: floats of an id's vector. ids, numbers: the features of ModuleInputs.ids and .numbers, in order. histories: how long each
+    is at most. vectors: the size of each. labels: how many logits an example needs.
+    """
+
+    dim: int
+    ids: tuple[str, ...]
+    numbers: tuple[str, ...]
+    histories: Mapping[str, int]
+    vectors: Mapping[str, int]
+    labels: int
+
+
+class ModuleInputs(NamedTuple):
+    """The tensors of n examples: the argument of a module's forward().
+
+    ids: [n, len(ids), dim], pooled where a feature has several. linear: [n], the sum of the weights that these ids have beside their
+    vectors. numbers: [n, len(numbers)], scaled. histories: each [n, longest, dim], latest first and zeros after the last. lengths:
+    theirs, int64[n]. vectors: each [n, size].
+    """
+
+    ids: Any
+    linear: Any
+    numbers: Any
+    histories: Mapping[str, Any]
+    lengths: Mapping[str, Any]
+    vectors: Mapping[str, Any]
+
+
+def import_torch() -> Any:
+    """Raises MissingExtraError."""
+    return import_extra("torch", "torch", "a model of kind torch")
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """What is drawn on the processor meanwhile follows from the seed; the rest of the program draws as it would have."""
+    generator = import_torch().default_generator
+    with _chance:
+        before = generator.get_state()
+        generator.manual_seed(seed % (1 << 63))
+        try:
+            yield
+        finally:
+            generator.set_state(before)
+
+
+@dataclass(frozen=True)
+class ModuleSpec:
+    """All that it takes to make the same module in any process. path: MODULE:CLASS. arguments: as JSON.
+
+    Tensors travel as a flat list: ids, linear, all dense inputs, then the vectors and the lengths of each history.
+    """
+
+    path: str
+    folder: str
+    arguments: str
+    layout: FeatureLayout
+    dim: int
+    labels: int
+    seed: int
+
+    @cached_property
+    def ids(self) -> tuple[FidField, ...]:
+        return tuple(field for field in self.layout.fields if field.longest is None)
+
+    @cached_property
+    def histories(self) -> tuple[FidField, ...]:
+        return tuple(field for field in self.layout.fields if field.longest is not None)
+
+    @cached_property
+    def shapes(self) -> ModuleShapes:
+        spans, vectors = self.layout.spans, self.layout.vectors
+        return ModuleShapes(
+            self.dim,
+            tuple(field.name for field in self.ids),
+            tuple(name for name in spans if name not in vectors),
+            {field.name: field.longest or 0 for field in self.histories},
+            {name: spans[name].stop - spans[name].start for name in vectors},
+            self.labels,
+        )
+
+    def make(self) -> Any:
+        """The module with its initial values, tried out. Raises ModelOptionsError, MissingExtraError."""
+        torch = import_torch()
+        with seeded(self.seed), self.blamed("cannot be made"):
+            make = imported(self.path, Path(self.folder))
+            if other := other_source(self.path, Path(self.folder)):
+                raise self._error(f"is known to this process as {other}; rename one of the files")
+            module = make(self.shapes, **json.loads(self.arguments))
+            if not isinstance(module, torch.nn.Module):
+                raise self._error(f"makes a {type(module).__name__}; it must be a torch.nn.Module")
+            module.float().eval()
+            # Lazy layers get their shapes by it.
+            with torch.no_grad():
+                self.logits(module, [*map(torch.from_numpy, self.made_up(3))])
+        return module
+
+    def inputs(self, tensors: Sequence[Any]) -> ModuleInputs:
+        ids, linear, dense, *lists = tensors
+        spans, shapes = self.layout.spans, self.shapes
+        return ModuleInputs(
+            ids,
+            linear,
+            dense[:, [spans[name].start for name in shapes.numbers]] if shapes.vectors else dense,
+            dict(zip(shapes.histories, lists[::2], strict=True)),
+            dict(zip(shapes.histories, lists[1::2], strict=True)),
+            {name: dense[:, spans[name]] for name in shapes.vectors},
+        )
+
+    def logits(self, module: Any, tensors: Sequence[Any]) -> Any:
+        """What the module says, [n, labels]. Raises ModelOptionsError."""
+        with self.blamed("failed"):
+            found, n = module(self.inputs(tensors)), len(tensors[0])
+        shape = [*found.shape] if import_torch().is_tensor(found) else type(found).__name__
+        wanted = [n] if self.labels == 1 else [n, self.labels]
+        if shape not in (wanted, [n, self.labels]):
+            raise self._error(f"returned {shape} for {n} examples; return logits of shape {wanted}")
+        return found.reshape(n, self.labels).float()
+
+    def made_up(self, n: int) -> list[Any]:
+        """The flat list for n examples, as arrays; the first has no history."""
+        rng = np.random.default_rng(n)
+        shapes = ((n, len(self.ids), self.dim), (n,), (n, self.layout.dense_width))
+        found: list[Any] = [rng.standard_normal(shape, np.float32) for shape in shapes]
+        for longest in self.shapes.histories.values():
+            lengths = np.minimum(np.arange(n), longest)
+            there = np.arange(longest)[:, None] < lengths[:, None, None]
+            found += [rng.standard_normal((n, longest, self.dim), np.float32) * there, lengths]
+        return found
+
+    @contextmanager
+    def blamed(self, what: str) -> Iterator[None]:
+        """Raise whatever the module's own code does as ModelOptionsError, with its file and line."""
+        try:
+            yield
+        except ModelOptionsError:
+            raise
+        except FeatureError as error:
+            raise self._error(error.reason) from error
+        except Exception as error:
+            file = self.path.partition(":")[0].replace(".", os.sep) + ".py"
+            lines = [
+                f.lineno
+                for f in traceback.extract_tb(error.__traceback__)
+                if f.filename.endswith(os.sep + file)
+            ]
+            where = f" at {file}:{lines[-1]}" if lines else ""
+            raise self._error(f"{what}{where}: {type(error).__name__}: {error}") from error
+
+    def _error(self, problem: str) -> ModelOptionsError:
+        return ModelOptionsError("torch", [f"{self.path} {problem}"])
+
+
+def saved_buffers(module: Any) -> dict[str, Any]:
+    """What a module keeps beside its parameters, such as the averages of a batch norm, by name."""
+    saved = module.state_dict()
+    return {name: one for name, one in module.named_buffers() if name in saved and one.numel()}

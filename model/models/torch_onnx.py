@@ -1,0 +1,154 @@
+"""A PyTorch module as ONNX. Its parameters are inputs of the graph, so one export serves all weights that follow.
+
+The exporter patches PyTorch while it traces, which no other thread would survive. So it has a process to itself.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+import subprocess
+import sys
+import threading
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.model.errors import ModelError
+from trilith.model.extras import import_extra, session_of
+from trilith.model.graph import OPSET
+from trilith.model.models.torch_module import import_torch, saved_buffers
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.model.models.torch_module import ModuleSpec
+
+logger = logging.getLogger(__name__)
+
+_DEADLINE_S = 300.0
+_exporting = threading.Lock()
+# Of this process, and those forked from it: the graph of each module, and what runs it; None: PyTorch does.
+_graphs: dict[ModuleSpec, bytes] = {}
+_runtimes: dict[ModuleSpec, Runtime | None] = {}
+
+
+def by_name(values: Sequence[Any]) -> dict[str, Any]:
+    """The inputs of the graph, of the flat list of ModuleSpec, then all parameters and all saved buffers."""
+    return {f"given_{at}": value for at, value in enumerate(values)}
+
+
+class Runtime:
+    """An exported module in ONNX Runtime, for any thread. Measured by benchmarks.pytorch."""
+
+    def __init__(self, graph: bytes) -> None:
+        self._session = session_of(graph, "torch")
+        self._read = {one.name: int(one.name.split("_")[1]) for one in self._session.get_inputs()}
+
+    def __call__(self, values: Sequence[Any]) -> Any:
+        """Logits, [n, labels]. values: see by_name()."""
+        return self._session.run(None, {name: values[at] for name, at in self._read.items()})[0]
+
+
+def start_runtime(spec: ModuleSpec) -> None:
+    """Export a module, unless that was tried. The log says why it cannot be."""
+    with _exporting:
+        if spec not in _runtimes:
+            try:
+                _runtimes[spec] = Runtime(exported(spec))
+            except ModelError as error:
+                logger.warning("%s. PyTorch answers requests, which is slower", error)
+                _runtimes[spec] = None
+
+
+def runtime_of(spec: ModuleSpec) -> Runtime | None:
+    """What start_runtime() has made; None: nothing."""
+    return _runtimes.get(spec)
+
+
+def exported(spec: ModuleSpec) -> bytes:
+    """The graph, which was seen to answer as the module does. Takes seconds the first time. Raises ModelError."""
+    if spec in _graphs:
+        return _graphs[spec]
+    with TemporaryDirectory(prefix="trilith-") as folder:
+        file = Path(folder, "module.onnx")
+        try:
+            done = subprocess.run(  # noqa: S603  # this module
+                [sys.executable, "-P", "-m", __name__, file],
+                input=pickle.dumps(spec),
+                capture_output=True,
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+                timeout=_DEADLINE_S,
+                check=False,
+            )
+        except subprocess.TimeoutExpired as error:
+            raise ModelError(
+                f"{spec.path} was not exported to ONNX within {_DEADLINE_S:.0f} s"
+            ) from error
+        if done.returncode or not file.exists():
+            why = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            raise ModelError(f"{spec.path} cannot be exported to ONNX: {why}")
+        graph = file.read_bytes()
+    with spec.blamed("cannot be run by ONNX Runtime"):
+        is_same = _answers_alike(spec, Runtime(graph))
+    if not is_same:
+        raise ModelError(f"{spec.path} answers otherwise once it is exported to ONNX")
+    return _graphs.setdefault(spec, graph)
+
+
+def _answers_alike(spec: ModuleSpec, runtime: Runtime) -> bool:
+    """As the module that this process has, whose file may have changed since; for other numbers of examples than were traced."""
+    torch, module, rng = import_torch(), spec.make(), np.random.default_rng(0)
+    weights = [one.detach().numpy() for one in module.parameters()]
+    for one in weights:  # a layer that begins at zero would hide all below it
+        one += rng.normal(0, 0.05, one.shape)
+    weights += [one.numpy() for one in saved_buffers(module).values()]
+    for arrays in map(spec.made_up, (1, 12)):
+        found = runtime(arrays + weights)
+        expected = spec.logits(module, [*map(torch.from_numpy, arrays)]).detach().numpy()
+        tolerance = 1e-4 * (1 + np.abs(expected).max())
+        if found.shape != expected.shape or not (np.abs(found - expected) <= tolerance).all():
+            return False
+    return True
+
+
+def _export(spec: ModuleSpec) -> bytes:
+    torch, module = import_torch(), spec.make()
+    import_extra("onnxscript", "torch", "exporting")
+    state = {**dict(module.named_parameters()), **saved_buffers(module)}
+    given = [*map(torch.from_numpy, spec.made_up(7))]
+    base: Any = torch.nn.Module
+
+    class Stateless(base):  # type: ignore[misc]
+        def forward(self, values: list[Any]) -> Any:
+            own = dict(zip(state, values[len(given) :], strict=True))
+            found = torch.func.functional_call(module, own, (spec.inputs(values[: len(given)]),))
+            return found.reshape(-1, spec.labels).float()
+
+    weights = [one.detach().clone() for one in state.values()]
+    program = torch.onnx.export(
+        Stateless().eval(),
+        (given + weights,),
+        input_names=[*by_name(given + weights)],
+        dynamic_shapes=([{0: torch.export.Dim.DYNAMIC}] * len(given) + [None] * len(weights),),
+        opset_version=OPSET,
+        dynamo=True,
+        verbose=False,
+    )
+    return bytes(program.model_proto.SerializeToString())
+
+
+def main() -> None:
+    """Write the module of standard input to a file. The last line of standard error says why that cannot be."""
+    try:
+        Path(sys.argv[1]).write_bytes(_export(pickle.load(sys.stdin.buffer)))  # noqa: S301  # from exported()
+    except Exception as error:  # noqa: BLE001  # told by whoever asked
+        cause = error.__cause__ if not isinstance(error, ModelError) and error.__cause__ else error
+        sys.exit("\n" + (str(cause).strip().partition("\n")[0][:300] or type(cause).__name__))
+
+
+if __name__ == "__main__":
+    main()

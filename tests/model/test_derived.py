@@ -1,0 +1,83 @@
+"""Attention over histories and projected vectors, in each model that has embeddings."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.model.gradients import check_gradients
+from tests.model.references import example_batch, random_inputs
+from trilith.model.batch import FidColumn
+from trilith.model.errors import ModelOptionsError
+from trilith.model.features import FeatureLayout, FidField
+from trilith.model.models import build_model
+from trilith.model.models.attention import Attention
+
+HISTORY = FidField("before", 2, "t", "attention", "item", 20)
+PLAIN = (FidField("user", 1, "t"), FidField("item", 2, "t"), FidField("tags", 3, "t", "mean"))
+LAYOUT = FeatureLayout(
+    (*PLAIN[:2], HISTORY, PLAIN[2]), ("x", "look", "1\tlook", "y"), vectors=("look",)
+)
+DEEP = {"dim": 3, "hidden": [5]}
+MODELS = [
+    ("fm", {"dim": 3}, ()),
+    ("deepfm", DEEP, ()),
+    ("dcn", DEEP, ()),
+    ("deepfm", DEEP, ("a", "b")),
+]
+
+
+def drawn(kind, options, heads=()):
+    rng = np.random.default_rng(1)
+    model = build_model(kind, LAYOUT, options, heads)
+    return model, random_inputs(rng, model, LAYOUT, example_batch(rng, LAYOUT, 9)), rng
+
+
+@pytest.mark.parametrize("dim", [1, 16, 19])
+def test_attention_is_what_its_formula_says(dim) -> None:
+    rng, offsets = np.random.default_rng(dim), np.array([0, 0, 1, 21, 24])
+    batch = example_batch(rng, LAYOUT, 4)
+    history = FidColumn(rng.integers(2 << 48, (2 << 48) + 9, 24, np.uint64), offsets)
+    batch = replace(batch, columns={**batch.columns, "before": history})
+    inputs = random_inputs(rng, build_model("fm", LAYOUT, {"dim": dim}), LAYOUT, batch)
+    found, expected = np.zeros((2, 4, 1 + dim), np.float32)
+    Attention(HISTORY, 1 + dim, 1).forward(inputs, found)
+    weight, places, out = (
+        inputs.dense[f"before.attention.{one}"] for one in ("weight", "places", "out")
+    )
+    vectors, inverse = inputs.rows["t"][:, 1:], inputs.lookups["t"].inverse
+    for i, q in enumerate(vectors[inverse["item"]]):
+        entries = vectors[inverse["before"][offsets[i] : offsets[i + 1]]]
+        for k, h in enumerate(entries):
+            units = np.concatenate([h, h * q, q]) @ weight.reshape(3 * dim, -1) + places[min(k, 15)]
+            expected[i, 1:] += (1 / len(entries) + np.maximum(units, 0) @ out) * h
+    np.testing.assert_allclose(found, expected, atol=1e-4)
+
+
+@pytest.mark.parametrize("given", [*MODELS, ("fm", {"dim": 17})], ids=str)
+def test_gradients_are_central_differences(given) -> None:
+    model, inputs, rng = drawn(*given)
+    check_gradients(model.forward, model.backward, inputs, rng)
+
+
+@pytest.mark.parametrize("given", MODELS[:2], ids=str)
+def test_layers_are_all_that_the_machine_of_ids_leaves(given) -> None:
+    """So what learns by example and what learns from the batch add up to what is served."""
+    model, inputs, rng = drawn(*given)
+    machine = build_model("fm", FeatureLayout(PLAIN, LAYOUT.numbers), {"dim": 3})
+    layers = model.forward_layered(inputs).layers
+    np.testing.assert_allclose(layers + machine.forward(inputs), model.forward(inputs), atol=1e-5)
+    check_gradients(
+        lambda one: model.forward_layered(one).layers,
+        model.backward_layers,
+        inputs,
+        rng,
+        ("linear",),
+    )
+
+
+def test_a_model_without_embeddings_refuses_attention() -> None:
+    with pytest.raises(ModelOptionsError, match="before has pooling: attention, which is for fm"):
+        build_model("logistic", LAYOUT)
