@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from enum import StrEnum
 from functools import partial
+from pathlib import Path  # noqa: TC003  # typer reads it
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -45,6 +46,7 @@ class ExportFormat(StrEnum):
 
     STORE = "store"
     PARQUET = "parquet"
+    ONNX = "onnx"
 
 
 @snapshot_app.command("create")
@@ -214,23 +216,40 @@ def export(
     ],
     kind: Annotated[
         ExportFormat,
-        typer.Option("--format", help="store: to train from; parquet: for any program."),
+        typer.Option(
+            "--format",
+            help="store: to train from; parquet: for any program; onnx: to predict elsewhere.",
+        ),
     ] = ExportFormat.STORE,
+    job: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="JOB.yaml", help="For onnx: the job that learned it.", show_default=False
+        ),
+    ] = None,
 ) -> None:
-    """Take a checkpoint elsewhere: as a store of its own, or as Parquet files that anybody reads.
+    """Take a checkpoint elsewhere: as a store of its own, as Parquet files that anybody reads, or as ONNX.
 
     A store is verified there, and a job can go on from it. As Parquet there are the rows of every table with
-    their ids and weights, the dense variables, and model.json, which says what they are.
+    their ids and weights, the dense variables, and model.json, which says what they are. As ONNX there are these,
+    model.onnx, and score.py, which feeds it.
 
     \b
     Examples:
       ps-admin export before-launch s3://backup/clicks -t runs/clicks/store
       ps-admin export 1200 /mnt/usb/clicks -t 127.0.0.1:8600
       ps-admin export 1200 clicks-1200 --format parquet -t runs/clicks/store
+      ps-admin export 1200 clicks-1200 --format onnx --job clicks.yaml -t runs/clicks/store
     """
+    if (kind is ExportFormat.ONNX) != (job is not None):
+        raise SpecError(
+            "--format onnx and --job go together: a store has the weights, its job file says what they compute"
+        )
     with progress("copying") as step:
         store = session.store()
-        take = store.export if kind is ExportFormat.STORE else store.export_parquet
+        take = (
+            store.export if kind is ExportFormat.STORE else partial(store.export_parquet, job=job)
+        )
         report = take(which, destination, on_progress=step)
     session.show(report, lambda: _export_text(report, kind))
 
@@ -349,6 +368,7 @@ def _deletion_text(report: SnapshotDeletion) -> str:
 
 def _export_text(report: ExportReport, kind: ExportFormat) -> str:
     files = f"{figures.count(report.files, 'file')}, {figures.size(report.bytes)}"
-    if kind is ExportFormat.PARQUET:
-        return f"epoch {report.epoch} written to {report.destination} as Parquet: {files}"
+    if kind is not ExportFormat.STORE:
+        form = "ONNX" if kind is ExportFormat.ONNX else "Parquet"
+        return f"epoch {report.epoch} written to {report.destination} as {form}: {files}"
     return f"epoch {report.epoch} copied to {report.destination}: {files}, verified"

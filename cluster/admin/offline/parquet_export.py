@@ -30,7 +30,7 @@ from trilith.ps.store.inspection import alive_rows
 from trilith.ps.wording import format_duration
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from trilith.ps.arrays import I64, U64, Bool
     from trilith.ps.block.block import DenseDelta, TableDelta
@@ -83,8 +83,9 @@ def export_parquet(
     *,
     on_progress: Callable[[int, int], None],
     memory_bytes: int = _MEMORY_BYTES,
+    beside: Mapping[str, bytes] | None = None,
 ) -> tuple[int, int]:
-    """Write a checkpoint to an empty folder; how many files, and their bytes.
+    """Write a checkpoint to an empty folder; how many files, and their bytes. beside: further files, by name.
 
     The description is written last: a folder without it is not whole. Raises SpecError if there is anything
     in the folder, and what reading and writing a store raise.
@@ -95,7 +96,7 @@ def export_parquet(
             f"{destination.url} is not empty: it has {there[0].name}; give a new folder"
         )
     reader = CheckpointReader(source, manifest)
-    files = _file_names(manifest)
+    files = file_names(manifest)
     read = [*files, NAMES, STATISTICS]
     counts = dict.fromkeys(files, 0)
     with ExitStack() as stack:
@@ -123,6 +124,8 @@ def export_parquet(
                     writers[table].write_batch(_rows(manifest, table, rows, alive, names))
             on_progress(done, len(windows))
     _write_dense(reader, manifest, destination)
+    for name, content in (beside or {}).items():
+        destination.write(name, [content])
     description = _description(manifest, files, counts)
     destination.write(DESCRIPTION, [json.dumps(description, indent=2).encode()])
     written = destination.list()
@@ -175,7 +178,7 @@ def _instants(seconds: I64) -> Any:
     return pa.array(seconds, pa.timestamp("s", "UTC"), mask=seconds < 0)
 
 
-def _file_names(manifest: Manifest) -> dict[str, str]:
+def file_names(manifest: Manifest) -> dict[str, str]:
     """A file for each table; a number tells apart those that would have one name."""
     files: dict[str, str] = {}
     for table in sorted(manifest.description.tables.keys() - BESIDE_WEIGHTS):

@@ -21,6 +21,7 @@ from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from trilith.cluster.admin.offline.reports import VerifyReport
     from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, ReshardReport
@@ -273,15 +274,24 @@ class OfflineStore:
         )
 
     def export_parquet(
-        self, which: str, destination: str, *, on_progress: OnProgress
+        self, which: str, destination: str, *, on_progress: OnProgress, job: Path | None = None
     ) -> ExportReport:
-        """Write a checkpoint as Parquet files that anybody reads."""
+        """Write a checkpoint as Parquet files that anybody reads. job: its file, to write the model as ONNX beside them."""
         from trilith.cluster.admin.offline.parquet_export import export_parquet
 
         manifest = self.manifest(which)
+        beside = None
+        if job is not None:
+            from trilith.cluster.admin.offline.onnx_export import onnx_files
+
+            beside = onnx_files(job, self.location, manifest)
         folder = open_location(destination, deadline_s=self.deadline_s)
         files, n_bytes = export_parquet(
-            self.location, manifest, folder, on_progress=_in_percent("writing", on_progress)
+            self.location,
+            manifest,
+            folder,
+            on_progress=_in_percent("writing", on_progress),
+            beside=beside,
         )
         return ExportReport(
             source=self.location.url,

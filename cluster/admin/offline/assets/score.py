@@ -1,0 +1,30 @@
+"""Predictions without Trilith: python score.py < examples.jsonl. Needs numpy, onnxruntime, pyarrow and xxhash."""
+
+import json
+import sys
+
+import numpy as np
+import onnxruntime
+from features import HERE, INPUTS, fids_of, numbers_of, row_of
+
+SESSION = onnxruntime.InferenceSession(HERE / "model.onnx")
+
+
+def predict(examples):
+    """float32[examples, labels], of a mapping from columns to values for each example."""
+    feed = {"numbers": np.array([numbers_of(one) for one in examples], np.float32)}
+    for name, field in INPUTS["ids"].items():
+        fids = [fids_of(name, one) for one in examples]
+        longest = field["longest"] or max(1, *map(len, fids))
+        rows = np.zeros((len(examples), longest, INPUTS["width"]), np.float32)
+        for at, own in enumerate(fids):
+            rows[at, : len(own)] = [row_of(field["table"], fid) for fid in own] or 0
+        feed[f"rows:{name}"] = rows if field["pooling"] else rows[:, 0]
+        feed[f"lengths:{name}"] = np.array([*map(len, fids)], np.int64)
+        feed[f"fids:{name}"] = np.array([(own or [0])[0] for own in fids], np.uint64).view(np.int64)
+    return SESSION.run(None, {one.name: feed[one.name] for one in SESSION.get_inputs()})[0]
+
+
+if __name__ == "__main__":
+    for line in sys.stdin:
+        print(*predict([json.loads(line)])[0])

@@ -1,0 +1,92 @@
+"""What a checkpoint needs beside its Parquet files to predict elsewhere.
+
+model.onnx    from rows and numbers to predictions, with the dense variables within
+inputs.json   the features, and what an id without a row reads as
+score.py      feeds the model; features.py makes ids and numbers of values for it
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from trilith.cluster.admin.offline.parquet_export import file_names
+from trilith.cluster.checkpoint_model import read_model
+from trilith.cluster.errors import JobFileError
+from trilith.cluster.job import load_job, resolve
+from trilith.cluster.job.open_source import NoSource
+from trilith.model.canonical import canonical_text
+from trilith.model.errors import ModelError
+from trilith.model.graph import GraphInputs
+from trilith.model.loss import loss_of
+from trilith.ps.admission import AdmitAll
+from trilith.ps.clock import SystemClock
+from trilith.ps.errors import SpecError
+from trilith.serving.part import NO_BUCKETS
+
+if TYPE_CHECKING:
+    from trilith.cluster.plan import Plan
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Manifest
+
+_ASSETS = Path(__file__).with_name("assets")
+
+
+def onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, bytes]:
+    """The files by name. Raises SpecError, and what reading a model does."""
+    try:
+        plan = resolve(load_job(job), source=NoSource())
+        # Of damaged files, whoever reads the rows tells.
+        stored = read_model(
+            plan, location, manifest, SystemClock(), lambda _: None, buckets=NO_BUCKETS
+        )
+        plan, model = stored.plan, stored.plan.make_model()
+        given = GraphInputs.of(
+            plan.examples.features.layout, model.row_width, stored.replica.read({}).dense
+        )
+        found = loss_of(model).graph(given.through(model))
+        graph = found.graph.serialized("predictions", found, len(plan.examples.answers))
+    except (JobFileError, ModelError) as error:
+        raise SpecError(str(error)) from error
+    return {
+        "model.onnx": graph,
+        "inputs.json": json.dumps(
+            _inputs(plan, model.row_width, file_names(manifest)), indent=2
+        ).encode(),
+        **{name: (_ASSETS / name).read_bytes() for name in ("score.py", "features.py")},
+    }
+
+
+def _inputs(plan: Plan, width: int, files: dict[str, str]) -> dict[str, Any]:
+    spec, shard = plan.examples.features, plan.shards[0]
+    for table in spec.tables.keys() - files.keys():
+        raise SpecError(
+            f"the checkpoint has no table {table}; give --job the file by which it was learned"
+        )
+    return {
+        "predictions": plan.examples.answers,
+        "width": width,
+        "ids": {
+            one.name: {"kind": one.kind, **one.identity(), **asdict(field)}
+            for one, field in zip(spec.with_fids, spec.layout.fields, strict=True)
+        },
+        "numbers": {one.name: {"kind": one.kind, **one.identity()} for one in spec.dense},
+        "held": spec.held,
+        "computed": [one.name for one in spec.computed],
+        "missing": [*map(canonical_text, spec.missing.texts)],
+        "missing_numbers": spec.missing.in_numbers,
+        "seed": shard.seed,
+        "tables": {
+            table.name: {
+                "file": files[table.name],
+                **asdict(table.initializer),
+                "slots_with_admission": [
+                    one.slot for one in table.slots if one.admission != AdmitAll()
+                ],
+            }
+            for table in shard.tables
+            if table.name in spec.tables
+        },
+    }
