@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, TypeVarTuple
 from trilith.model.features.statistics import believed
 from trilith.ps.net.undecodable import decoded
 from trilith.serving import predict_pb2 as pb
+from trilith.serving.config import RecommendSettings
 from trilith.serving.direct import DirectReader, WireRequest
 from trilith.serving.errors import (
+    BadRequestError,
     ExplainBusyError,
     IncidentError,
     ServingError,
@@ -23,6 +25,7 @@ from trilith.serving.exploration.messages import explore_of
 from trilith.serving.inputs import TYPES
 from trilith.serving.prediction import AnswerWriter, explain_response_of, version_message
 from trilith.serving.query import QueryRules, read_query
+from trilith.serving.recommend.recommender import Recommender
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -47,6 +50,9 @@ _Given = TypeVarTuple("_Given")
 
 # A caller without a deadline waits at most this long for its turn.
 _LONGEST_WAIT_S = 60.0
+# And so long for a catalog that is being read; then it asks another server.
+_LOADING_S = 0.25
+_LONGEST_LOAD_S = 600.0
 
 # That are computed or wait: each has a thread.
 MOST_EXPLANATIONS = 64
@@ -81,9 +87,10 @@ class ModelAnswers:
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         impressions: ImpressionLog | None = None,
         turns: Turns | None = None,
+        recommend: RecommendSettings | None = None,
     ) -> None:
         """new_id: makes the ids under which faults are logged. impressions: gets what was shown. turns: of another model of
-        the same server, which computes in turn with this one.
+        the same server, which computes in turn with this one. recommend: how items are searched, if the model has any; None: by default.
         """
         self._predictor = predictor
         self._metrics = metrics
@@ -110,6 +117,23 @@ class ModelAnswers:
         # An explanation takes as long as dozens of predictions, which do not wait for it.
         self._explaining = threading.Lock()
         self._explanations = threading.BoundedSemaphore(MOST_EXPLANATIONS)
+        self.recommender: Recommender | None = None
+        if (item := predictor.spec.recommended) is not None:
+            self.recommender = Recommender(
+                predictor, recommend or RecommendSettings(item), clock, max_candidates
+            )
+
+    def open(self, *, wait: bool = False) -> None:
+        """Begin what goes on beside requests. The replica must be ready. wait: until it can recommend; raises NotReadyError."""
+        if self.recommender is not None:
+            self.recommender.start()
+            if wait:
+                self.recommender.wait_loaded(_LONGEST_LOAD_S)
+
+    def close(self) -> None:
+        """End it."""
+        if self.recommender is not None:
+            self.recommender.close()
 
     @property
     def name(self) -> str:
@@ -142,6 +166,8 @@ class ModelAnswers:
             return
         self._predictor.rehearse()
         self._rehearse_directly()
+        if self.recommender is not None:
+            self.recommender.rehearse()
 
     def _rehearse_directly(self, most: int | None = None) -> bool:
         """Predict the direct way; whether there is one."""
@@ -167,6 +193,10 @@ class ModelAnswers:
     def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         """What each feature adds to the logit of the only candidate."""
         return self._counted("Explain", self._explain, request, caller)
+
+    def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
+        """The best of all items."""
+        return self._counted("Recommend", self._recommend, request, caller)
 
     def describe(self, asked: str = "") -> pb.GetModelResponse:
         """What is served. asked: the model that is meant; "": whichever this is."""
@@ -209,6 +239,33 @@ class ModelAnswers:
     def _query(self, request: WireRequest | pb.PredictRequest) -> Query:
         message = request.message() if isinstance(request, WireRequest) else request
         return read_query(message, self._rules, self._clock.now_us())
+
+    def _recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
+        self._check_model(request.model)
+        if self.recommender is None:
+            raise BadRequestError(
+                f"model {self.name!r} keeps no items; add serve: {{recommend: {{item: FEATURE}}}} to its job file, or send candidates "
+                "to Predict"
+            )
+        self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
+        asked = pb.PredictRequest(
+            context=request.context,
+            candidates=[pb.Candidate()],
+            event_ts_us=request.event_ts_us if request.HasField("event_ts_us") else None,
+            ignore_unknown_features=request.ignore_unknown_features,
+        )
+        self._take_turn("", caller, self.turns)
+        try:
+            best = self.recommender.recommend(request, self._query(asked))
+        finally:
+            self.turns.release()
+        request_id = request.request_id
+        if self._impressions is not None and best.items:
+            request_id = self._impressions.offer(best.query, best.prediction, request_id)
+        if self._answers is not None:
+            self._answers.inc()
+        prediction = pb.PredictResponse.FromString(self._write(best.prediction, request_id))
+        return pb.RecommendResponse(items=best.items, prediction=prediction, among=best.among)
 
     def _explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         if not self._explanations.acquire(blocking=False):

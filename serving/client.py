@@ -8,6 +8,7 @@ from trilith.ps.net.tokens import OwnToken
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.exploration.messages import explore_message
 from trilith.serving.prediction import explained_of, prediction_of
+from trilith.serving.recommend.messages import recommend_request, recommendation_of
 from trilith.serving.requests import named_request, packed_request
 from trilith.serving.service_client import RetrySettings, ServiceClient
 from trilith.serving.upstream import Upstream
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.ps.net.tls import Tls
     from trilith.serving.exploration.policies import Explore
     from trilith.serving.prediction import ExplainedPrediction, Prediction
+    from trilith.serving.recommend.messages import Recommendation, Where
     from trilith.serving.requests import FeatureColumn, FeatureValue
 
 __all__ = ["PredictClient", "RetrySettings"]
@@ -105,6 +107,32 @@ class PredictClient(ServiceClient):
         if explore is not None:
             request.explore.CopyFrom(explore_message(explore))
         return self._predict(request, model, event_ts_us, request_id, timeout_s)
+
+    def recommend(
+        self,
+        context: Mapping[str, FeatureValue],
+        k: int = 10,
+        *,
+        where: Where | None = None,
+        exclude: FeatureValue = None,
+        include_had: bool = False,
+        model: str = "",
+        ignore_unknown_features: bool = False,
+        event_ts_us: int | None = None,
+        request_id: str = "",
+        timeout_s: float | None = None,
+    ) -> Recommendation:
+        """The k best of all items that the servers know. Raises as predict does.
+
+        where: by attribute, a value, a list of them, Not(values) or Between(at_least, at_most). exclude: items to leave out.
+        include_had: also those in a history of the context.
+        """
+        request = recommend_request(context, k, where or {}, exclude)
+        request.model, request.request_id, request.include_had = model, request_id, include_had
+        request.ignore_unknown_features = ignore_unknown_features
+        if event_ts_us is not None:
+            request.event_ts_us = event_ts_us
+        return recommendation_of(self._call("Recommend", request, timeout_s))
 
     def send(
         self, request: pb.PredictRequest, *, timeout_s: float | None = None

@@ -112,6 +112,141 @@ class PredictRequest(google.protobuf.message.Message):
 Global___PredictRequest: typing_extensions.TypeAlias = PredictRequest
 
 @typing.final
+class RecommendRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class ContextEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        @property
+        def value(self) -> Global___Value: ...
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: Global___Value | None = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    MODEL_FIELD_NUMBER: builtins.int
+    REQUEST_ID_FIELD_NUMBER: builtins.int
+    EVENT_TS_US_FIELD_NUMBER: builtins.int
+    IGNORE_UNKNOWN_FEATURES_FIELD_NUMBER: builtins.int
+    CONTEXT_FIELD_NUMBER: builtins.int
+    K_FIELD_NUMBER: builtins.int
+    WHERE_FIELD_NUMBER: builtins.int
+    EXCLUDE_FIELD_NUMBER: builtins.int
+    INCLUDE_HAD_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    """These five are as in PredictRequest."""
+    request_id: builtins.str
+    event_ts_us: builtins.int
+    ignore_unknown_features: builtins.bool
+    k: builtins.int
+    """How many items are wanted. 0: ten."""
+    include_had: builtins.bool
+    """Also items that are in a history of the context; otherwise they are left out."""
+    @property
+    def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]: ...
+    @property
+    def where(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Filter]:
+        """Items must pass all of these."""
+
+    @property
+    def exclude(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Items to leave out, by their ids as texts."""
+
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+        request_id: builtins.str = ...,
+        event_ts_us: builtins.int | None = ...,
+        ignore_unknown_features: builtins.bool = ...,
+        context: collections.abc.Mapping[builtins.str, Global___Value] | None = ...,
+        k: builtins.int = ...,
+        where: collections.abc.Iterable[Global___Filter] | None = ...,
+        exclude: collections.abc.Iterable[builtins.str] | None = ...,
+        include_had: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "model", b"model", "request_id", b"request_id", "where", b"where"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
+
+Global___RecommendRequest: typing_extensions.TypeAlias = RecommendRequest
+
+@typing.final
+class Filter(google.protobuf.message.Message):
+    """What an attribute of an item must be. Values are texts: "12" is 12."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FEATURE_FIELD_NUMBER: builtins.int
+    ANY_OF_FIELD_NUMBER: builtins.int
+    NONE_OF_FIELD_NUMBER: builtins.int
+    AT_LEAST_FIELD_NUMBER: builtins.int
+    AT_MOST_FIELD_NUMBER: builtins.int
+    feature: builtins.str
+    """A categorical or numeric feature with attribute_of, or its column."""
+    at_least: builtins.float
+    at_most: builtins.float
+    @property
+    def any_of(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def none_of(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        feature: builtins.str = ...,
+        any_of: collections.abc.Iterable[builtins.str] | None = ...,
+        none_of: collections.abc.Iterable[builtins.str] | None = ...,
+        at_least: builtins.float | None = ...,
+        at_most: builtins.float | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_at_least", b"_at_least", "_at_most", b"_at_most", "at_least", b"at_least", "at_most", b"at_most"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_at_least", b"_at_least", "_at_most", b"_at_most", "any_of", b"any_of", "at_least", b"at_least", "at_most", b"at_most", "feature", b"feature", "none_of", b"none_of"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_at_least", b"_at_least"]) -> typing.Literal["at_least"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_at_most", b"_at_most"]) -> typing.Literal["at_most"] | None: ...
+
+Global___Filter: typing_extensions.TypeAlias = Filter
+
+@typing.final
+class RecommendResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: builtins.int
+    PREDICTION_FIELD_NUMBER: builtins.int
+    AMONG_FIELD_NUMBER: builtins.int
+    among: builtins.int
+    """How many items the server knows."""
+    @property
+    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Their ids, best first; fewer than k where no more pass."""
+
+    @property
+    def prediction(self) -> Global___PredictResponse:
+        """What the model says of them, in the same order."""
+
+    def __init__(
+        self,
+        *,
+        items: collections.abc.Iterable[builtins.str] | None = ...,
+        prediction: Global___PredictResponse | None = ...,
+        among: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["prediction", b"prediction"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["among", b"among", "items", b"items", "prediction", b"prediction"]) -> None: ...
+
+Global___RecommendResponse: typing_extensions.TypeAlias = RecommendResponse
+
+@typing.final
 class Explore(google.protobuf.message.Message):
     """How to choose candidates, each at most once. All chance is a function of request_id: a request that is sent again gets
     the same answer, as long as the weights are the same.

@@ -44,6 +44,11 @@ class PredictStub(object):
                 request_serializer=trilith_dot_serving_dot_predict__pb2.PredictRequest.SerializeToString,
                 response_deserializer=trilith_dot_serving_dot_predict__pb2.ExplainResponse.FromString,
                 _registered_method=True)
+        self.Recommend = channel.unary_unary(
+                '/trilith.serving.v1.Predict/Recommend',
+                request_serializer=trilith_dot_serving_dot_predict__pb2.RecommendRequest.SerializeToString,
+                response_deserializer=trilith_dot_serving_dot_predict__pb2.RecommendResponse.FromString,
+                _registered_method=True)
         self.GetModel = channel.unary_unary(
                 '/trilith.serving.v1.Predict/GetModel',
                 request_serializer=trilith_dot_serving_dot_predict__pb2.GetModelRequest.SerializeToString,
@@ -79,6 +84,14 @@ class PredictServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Recommend(self, request, context):
+        """Returns the best of all items that the model has learned from, where its job has serve.recommend. Statuses are those
+        of Predict; a server that is still reading its items is UNAVAILABLE.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetModel(self, request, context):
         """Returns what is served: the features that a request may carry, and how fresh the weights are.
         """
@@ -98,6 +111,11 @@ def add_PredictServicer_to_server(servicer, server):
                     servicer.Explain,
                     request_deserializer=trilith_dot_serving_dot_predict__pb2.PredictRequest.FromString,
                     response_serializer=trilith_dot_serving_dot_predict__pb2.ExplainResponse.SerializeToString,
+            ),
+            'Recommend': grpc.unary_unary_rpc_method_handler(
+                    servicer.Recommend,
+                    request_deserializer=trilith_dot_serving_dot_predict__pb2.RecommendRequest.FromString,
+                    response_serializer=trilith_dot_serving_dot_predict__pb2.RecommendResponse.SerializeToString,
             ),
             'GetModel': grpc.unary_unary_rpc_method_handler(
                     servicer.GetModel,
@@ -159,6 +177,33 @@ class Predict(object):
             '/trilith.serving.v1.Predict/Explain',
             trilith_dot_serving_dot_predict__pb2.PredictRequest.SerializeToString,
             trilith_dot_serving_dot_predict__pb2.ExplainResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Recommend(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.serving.v1.Predict/Recommend',
+            trilith_dot_serving_dot_predict__pb2.RecommendRequest.SerializeToString,
+            trilith_dot_serving_dot_predict__pb2.RecommendResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -66,6 +66,22 @@ _PredictExplainType = typing_extensions.TypeVar(
     ],
 )
 
+_PredictRecommendType = typing_extensions.TypeVar(
+    '_PredictRecommendType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.RecommendRequest,
+        trilith.serving.predict_pb2.RecommendResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.RecommendRequest,
+        trilith.serving.predict_pb2.RecommendResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.RecommendRequest,
+        trilith.serving.predict_pb2.RecommendResponse,
+    ],
+)
+
 _PredictGetModelType = typing_extensions.TypeVar(
     '_PredictGetModelType',
     grpc.UnaryUnaryMultiCallable[
@@ -82,7 +98,7 @@ _PredictGetModelType = typing_extensions.TypeVar(
     ],
 )
 
-class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _PredictGetModelType]):
+class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _PredictRecommendType, _PredictGetModelType]):
     @typing.overload
     def __init__(self: PredictStub[
         grpc.UnaryUnaryMultiCallable[
@@ -92,6 +108,10 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
         grpc.UnaryUnaryMultiCallable[
             trilith.serving.predict_pb2.PredictRequest,
             trilith.serving.predict_pb2.ExplainResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            trilith.serving.predict_pb2.RecommendRequest,
+            trilith.serving.predict_pb2.RecommendResponse,
         ],
         grpc.UnaryUnaryMultiCallable[
             trilith.serving.predict_pb2.GetModelRequest,
@@ -108,6 +128,10 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
         grpc.aio.UnaryUnaryMultiCallable[
             trilith.serving.predict_pb2.PredictRequest,
             trilith.serving.predict_pb2.ExplainResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            trilith.serving.predict_pb2.RecommendRequest,
+            trilith.serving.predict_pb2.RecommendResponse,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
             trilith.serving.predict_pb2.GetModelRequest,
@@ -134,6 +158,11 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
     are those of Predict.
     """
 
+    Recommend: _PredictRecommendType
+    """Returns the best of all items that the model has learned from, where its job has serve.recommend. Statuses are those
+    of Predict; a server that is still reading its items is UNAVAILABLE.
+    """
+
     GetModel: _PredictGetModelType
     """Returns what is served: the features that a request may carry, and how fresh the weights are."""
 
@@ -145,6 +174,10 @@ PredictAsyncStub: typing_extensions.TypeAlias = PredictStub[
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.PredictRequest,
         trilith.serving.predict_pb2.ExplainResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.RecommendRequest,
+        trilith.serving.predict_pb2.RecommendResponse,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.serving.predict_pb2.GetModelRequest,
@@ -180,6 +213,16 @@ class PredictServicer(metaclass=abc.ABCMeta):
         """Returns what each feature adds to the logit of a candidate. The request has a single one. The server
         computes a few thousand predictions for it; ask for answers to look at, not for every user. Statuses
         are those of Predict.
+        """
+
+    @abc.abstractmethod
+    def Recommend(
+        self,
+        request: trilith.serving.predict_pb2.RecommendRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.serving.predict_pb2.RecommendResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.RecommendResponse]]:
+        """Returns the best of all items that the model has learned from, where its job has serve.recommend. Statuses are those
+        of Predict; a server that is still reading its items is UNAVAILABLE.
         """
 
     @abc.abstractmethod

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from trilith.ps.net.allocator import trim_heap
 from trilith.serving.errors import NotReadyError
 from trilith.serving.freshness import ModelVersion, ShardVersion, StalenessSummary, StalenessWindow
+from trilith.serving.row_store import RowReader
 from trilith.serving.shard_set import ShardSet, load_shards
 from trilith.serving.weights import ModelWeights
 
@@ -153,6 +154,11 @@ class Replica:
     def stores(self) -> Mapping[str, StoreFactory]:
         """What makes the stores of its tables."""
         return self._published.shards.stores
+
+    def readers(self, table: str) -> list[RowReader]:
+        """Where the rows of a table are now, shard by shard."""
+        found = (shard.tables.readers[table] for shard in self._published.shards.present())
+        return [one for one in found if isinstance(one, RowReader)]
 
     def version(self) -> ModelVersion:
         """The version of each shard that has one."""

@@ -82,6 +82,26 @@ class ModelRouter:
         request.model = ""
         return found.explain(request, caller)
 
+    def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
+        """The best of all items, by the model that Predict would take; by the server's own if that one keeps no items.
+
+        Raises as ModelAnswers does.
+        """
+        models = self._models
+        if not request.model:
+            body = request.SerializeToString(deterministic=True)
+            chosen = models.by_name[models.split.choose(request.request_id, body)]
+            return (self._own if chosen.recommender is None else chosen).recommend(request, caller)
+        found = models.find(request.model)
+        if found is not None:
+            request.model = ""
+        return (found or models.live).recommend(request, caller)
+
+    def close(self) -> None:
+        """End what its models do beside requests."""
+        for model in self._models.by_name.values():
+            model.close()
+
     def describe(self, asked: str = "") -> pb.GetModelResponse:
         """What is served. asked: see _Models.find; "": the live model. Raises as ModelAnswers does."""
         models = self._models

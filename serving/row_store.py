@@ -18,7 +18,7 @@ from trilith.ps.table.policies import slot_policies
 from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
 from trilith.serving.encoding import Encoding
 from trilith.serving.evidence import evidence_table
-from trilith.serving.kernels import layout, reading, row_values, writing
+from trilith.serving.kernels import layout, reading, row_values, search, writing
 from trilith.serving.row_memory import RowMemory, lines_for, most_used
 
 if TYPE_CHECKING:
@@ -161,6 +161,11 @@ class RowReader:
     def __len__(self) -> int:
         return int(self._arrays.header[layout.LIVE])
 
+    @property
+    def writes(self) -> int:
+        """How many rows were written or removed so far."""
+        return int(self._arrays.header[layout.WRITES])
+
     def read(self, fids: U64, out: F32 | None = None) -> tuple[F32, int]:
         fids = as_fids(fids)
         if out is None:
@@ -168,6 +173,30 @@ class RowReader:
         read = reading.read_few if len(fids) <= BRIEF else reading.read
         missing = read(*self._arguments, fids, out.reshape(-1), _scratch.homes, _scratch.entries)
         return out, int(missing)
+
+
+class RowChanges:
+    """Finds the rows of a slot that were written, by a copy of the table's index. For one thread."""
+
+    def __init__(self, reader: RowReader, slot: int) -> None:
+        self._reader, self._slot = reader, slot
+        self._seen: U64 = np.empty(0, np.uint64)
+        # The index and the count of writes, at the last two looks.
+        self._looks = [(-1, -1)] * 2
+
+    def since_last(self) -> U64:
+        """Their fids; at first, and after the index has grown, all."""
+        arrays, form = self._reader.memory.arrays, self._reader.table.form
+        word = int(arrays.header[layout.INDEX])
+        now = word, self._reader.writes
+        # Two, since a write is counted before it shows.
+        if self._looks == [now, now]:
+            return self._seen[:0]
+        if word != self._looks[1][0]:
+            self._seen = np.zeros((word & layout.LINES_MASK) * layout.PLACES, np.uint64)
+        self._looks = [self._looks[1], now]
+        out = np.empty_like(self._seen)
+        return out[: search.changed_fids(arrays, form, word, self._slot, self._seen, out)]
 
 
 class TableStore(RowReader):

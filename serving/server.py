@@ -98,6 +98,7 @@ class PredictServer(ModelServer):
         """
         answers = self._answers_of(predictor, self._own.turns)
         answers.rehearse()
+        answers.open(wait=True)
         return answers
 
     def serve(self, others: Iterable[ModelAnswers], split: TrafficSplit) -> None:
@@ -112,6 +113,7 @@ class PredictServer(ModelServer):
 
     def stop(self, grace_s: float | None = None) -> bool:
         finished = super().stop(grace_s)
+        self.router.close()
         if self._impressions is not None:
             self._impressions.close()
         if self._page is not None:
@@ -133,6 +135,7 @@ class PredictServer(ModelServer):
             self.config.parallel_predictions,
             impressions=self._impressions,
             turns=turns,
+            recommend=self.config.recommend,
         )
 
     def _open(self) -> None:
@@ -146,4 +149,5 @@ class PredictServer(ModelServer):
         except Exception:
             logger.exception("the model of %s cannot predict; not serving", self.target)
             return
+        self._own.open()
         self.announce()

@@ -31,6 +31,11 @@ class PredictService:
             "Explain": grpc.unary_unary_rpc_method_handler(
                 self.Explain, explain.FromString, pb.ExplainResponse.SerializeToString
             ),
+            "Recommend": grpc.unary_unary_rpc_method_handler(
+                self.Recommend,
+                pb.RecommendRequest.FromString,
+                pb.RecommendResponse.SerializeToString,
+            ),
             "GetModel": grpc.unary_unary_rpc_method_handler(
                 self.GetModel, describe.FromString, pb.GetModelResponse.SerializeToString
             ),
@@ -50,6 +55,14 @@ class PredictService:
     ) -> pb.ExplainResponse:
         try:
             return self._router.explain(request, context)
+        except ServingError as error:
+            _abort(context, error)
+
+    def Recommend(  # noqa: N802  # gRPC calls this name
+        self, request: pb.RecommendRequest, context: grpc.ServicerContext
+    ) -> pb.RecommendResponse:
+        try:
+            return self._router.recommend(request, context)
         except ServingError as error:
             _abort(context, error)
 

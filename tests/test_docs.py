@@ -117,6 +117,8 @@ def unknown_keys(value: Any, schema: Mapping[str, Any], definitions: Mapping[str
     for key, inner in value.items():
         known = [one["properties"][key] for one in found if key in one.get("properties", {})]
         known += [one["additionalProperties"] for one in found if one.get("additionalProperties")]
+        if True in known:  # it takes any keys
+            continue
         lost |= unknown_keys(inner, {"anyOf": known}, definitions) if known else {str(key)}
     return lost
 

@@ -14,17 +14,24 @@ if TYPE_CHECKING:
     from trilith.cluster.face.client import Client
     from trilith.cluster.face.job import Job
     from trilith.cluster.face.loop import Loop
+    from trilith.model.models.torch_module import ModuleInputs, ModuleShapes
     from trilith.ps.net.tls import Tls
     from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Thompson, Ucb
     from trilith.serving.prediction import Prediction
+    from trilith.serving.recommend.messages import Between, Not, Recommendation
 
 __all__ = [
+    "Between",
     "Client",
     "EpsilonGreedy",
     "Explore",
     "Job",
     "Loop",
+    "ModuleInputs",
+    "ModuleShapes",
+    "Not",
     "Prediction",
+    "Recommendation",
     "Thompson",
     "Tls",
     "Ucb",
@@ -32,12 +39,17 @@ __all__ = [
 
 # Where each name is defined. Imported when it is asked for: the packages below it load without the others.
 _HOMES = {
+    "Between": "trilith.serving.recommend.messages",
     "Client": "trilith.cluster.face.client",
     "EpsilonGreedy": "trilith.serving.exploration.policies",
     "Explore": "trilith.serving.exploration.policies",
     "Job": "trilith.cluster.face.job",
     "Loop": "trilith.cluster.face.loop",
+    "ModuleInputs": "trilith.model.models.torch_module",
+    "ModuleShapes": "trilith.model.models.torch_module",
+    "Not": "trilith.serving.recommend.messages",
     "Prediction": "trilith.serving.prediction",
+    "Recommendation": "trilith.serving.recommend.messages",
     "Thompson": "trilith.serving.exploration.policies",
     "Tls": "trilith.ps.net.tls",
     "Ucb": "trilith.serving.exploration.policies",

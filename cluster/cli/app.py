@@ -16,6 +16,7 @@ from trilith.cluster.cli.join import join
 from trilith.cluster.cli.load import load
 from trilith.cluster.cli.models import models_app, promote
 from trilith.cluster.cli.predict import predict
+from trilith.cluster.cli.recommend import recommend
 from trilith.cluster.cli.score import score
 from trilith.cluster.cli.serve import serve
 from trilith.cluster.cli.stop import stop
@@ -46,6 +47,7 @@ app.command()(tune)
 app.command()(join)
 app.command()(stop)
 app.command()(predict)
+app.command()(recommend)
 app.command()(load)
 app.command()(score)
 app.command()(explain)

@@ -19,19 +19,21 @@ if TYPE_CHECKING:
     from trilith.serving.prediction import Prediction
     from trilith.serving.requests import FeatureValue
 
+Targets = Annotated[
+    list[str],
+    typer.Option(
+        "--target",
+        "-t",
+        metavar="HOST:PORT",
+        help="A server; may be repeated.",
+        show_default=False,
+    ),
+]
+
 
 @with_access("predict")
 def predict(
-    target: Annotated[
-        list[str],
-        typer.Option(
-            "--target",
-            "-t",
-            metavar="HOST:PORT",
-            help="A server; may be repeated.",
-            show_default=False,
-        ),
-    ],
+    target: Targets,
     candidates: Annotated[
         list[str],
         typer.Option(
@@ -89,10 +91,10 @@ def _predict(
         asked = [each for given in candidates for each in _candidates(given, columns)]
         answer = client.predict(shared, asked)
     if as_json:
-        typer.echo(json.dumps({"context": shared, **_as_json(asked, answer)}, indent=2))
+        typer.echo(json.dumps({"context": shared, **answer_json(asked, answer)}, indent=2))
         return
     screen = console()
-    screen.print(_as_table(asked, answer))
+    screen.print(answer_table(asked, answer))
     screen.print(_footnote(answer), style="dim")
 
 
@@ -146,7 +148,7 @@ def merged(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, Featur
     return values
 
 
-def _as_json(asked: Sequence[Mapping[str, FeatureValue]], answer: Prediction) -> dict[str, Any]:
+def answer_json(asked: Sequence[Mapping[str, FeatureValue]], answer: Prediction) -> dict[str, Any]:
     return {
         "probabilities": [float(p) for p in answer.probabilities],
         **({"labels": {n: s.tolist() for n, s in answer.heads.items()}} if answer.heads else {}),
@@ -159,7 +161,7 @@ def _as_json(asked: Sequence[Mapping[str, FeatureValue]], answer: Prediction) ->
     }
 
 
-def _as_table(asked: Sequence[Mapping[str, FeatureValue]], answer: Prediction) -> Any:
+def answer_table(asked: Sequence[Mapping[str, FeatureValue]], answer: Prediction) -> Any:
     from rich.table import Table
 
     from trilith.cluster import figures

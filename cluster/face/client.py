@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from trilith.ps.clock import Clock
     from trilith.ps.net.tls import Tls
     from trilith.serving.exploration.policies import Explore
+    from trilith.serving.recommend.messages import Recommendation, Where
     from trilith.serving.requests import FeatureValue
     from trilith.worker.events_service.client import Record
     from trilith.worker.events_service.connection import EventsAddress
@@ -72,6 +73,30 @@ class Client:
             event_ts_us=event_ts_us,
             request_id=request_id,
             explore=explore,
+            timeout_s=timeout_s,
+        )
+
+    def recommend(
+        self,
+        context: Mapping[str, FeatureValue],
+        k: int = 10,
+        *,
+        where: Where | None = None,
+        exclude: FeatureValue = None,
+        include_had: bool = False,
+        event_ts_us: int | None = None,
+        request_id: str = "",
+        timeout_s: float | None = None,
+    ) -> Recommendation:
+        """The k best of all items; see serving.client.PredictClient.recommend."""
+        return self._predict.recommend(
+            context,
+            k,
+            where=where,
+            exclude=exclude,
+            include_had=include_had,
+            event_ts_us=event_ts_us,
+            request_id=request_id,
             timeout_s=timeout_s,
         )
 

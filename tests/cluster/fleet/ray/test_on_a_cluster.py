@@ -16,6 +16,7 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
+from tests.cluster import shop
 from tests.cluster.jobs import write_job
 from tests.cluster.tiers import WEEKLY, learn_base, write_weekly
 from tests.conditions import until
@@ -40,6 +41,7 @@ from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.resume import ResumeSpec
+from trilith.serving.client import PredictClient
 from trilith.worker.errors import UnusableDataError
 
 if TYPE_CHECKING:
@@ -182,6 +184,45 @@ def test_one_worker_and_one_shard_end_where_one_process_does(
         assert getattr(outcome.progress, name) == getattr(expected, name), name
     assert outcome.progress.finished
     assert not outcome.progress.stopped
+
+
+@pytest.mark.more
+def test_a_pytorch_module_learns_and_recommends_as_in_one_process(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    shutil.copy(REPOSITORY / "examples/rankers.py", tmp_path)
+    settings = {
+        "model": {"kind": "torch", "module": "rankers:Ranker", "arguments": {"item": "item"}},
+        "serve": {"listen": "127.0.0.1:0", "recommend": {"item": "item"}},
+        "cluster": {"staleness": 0},
+        "admin": {"listen": "127.0.0.1:0"},
+    }
+    here = shop.shop_job(tmp_path, **settings)
+    shop.train(here)
+    predictor, items = (
+        shop.stored(here).predictor(SystemClock()),
+        [{"item": f"i{n}"} for n in range(shop.ITEMS)],
+    )
+    expected = sorted(predictor.predict(shop.query(predictor, {"user": 1}, items)).probabilities)[
+        :-6:-1
+    ]
+    there = shop.shop_job(tmp_path, **settings, store={"url": "there"})
+    with on(
+        cluster, JobText.read(there, spread=Spread(shards=2, workers=1, replicas=1), serve=True)
+    ) as run:
+        until(lambda: run.follow(threading.Event(), lambda _: None).serving, "a replica is there")
+        with PredictClient(
+            run.follow(threading.Event(), lambda _: None).serving, timeout_s=PATIENCE_S
+        ) as client:
+            until(lambda: client.get_model().ready, "the replica is ready")
+            until(
+                lambda: (
+                    [*client.recommend({"user": 1}, 5, include_had=True).probabilities]
+                    == pytest.approx(expected, abs=1e-5)
+                ),
+                "it recommends the same",
+            )
+        run.finish()
 
 
 def test_data_that_cannot_be_learned_from_ends_the_job_and_leaves_nothing_behind(

@@ -1,0 +1,23 @@
+# A PyTorch module of one's own (rankers.py, beside this file) over what each reader cooked before,
+# and the best of all recipes. Needs the extra torch. The data is made up.
+#
+#   trilith serve examples/pytorch.yaml
+#   trilith recommend -t 127.0.0.1:8500 -x reader=anna,device=phone -k 3 -w "minutes<=30"
+job: recipes-pytorch
+
+source: {format: csv, path: data/recipes.csv, order_by: shown_at}
+event_time: {column: shown_at, unit: iso}
+label: {column: cooked}
+
+features:
+  - {name: reader, kind: categorical}
+  - {name: device, kind: categorical}
+  - {name: recipe, kind: categorical}
+  - {name: minutes, kind: numeric, attribute_of: recipe}
+  - {name: cooked_before, kind: history, of: recipe, by: reader, last: 5}
+
+model: {kind: torch, module: "rankers:Ranker", dim: 8, arguments: {item: recipe}}
+
+serve:
+  listen: 127.0.0.1:8500
+  recommend: {item: recipe}

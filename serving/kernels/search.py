@@ -1,0 +1,90 @@
+"""Going through everything: the rows of a table that have changed, and the items with the largest products."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from trilith.ps.arrays import F32, I64, U64, Bool, Int
+from trilith.ps.kernels.intrinsics import add_16_floats, copy_16_floats, load, store
+from trilith.ps.kernels.jit import inlined, kernel
+from trilith.serving.kernels.intrinsics import fence_acquire, load_acquire
+from trilith.serving.kernels.layout import PLACES, RowArrays, RowFormat, area_of, fid_in, slot_of
+
+# Items whose factors lie together, column by column.
+TILE = 64
+
+_SLOT_SHIFT = np.uint64(48)
+
+
+@kernel
+def changed_fids(
+    arrays: RowArrays, form: RowFormat, word: Int, slot: Int, seen: U64, out: U64
+) -> Int:
+    """Write the fids of a slot whose entries differ from those in `seen`, which takes them over; how many there are.
+
+    word: header[INDEX]. seen, out: one for each entry of that index. An entry that changes meanwhile is left for the next look.
+    """
+    area, found = area_of(arrays, word), np.int64(0)
+    for line in range(0, seen.shape[0], PLACES):
+        differ = np.uint64(0)
+        for at in range(PLACES):
+            differ |= load(arrays.entries, area + line + at) ^ load(seen, line + at)
+        if differ == 0:
+            continue
+        for at in range(line, line + PLACES):
+            entry = load_acquire(arrays.entries, area + at)
+            if entry == load(seen, at):
+                continue
+            fid = fid_in(arrays, form, slot_of(entry))
+            fence_acquire()
+            if load_acquire(arrays.entries, area + at) == entry:
+                store(seen, at, entry)
+                if slot_of(entry) != 0 and np.int64(fid >> _SLOT_SHIFT) == slot:
+                    store(out, found, fid)
+                    found += 1
+    return found
+
+
+@inlined
+def _replace_least(scores: F32, places: I64, score: np.float32, place: Int) -> None:
+    """In a heap whose least score is first."""
+    at, size = np.int64(0), scores.shape[0]
+    while 2 * at + 1 < size:
+        child = 2 * at + 1
+        if child + 1 < size and load(scores, child + 1) < load(scores, child):
+            child += 1
+        if load(scores, child) >= score:
+            break
+        store(scores, at, load(scores, child))
+        store(places, at, load(places, child))
+        at = child
+    store(scores, at, score)
+    store(places, at, place)
+
+
+@kernel
+def best_products(
+    tiles: F32, taste: F32, allowed: Bool, sums: F32, scores: F32, places: I64
+) -> None:
+    """Keep the allowed items with the largest worth + taste . vector, in no order.
+
+    tiles: float32[tiles, 1 + dim, TILE], flat: worth, then the vector. taste: float32[dim]. allowed: bool[tiles * TILE]. sums:
+    float32[TILE], scratch. scores: float32[k], all -inf at first. places: int64[k], left alone where there are fewer.
+    """
+    dim = taste.shape[0]
+    for first in range(0, allowed.shape[0], TILE):
+        at = first * (1 + dim)
+        for lane in range(0, TILE, 16):
+            copy_16_floats(sums, lane, tiles, at + lane)
+        for d in range(dim):
+            weight = load(taste, d)
+            for lane in range(0, TILE, 16):
+                add_16_floats(sums, lane, weight, tiles, at + (1 + d) * TILE + lane)
+        least, better = load(scores, 0), np.int32(0)
+        for i in range(TILE):
+            better += np.int32(load(sums, i) > least)
+        if better == 0:
+            continue
+        for i in range(TILE):
+            if load(sums, i) > load(scores, 0) and allowed[first + i]:
+                _replace_least(scores, places, load(sums, i), first + i)

@@ -1,0 +1,125 @@
+"""The catalog: factors and attributes of all items, laid out to be searched.
+
+One thread writes while others search, without a lock. A search may meet an item that is half written; it only makes a shortlist,
+of which the replica is asked everything again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.ps.initializers import Initializer
+from trilith.ps.optimizers import Sgd
+from trilith.ps.table.spec import TableSpec
+from trilith.serving.kernels.search import TILE, best_products
+from trilith.serving.row_store import RowChanges, TableStore
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from trilith.ps.arrays import F32, F64, I64, U64, Bool
+    from trilith.serving.recommend.factors import ItemFactors
+
+
+class Items(NamedTuple):
+    """Items by their place, in whole tiles. is_there: a place may be free. tiles: see serving.kernels.search."""
+
+    fids: U64
+    is_there: Bool
+    tiles: F32
+    attributes: Mapping[str, F64]
+
+    def factors(self, places: I64) -> F32:
+        """float32[n, 1 + dim]."""
+        return self.tiles[places // TILE, :, places % TILE]
+
+    def best(self, taste: F32, k: int, allowed: Bool) -> I64:
+        """The places of the k best of those allowed, best first: exactly."""
+        scores, places = np.full(k, -np.inf, np.float32), np.full(k, -1)
+        sums = np.empty(TILE, np.float32)
+        best_products(self.tiles.reshape(-1), taste, allowed, sums, scores, places)
+        places = places[np.argsort(-scores, kind="stable")]
+        return places[places >= 0]
+
+    def first(self, tiles: int) -> Items:
+        """Views of so many tiles."""
+        own = slice(tiles * TILE)
+        attributes = {name: values[own] for name, values in self.attributes.items()}
+        return Items(self.fids[own], self.is_there[own], self.tiles[:tiles], attributes)
+
+    def grown(self, tiles: int) -> Items:
+        """The same with room for so many tiles, which takes no memory before it is used."""
+        found = _no_items(tiles, self.tiles.shape[1], self.attributes)
+        old, new = ((*one[:3], *one.attributes.values()) for one in (self, found))
+        for before, after in zip(old, new, strict=True):
+            after[: len(before)] = before
+        return found
+
+
+def _no_items(tiles: int, width: int, attributes: Collection[str]) -> Items:
+    n = tiles * TILE
+    return Items(
+        np.zeros(n, np.uint64),
+        np.zeros(n, np.bool_),
+        np.zeros((tiles, width, TILE), np.float32),
+        {name: np.zeros(n) for name in attributes},
+    )
+
+
+class Catalog:
+    """items: all places that were ever used, for any thread. An item keeps its place until it is removed."""
+
+    def __init__(self, dim: int, attributes: Collection[str]) -> None:
+        self.items = self._room = _no_items(0, 1 + dim, attributes)
+        # By fid, the bits of 1 + its place.
+        self._places = TableStore(TableSpec("places", 1, Sgd(), Initializer(), ()), seed=0)
+        self._used = 0
+        self._free: list[int] = []
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def places(self, fids: U64) -> I64:
+        """Where items are; -1: nowhere."""
+        return self._places.read(fids)[0].reshape(-1).view(np.uint32).astype(np.int64) - 1
+
+    def put(self, fids: U64, found: ItemFactors) -> I64:
+        """Add or change items, each once; their places."""
+        places = self.places(fids)
+        new = places < 0
+        if count := int(new.sum()):
+            places[new] = self._take(count)
+            bits = (places[new] + 1).astype(np.uint32)
+            self._places.upsert(fids[new], bits.view(np.float32)[:, None], np.zeros_like(bits))
+        items = self.items
+        items.fids[places] = fids
+        items.tiles[places // TILE, :, places % TILE] = found.factors
+        for name, values in found.attributes.items():
+            items.attributes[name][places] = values
+        items.is_there[places] = True
+        return places
+
+    def remove(self, fids: U64) -> None:
+        """Remove items, each once; one that is not there is no error."""
+        places = self.places(fids)
+        places = places[places >= 0]
+        self.items.is_there[places] = False
+        self._places.remove(fids)
+        self._free += places.tolist()
+
+    def rehearse_changes(self) -> None:
+        """Have the kernel compiled by which changes are found, on a table that is small."""
+        RowChanges(self._places, 0).since_last()
+
+    def _take(self, count: int) -> I64:
+        """Free places, those that were used before first."""
+        again = self._free[-count:]
+        del self._free[-count:]
+        begin, self._used = self._used, self._used + count - len(again)
+        tiles = -(-self._used // TILE)
+        if tiles > len(self._room.tiles):
+            self._room = self.items.grown(2 * tiles)
+        self.items = self._room.first(tiles)
+        return np.append(np.array(again, np.int64), np.arange(begin, self._used))

@@ -1,0 +1,156 @@
+"""What factorises of any model: logit(context, item) = worth(item) + taste(context) . vector(item) + what no item changes.
+
+worth: what the item, its attributes and its statistics add to the logit for somebody of whom nothing is known. vector: the sum
+of their embeddings. taste: how much more the logit rises along each axis of an item's vector for this context than for that
+stranger. All is measured by forward(). For logistic regression and a factorisation machine the equation is exact, but for
+crosses and statistics of context and item; of layers it keeps the first order.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.assemble import select
+from trilith.model.batch import Batch, FidColumn, Lookup
+from trilith.model.features import Cross
+from trilith.model.features.memories import identities
+from trilith.model.fids import missing_fid, slot_prefix
+from trilith.model.lookup import LookupBuilder
+from trilith.model.models.derived import projection_of
+from trilith.model.platt import ScaledModel
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.model.batch import Inputs
+    from trilith.model.features import Feature, FeatureSpec
+    from trilith.ps.arrays import F32, F64, I64, U64, Bool
+    from trilith.serving.predictor import Predictor
+
+# How far along an axis taste is measured: about as far as learned vectors reach.
+_STEP = np.float32(0.25)
+
+
+class ItemFactors(NamedTuple):
+    """Of n items. factors: float32[n, 1 + dim], worth and vector. attributes: see attributes_in()."""
+
+    factors: F32
+    attributes: Mapping[str, F64]
+
+
+def attributes_of_items(spec: FeatureSpec) -> dict[str, Feature]:
+    """The features by which items can be filtered."""
+    own = (one for one in spec.features if one.attribute_of == spec.recommended)
+    return {one.name: one for one in own if not one.is_vector}
+
+
+def attributes_in(spec: FeatureSpec, batch: Batch) -> dict[str, F64]:
+    """Their values in a completed batch, float64[n] each: the 48 bits of an id, or the input of a number."""
+    spans = spec.layout.spans
+    return {
+        name: np.asarray(
+            batch.dense[:, spans[name].start]
+            if name in spans
+            else identities(batch.columns[name].fids),
+            np.float64,
+        )
+        for name in attributes_of_items(spec)
+    }
+
+
+class Factoriser:
+    """For one thread at a time. dim: of vectors."""
+
+    def __init__(self, predictor: Predictor) -> None:
+        model, spec = predictor.make_model(), predictor.spec
+        # Calibration changes no order within a segment, and would put worth and taste on two scales.
+        self._model = model.inner if isinstance(model, ScaledModel) else model
+        self._predictor, self._spec, self._layout = predictor, spec, spec.layout
+        self._lookups = LookupBuilder(spec.tables)
+        self._lead = model.leading_zeros
+        self.dim = model.row_width - self._lead
+        [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
+        own = {self.item.name, *(f.name for f in spec.features if f.attribute_of == self.item.name)}
+        own |= {f.name for f in spec.features if isinstance(f, Cross) and own.issuperset(f.of)}
+        counted = () if spec.statistics is None else spec.statistics.inputs
+        # Pairs as a stranger has them: unknown would be the middle, which says of a rare item that somebody loves it.
+        own |= {one.name for one in counted if not one.context}
+        self._own = own
+        self._own_inputs = np.array([f.name in own for f in spec.dense for _ in f.inputs], np.bool_)
+        self._unknown = spec.unknown_inputs
+
+    def of_items(self, fids: U64) -> ItemFactors:
+        """Raises NotReadyError."""
+        batch = self._completed(fids)
+        # One more, which is no item: what all logits share moves on between two calls.
+        is_item = np.arange(len(fids) + 1) < len(fids)
+        more = select(batch, np.arange(len(is_item)) * is_item)
+        inputs = self._inputs(more, item=is_item, context=np.zeros_like(is_item))
+        logits = self._logits(inputs)
+        factors = np.zeros((len(is_item), 1 + self.dim), np.float32)
+        factors[:, 0] = logits - logits[-1]
+        for field in self._layout.fields:
+            if field.name in self._own:
+                places = inputs.lookups[field.table].inverse[field.name]
+                factors[:, 1:] += inputs.rows[field.table].take(places, axis=0)[:, self._lead :]
+        for name in self._own.intersection(self._layout.vectors):
+            if (projection := inputs.dense.get(projection_of(name))) is not None:
+                factors[:, 1:] += inputs.batch.dense[:, self._layout.spans[name]] @ projection
+        return ItemFactors(factors[:-1], attributes_in(self._spec, batch))
+
+    def taste(self, context: Batch) -> F32:
+        """Of a completed example without an item, float32[dim]."""
+        dim, table = self.dim, self.item.table
+        if not dim:
+            return np.empty(0, np.float32)
+        # A step forward and back along each axis: with the context, and without.
+        each = np.arange(4 * dim)
+        inputs = self._inputs(select(context, each * 0), item=each < 0, context=each < 2 * dim)
+        steps = np.eye(dim, self._lead + dim, self._lead, np.float32) * _STEP
+        rows, lookup = inputs.rows[table], inputs.lookups[table]
+        inverse = {**lookup.inverse, self.item.name: len(rows) + each % (2 * dim)}
+        inputs = replace(
+            inputs,
+            lookups={**inputs.lookups, table: replace(lookup, inverse=inverse)},
+            rows={**inputs.rows, table: np.concatenate([rows, steps, -steps])},
+        )
+        forward, back, plain_forward, plain_back = self._logits(inputs).reshape(4, dim)
+        rise = (forward - back) - (plain_forward - plain_back)
+        return np.asarray(rise / (2 * _STEP), np.float32)
+
+    def _completed(self, fids: U64) -> Batch:
+        """Examples that name an item and nothing else, with what the stream knows of it."""
+        n = len(fids)
+        columns = {
+            field.name: FidColumn.empty(n)
+            if field.pooling
+            else FidColumn(np.full(n, missing_fid(slot_prefix(field.name, field.slot))))
+            for field in self._layout.fields
+        }
+        columns[self.item.name] = FidColumn(fids)
+        dense = np.tile(np.where(self._own_inputs, np.float32(np.nan), self._unknown), (n, 1))
+        return self._predictor.completed(Batch(n, columns, dense, np.zeros(n, np.int64)))
+
+    def _inputs(self, batch: Batch, *, item: Bool, context: Bool) -> Inputs:
+        """Where an example is to be without its item or its context, bool[n] each, their rows are zeros and numbers unknown."""
+        there = np.where(self._own_inputs, item[:, None], context[:, None])
+        batch = replace(batch, dense=np.where(there, batch.dense, self._unknown))
+        inputs, _ = self._predictor.inputs(batch, self._lookups)
+        lookups, rows = {}, {}
+        for table, lookup in inputs.lookups.items():
+            inverse: dict[str, I64] = {}
+            for name, places in lookup.inverse.items():
+                own, column = item if name in self._own else context, batch.columns[name]
+                own = own if column.offsets is None else np.repeat(own, column.lengths)
+                inverse[name] = np.where(own, places, len(lookup.fids))
+            lookups[table] = Lookup(lookup.fids, lookup.counts, inverse)
+            zeros = np.zeros((1, self._lead + self.dim), np.float32)
+            rows[table] = np.concatenate([inputs.rows[table], zeros])
+        return replace(inputs, lookups=lookups, rows=rows)
+
+    def _logits(self, inputs: Inputs) -> F32:
+        """Of the first label."""
+        return self._model.forward(inputs).reshape(inputs.batch.size, -1)[:, 0]

@@ -1,0 +1,165 @@
+"""Keeping a catalog as its replica is: new items first, then those that learned something, then all others in turn.
+
+It reads the replica's rows and is told nothing. So it is the same after a rollback or a resharding, and in a process that only maps
+the rows.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.errors import MissingExtraError
+from trilith.ps.features import NAMES
+from trilith.ps.name_codec import NAME_BYTES, are_cut
+from trilith.serving.recommend.approximate import Groups
+from trilith.serving.recommend.catalog import Catalog
+from trilith.serving.recommend.factors import Factoriser, attributes_of_items
+from trilith.serving.row_store import RowChanges
+
+if TYPE_CHECKING:
+    from trilith.ps.arrays import F32, U64, Bool
+    from trilith.serving.predictor import Predictor
+    from trilith.serving.row_store import RowReader
+
+logger = logging.getLogger(__name__)
+
+# Items of one step.
+_CHUNK = 1_024
+# Groups are found anew once the catalog has doubled, or each item has moved so often.
+_MOVES = 8
+
+
+def are_items(names: F32) -> Bool:
+    """Which rows of the table of names can be recommended: one that has expired reads as zeros, and one cut off names nothing."""
+    found: Bool = (names[:, 0] != 0) & ~are_cut(names)
+    return found
+
+
+class CatalogKeeper:
+    """One thread calls look() and the steps. Others read catalog, and groups where it is too large for an exact search."""
+
+    def __init__(self, predictor: Predictor, exact_up_to: int | None) -> None:
+        self._replica = predictor.replica
+        self._factoriser = Factoriser(predictor)
+        self._exact_up_to = exact_up_to
+        self.catalog = Catalog(self._factoriser.dim, attributes_of_items(predictor.spec))
+        self.groups: Groups | None = None
+        self._next_groups: Groups | None = None
+        self._moves = 0
+        self._watched: dict[RowReader, RowChanges] = {}
+        self._learned: object = None
+        self._new: deque[U64] = deque()
+        self._changed: deque[U64] = deque()
+        # By place, whether it is among those.
+        self._waits = np.zeros(0, np.bool_)
+        # The place whose turn is next, and how many have had none since the model last changed.
+        self._hand = self._stale = 0
+        self._has_warned = False
+
+    def look(self) -> None:
+        """Find out what has changed in the replica."""
+        item, catalog = self._factoriser.item, self.catalog
+        readers = [*self._replica.readers(NAMES), *self._replica.readers(item.table)]
+        self._watched = {
+            one: self._watched.get(one) or RowChanges(one, item.slot) for one in readers
+        }
+        fids = np.sort(np.concatenate([one.since_last() for one in self._watched.values()]))
+        fids = np.delete(fids, np.flatnonzero(fids[1:] == fids[:-1]))
+        places, size = catalog.places(fids), len(catalog.items.fids)
+        if len(self._waits) < size:
+            self._waits = np.append(self._waits, np.zeros(size, np.bool_))
+        # The latest first: after a base, everything has changed.
+        self._new.extendleft(_chunks(fids[places < 0]))
+        changed = np.sort(places[places >= 0])
+        changed = changed[~self._waits[changed]]
+        self._waits[changed] = True
+        self._changed.extendleft(_chunks(catalog.items.fids[changed]))
+        learned = (
+            self._replica.version().newest_event_ts_us,
+            [(id(one), one.writes) for one in readers],
+        )
+        if learned != self._learned:
+            self._learned, self._stale = learned, size
+
+    def forget(self) -> None:
+        """Have the next look() find everything again."""
+        self._watched = {}
+        self._new.clear()
+
+    @property
+    def has_all(self) -> bool:
+        """Whether the catalog has every item that look() has found."""
+        return not self._new
+
+    def catch_up(self) -> bool:
+        """Take a step with what look() has found; False: nothing was left."""
+        if self._new:
+            self._refresh(self._new.popleft())
+        elif self._changed:
+            self._refresh(self._changed.popleft())
+        else:
+            return False
+        return True
+
+    def sweep(self) -> bool:
+        """Take a step through all items: layers, attributes and the clock move without their rows. False: all are current."""
+        items = self.catalog.items
+        if self._stale <= 0:
+            return False
+        own = slice(self._hand, min(self._hand + _CHUNK, len(items.fids)))
+        self._hand, self._stale = own.stop % len(items.fids), self._stale - (own.stop - own.start)
+        self._refresh(items.fids[own][items.is_there[own]])
+        return True
+
+    def regroup(self) -> bool:
+        """Take a step towards new groups, beside those in use; False: none are due."""
+        items, groups = self.catalog.items, self.groups
+        if (
+            self._exact_up_to is None
+            or len(self.catalog) <= self._exact_up_to
+            or not self._factoriser.dim
+        ):
+            self.groups = self._next_groups = None
+            return False
+        if self._next_groups is None:
+            size = len(items.fids)
+            if groups is not None and size < 2 * groups.began_with and self._moves < _MOVES * size:
+                return False
+            try:
+                self._next_groups, self._moves = Groups(items), 0
+            except MissingExtraError as error:
+                logger.warning("all %d items are searched for each request: %s", size, error)
+                self._exact_up_to = None
+        elif self._next_groups.extend(items, 16 * _CHUNK):
+            self.groups, self._next_groups = self._next_groups, None
+        return True
+
+    def _refresh(self, fids: U64) -> None:
+        places = self.catalog.places(fids)
+        self._waits[places[(places >= 0) & (places < len(self._waits))]] = False
+        names = self._replica.read({NAMES: fids}).rows[NAMES]
+        if not self._has_warned and are_cut(names).any():
+            self._has_warned = True
+            logger.warning(
+                "items whose ids have %d bytes or more are never recommended; give them shorter ones",
+                NAME_BYTES,
+            )
+        there = are_items(names)
+        self.catalog.remove(fids[~there])
+        if not there.any():
+            return
+        places = self.catalog.put(fids[there], self._factoriser.of_items(fids[there]))
+        self._moves += len(places)
+        for groups in (self.groups, self._next_groups):
+            if groups is not None:
+                groups.update(self.catalog.items, places)
+        if self.groups is not None:
+            self.groups.extend(self.catalog.items, 2 * _CHUNK)
+
+
+def _chunks(fids: U64) -> list[U64]:
+    return [fids[at : at + _CHUNK] for at in range(0, len(fids), _CHUNK)]

@@ -1,0 +1,233 @@
+"""The best items for a context: a shortlist from the catalog, checked against the replica, and ordered by the whole model."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import weakref
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.assemble import select
+from trilith.model.fids import slot_prefix
+from trilith.ps.features import NAMES
+from trilith.ps.name_codec import decoded_names
+from trilith.serving.errors import BadRequestError, FeatureValueError, NotReadyError
+from trilith.serving.recommend.catalog import Catalog
+from trilith.serving.recommend.factors import Factoriser, attributes_in, attributes_of_items
+from trilith.serving.recommend.filters import filters_of, passes, values_of
+from trilith.serving.recommend.keeper import CatalogKeeper, are_items
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.model.batch import Batch
+    from trilith.ps.arrays import F32, I64, U64
+    from trilith.ps.clock import Clock
+    from trilith.serving import predict_pb2 as pb
+    from trilith.serving.config import RecommendSettings
+    from trilith.serving.prediction import Prediction
+    from trilith.serving.predictor import Predictor
+    from trilith.serving.query import Query
+    from trilith.serving.recommend.filters import Filter
+
+logger = logging.getLogger(__name__)
+
+DEFAULT_K = 10
+# See RecommendSettings.shortlist.
+_LISTED, _LISTED_COUNTED = 500, 2_000
+# Of a round of keeping: the pause after it, and how long it may catch up, regroup and sweep. A sweep takes a tenth of a core.
+_PAUSE_S, _CATCH_UP_S, _REGROUP_S, _SWEEP_S = 0.05, 0.25, 0.1, 0.005
+_AFTER_FAILURE_S = 5.0
+# How many more are asked of an approximate search that filters thin out.
+_SPARE = 8
+
+
+class Best(NamedTuple):
+    """items: best first. query, prediction: of these, as if Predict had been asked. among: how many items there are."""
+
+    items: list[str]
+    query: Query
+    prediction: Prediction
+    among: int
+
+
+class Recommender:
+    """For any thread. One of its own keeps the catalog, from start() until close(), or until nobody has this any more."""
+
+    def __init__(
+        self, predictor: Predictor, settings: RecommendSettings, clock: Clock, most: int
+    ) -> None:
+        """most: candidates that the model may be asked about at once."""
+        self._predictor, self._clock, self._most = predictor, clock, most
+        self._spec = spec = predictor.spec
+        self._listed = settings.shortlist or (
+            _LISTED if spec.statistics is None else _LISTED_COUNTED
+        )
+        self._factoriser = Factoriser(predictor)
+        self.keeper = CatalogKeeper(predictor, settings.exact_up_to)
+        [self._item] = (one for one in spec.with_fids if one.name == spec.recommended)
+        own = (one for one in spec.features if self._item.name in (one.name, one.attribute_of))
+        self._of_items = {column for one in own for column in one.columns}
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._loaded, self._closed = threading.Event(), threading.Event()
+        weakref.finalize(self, self._closed.set)
+
+    def start(self) -> None:
+        """Idempotent."""
+        with self._lock:
+            if self._thread is None:
+                given = self.keeper, self._clock, self._loaded, self._closed
+                self._thread = threading.Thread(
+                    target=_keep, args=given, name="catalog", daemon=True
+                )
+                self._thread.start()
+
+    def close(self) -> None:
+        self._closed.set()
+        if self._thread is not None:
+            self._thread.join(_AFTER_FAILURE_S)
+
+    def wait_loaded(self, timeout_s: float) -> None:
+        """Raises NotReadyError unless the catalog has had all items by then."""
+        if self._predictor.replica.ready:
+            self.start()
+        if not self._loaded.wait(timeout_s):
+            raise NotReadyError(
+                f"this server is still reading its items, and has {len(self.keeper.catalog):,}; try again soon"
+            )
+
+    def rehearse(self) -> None:
+        """Call each kernel once, so that nobody waits for the compiler."""
+        other, fids = (
+            Catalog(self._factoriser.dim, attributes_of_items(self._spec)),
+            self._fids(["0"]),
+        )
+        with self._lock:
+            other.put(fids, self._factoriser.of_items(fids))
+        items = other.items
+        items.best(np.zeros(self._factoriser.dim, np.float32), 1, items.is_there)
+        other.rehearse_changes()
+
+    def recommend(self, request: pb.RecommendRequest, context: Query) -> Best:
+        """context: the request's, with one candidate that says nothing. Raises BadRequestError, and as Predictor.predict does."""
+        k = request.k or min(DEFAULT_K, self._most)
+        if k > self._most:
+            raise BadRequestError(
+                f"k is {k}; this server takes {self._most} at most (serve.max_candidates)"
+            )
+        if len(request.exclude) > self._most:
+            raise BadRequestError(
+                f"{len(request.exclude)} items are excluded; this server takes {self._most} at most (serve.max_candidates)"
+            )
+        for column in self._of_items.intersection(request.context):
+            raise FeatureValueError(column, "belongs to the items; leave it out of the context")
+        filters, batch = filters_of(request.where, self._spec), self._predictor.batch_of(context)
+        had = (
+            []
+            if request.include_had
+            else [
+                batch.columns[one.name].fids
+                for one in self._spec.with_fids
+                if one.target == self._item.name
+            ]
+        )
+        excluded = np.concatenate([self._fids(request.exclude), *had])
+        with self._lock:
+            taste = self._factoriser.taste(batch)
+        wanted = min(max(self._listed, 2 * k), self._most)
+        while True:
+            fids, names = self._shortlist(taste, wanted, filters, excluded)
+            if not names:
+                return self._best([], context, batch, np.empty(0, np.int64), k)
+            query = self._query(context, names)
+            listed = self._predictor.batch_of(query)
+            # The catalog may be a moment behind.
+            there = passes(
+                filters, attributes_in(self._spec, listed), np.ones(len(names), np.bool_)
+            )
+            if there.sum() >= k or there.all() or len(excluded) > _SPARE * self._most:
+                return self._best(names, query, listed, np.flatnonzero(there), k)
+            excluded = np.append(excluded, fids[~there])
+
+    def _shortlist(
+        self, taste: F32, wanted: int, filters: Sequence[Filter], excluded: U64
+    ) -> tuple[U64, list[str]]:
+        """The best items by what factorises, of those that the replica has now, and their names."""
+        asked = wanted + wanted // 8 + len(excluded)
+        while True:
+            found = self._search(taste, asked, filters)
+            # An item that went and came back meanwhile has had two places.
+            fids = found[np.sort(np.unique(found, return_index=True)[1])]
+            names = self._predictor.weights.read({NAMES: fids}).rows[NAMES]
+            there = np.flatnonzero(are_items(names) & ~np.isin(fids, excluded))[:wanted]
+            if len(there) == wanted or len(found) < asked:
+                return fids[there], decoded_names(names[there])
+            asked *= 4
+
+    def _search(self, taste: F32, k: int, filters: Sequence[Filter]) -> U64:
+        """Fewer than k only where there are no more."""
+        groups = self.keeper.groups
+        if groups is not None:
+            places = groups.best(taste, k * (_SPARE if filters else 2))
+            items = self.keeper.catalog.items
+            attributes = {one.feature: items.attributes[one.feature][places] for one in filters}
+            places = places[passes(filters, attributes, items.is_there[places])]
+            if len(places) >= k:
+                return items.fids[places[:k]]
+        items = self.keeper.catalog.items
+        return items.fids[items.best(taste, k, passes(filters, items.attributes, items.is_there))]
+
+    def _fids(self, names: Sequence[str]) -> U64:
+        found = values_of(self._item, names, self._spec).astype(np.uint64)
+        return found | slot_prefix(self._item.name, self._item.slot)
+
+    def _query(self, context: Query, names: list[str]) -> Query:
+        [column] = self._item.columns
+        candidates = pa.RecordBatch.from_pydict({column: pa.array(names, pa.string())})
+        return replace(
+            context, candidates=candidates, context=context.context.drop_columns([column])
+        )
+
+    def _best(self, names: list[str], query: Query, batch: Batch, allowed: I64, k: int) -> Best:
+        found = self._predictor.predict_batch(batch)
+        best = allowed[np.argsort(-found.probabilities[allowed], kind="stable")[:k]]
+        heads = {name: scores[best] for name, scores in found.heads.items()}
+        found = replace(found, probabilities=found.probabilities[best], heads=heads)
+        return Best(
+            [names[at] for at in best.tolist()],
+            replace(query, candidates=query.candidates.take(best)),
+            self._predictor.with_known(found, select(batch, best)),
+            len(self.keeper.catalog),
+        )
+
+
+def _keep(
+    keeper: CatalogKeeper, clock: Clock, loaded: threading.Event, closed: threading.Event
+) -> None:
+    def repeat(step: Callable[[], bool], longest_s: float) -> bool:
+        """Whether there is more to do."""
+        until_s = clock.monotonic_s() + longest_s
+        while not closed.is_set() and step():
+            if clock.monotonic_s() > until_s:
+                return True
+        return False
+
+    pause_s = 0.0
+    while not closed.wait(pause_s):
+        try:
+            keeper.look()
+            is_behind = repeat(keeper.catch_up, _CATCH_UP_S)
+            if keeper.has_all:
+                loaded.set()
+                repeat(keeper.regroup, _REGROUP_S)
+                repeat(keeper.sweep, _SWEEP_S)
+            pause_s = 0.0 if is_behind else _PAUSE_S
+        except Exception:
+            logger.exception("the catalog of items cannot be kept current; it is read again")
+            keeper.forget()
+            pause_s = _AFTER_FAILURE_S
