@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import time
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -31,18 +32,27 @@ def is_installed() -> bool:
 
 
 class TorchDeepFm:
-    """One model, learned in one thread. dim, hidden: as in DeepFm."""
+    """One model. dim, hidden: as in DeepFm. bags: whether its rows are an EmbeddingBag, with a bag for each id."""
 
     def __init__(
-        self, categories: Sequence[str], numbers: Sequence[str], dim: int, hidden: Sequence[int]
+        self,
+        categories: Sequence[str],
+        numbers: Sequence[str],
+        dim: int,
+        hidden: Sequence[int],
+        threads: int = 1,
+        *,
+        bags: bool = False,
     ) -> None:
         self._torch: Any = importlib.import_module("torch")
         torch, nn = self._torch, self._torch.nn
-        torch.set_num_threads(1)
+        torch.set_num_threads(threads)
         torch.manual_seed(0)
         torch.sparse.check_sparse_tensor_invariants.disable()
         self._categories, self._numbers = list(categories), list(numbers)
-        self._rows = nn.Embedding(ROWS, 1 + dim, sparse=True)
+        self._rows = (partial(nn.EmbeddingBag, mode="sum") if bags else nn.Embedding)(
+            ROWS, 1 + dim, sparse=True
+        )
         nn.init.normal_(self._rows.weight, 0.0, 0.01)
         with torch.no_grad():
             self._rows.weight[:, 0] = 0
@@ -88,7 +98,7 @@ class TorchDeepFm:
         return float(loss.detach())
 
     def _forward(self, ids: Any, x: Any) -> Any:
-        rows = self._rows(ids)
+        rows = self._rows(ids.reshape(-1, 1)).view(*ids.shape, -1)
         weights, vectors = rows[:, :, 0], rows[:, :, 1:]
         sums = vectors.sum(1)
         pairs = 0.5 * ((sums * sums).sum(1) - (vectors * vectors).sum((1, 2)))

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 # Two-sided 95 % of Student's t, by degrees of freedom from 1 on.
 _T = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23, 2.20, 2.18, 2.16, 2.14, 2.13)
@@ -72,3 +72,28 @@ def save(out: Path, name: str, figure: Any, figures: object) -> None:
     figure.savefig(out / f"{name}.png", dpi=130)
     (out / f"{name}.json").write_text(json.dumps(figures, indent=2) + "\n")
     print(f"plot: {out / name}.png")
+
+
+def report_gains(
+    out: Path, name: str, metric: str, found: Mapping[str, Mapping[str, Sequence[float]]]
+) -> None:
+    """Show and plot what variants gain over the first of them. found: by stream and variant, a figure for each seed."""
+    from matplotlib.figure import Figure
+
+    rows, gains = [], {}
+    for stream, variants in found.items():
+        (first, base), *others = variants.items()
+        rows.append((stream, first, mean_of(base), ""))
+        for variant, own in others:
+            gain = mean_of([a - b for a, b in zip(own, base, strict=True)])
+            gains[f"{stream}: {variant}"] = gain
+            rows.append((stream, variant, mean_of(own), str(gain)))
+    show(("stream", "variant", metric, "gain"), rows)
+    figure = Figure(figsize=(7, 1 + 0.35 * len(gains)), layout="constrained")
+    axes = figure.subplots()
+    values, margins = zip(*gains.values(), strict=True)
+    axes.barh([*gains], values, xerr=margins)
+    axes.axvline(0, color="black", linewidth=0.8)
+    axes.invert_yaxis()
+    axes.set_xlabel(f"{metric} gained, with 95 % interval")
+    save(out, name, figure, found)

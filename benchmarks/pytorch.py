@@ -1,0 +1,161 @@
+"""A PyTorch module from a job file, against the same DeepFM built in and in plain PyTorch.
+
+    python -m benchmarks.pytorch [--quick] [--json FILE]         (needs the extra torch)
+
+26 categories of dim 16, 13 numbers, MLP 256-128, AdaGrad for rows and Adam for layers. Ours are whole jobs whose ids come and expire;
+plain PyTorch has a table of fixed size in memory, and counts with the faster of nn.EmbeddingBag and nn.Embedding, both sparse.
+"""
+
+from __future__ import annotations
+
+import os
+
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
+import json
+import tempfile
+import time
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from benchmarks.harness import finish, median, parse_options, say, seconds
+from benchmarks.torch_deepfm import TorchDeepFm
+from benchmarks.train import CATEGORIES, DIM, HIDDEN, NUMBERS, write_log
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.cluster.job import parse_job, resolve
+from trilith.cluster.warmup import warm_up
+from trilith.model.batch import Inputs
+from trilith.model.lookup import LookupBuilder
+from trilith.model.model import prepare_to_serve
+from trilith.ps.clock import SystemClock
+from trilith.ps.machine import processors
+from trilith.ps.shard import Shard
+
+if TYPE_CHECKING:
+    from benchmarks.harness import Figures
+    from trilith.cluster.plan import Plan
+
+EXAMPLES = Path(__file__).parents[1] / "examples"
+BUILT_IN = {"kind": "deepfm", "dim": DIM, "hidden": HIDDEN}
+MODULE = {"kind": "torch", "module": "rankers:DeepFm", "dim": DIM, "arguments": {"hidden": HIDDEN}}
+POINTS, CANDIDATES = 4, 100
+
+
+def plan_of(arrow: Path, records: int, batch_size: int, model: dict[str, Any]) -> Plan:
+    """The stream lasts 100 seconds, and an id stays for 25."""
+    features: list[Any] = [
+        {"name": name, "kind": "categorical", "ttl": "25s"} for name in CATEGORIES
+    ]
+    features += [
+        {"name": name, "kind": "numeric", "transform": "log1p", "scale": 1} for name in NUMBERS
+    ]
+    job = {
+        "job": "pytorch",
+        "source": {"format": "arrow", "path": str(arrow)},
+        "event_time": {"records_per_s": records / 100},
+        "label": {"column": "click"},
+        "features": features,
+        "model": model,
+        "tables": {"default": {"optimizer": {"kind": "adagrad", "learning_rate": 0.05}}},
+        "dense": {"optimizer": {"kind": "adam", "learning_rate": 1e-3}},
+        "train": {"batch_size": batch_size, "grain": "batch"},
+        "admin": None,
+    }
+    return resolve(parse_job(json.dumps(job), folder=EXAMPLES))
+
+
+def learned(plan: Plan) -> tuple[float, Any, int]:
+    """Seconds, the log loss of each quarter of the stream, and how many rows expired."""
+    warm_up(plan, duty="training")
+    seen: list[Any] = []
+    with LocalRun(
+        plan,
+        clock=SystemClock(),
+        serve=False,
+        on_batch=lambda _, batch, found: seen.append((batch.labels, found)),
+    ) as run:
+        began_s = time.perf_counter()
+        done = run.run()
+        elapsed_s = time.perf_counter() - began_s
+    labels, found = np.concatenate(seen, axis=1)
+    losses = -np.log(np.where(labels > 0, found, 1 - found))
+    return (
+        elapsed_s,
+        np.array([one.mean() for one in np.array_split(losses, POINTS)]),
+        done.rows_expired,
+    )
+
+
+def compare_learning(arrow: Path, records: int, batch_size: int, rounds: int) -> Figures:
+    """In turn, on one thread and on all."""
+    job = partial(plan_of, arrow, records, batch_size)
+    built_in_s, expected, _ = learned(job(BUILT_IN))
+    figures: Figures = {}
+    for name, threads in (("one_thread", 1), ("all_cores", None)):
+        ratios = []
+        for _ in range(rounds):
+            plain_s = min(
+                TorchDeepFm(
+                    CATEGORIES, NUMBERS, DIM, HIDDEN, threads or processors(), bags=bags
+                ).run(arrow, records, batch_size)[0]
+                for bags in (True, False)
+            )
+            own_s, curve, expired = learned(job({**MODULE, "threads": threads}))
+            ratios.append(plain_s / own_s)
+            say(
+                f"batches of {batch_size:,}, {name}: module {records / own_s:,.0f}, plain {records / plain_s:,.0f}, built in "
+                f"{records / built_in_s:,.0f} examples/s; {expired:,} rows expired"
+            )
+        figures[f"module_vs_plain_{batch_size}_{name}"] = median(ratios)
+    say(f"log loss by quarter: module {curve.round(4)}, built in {expected.round(4)}")
+    return figures | {f"log_loss_apart_{batch_size}": float(np.abs(curve - expected).max())}
+
+
+def compare_answers(arrow: Path) -> Figures:
+    """The forward pass of 100 candidates, from their rows on."""
+    with pa.memory_map(str(arrow)) as file:
+        columns = pa.ipc.open_file(file).get_batch(0).slice(0, CANDIDATES)
+    passes = {}
+    for name, options in (
+        ("onnx", MODULE),
+        ("torch", {**MODULE, "served_by": "torch"}),
+        ("built_in", BUILT_IN),
+    ):
+        plan = plan_of(arrow, CANDIDATES, CANDIDATES, options)
+        model, shard = plan.make_model(), Shard(plan.shards[0])
+        say(f"{name}: ready to serve after {seconds(prepare_to_serve, model):.1f} s")
+        batch = replace(
+            plan.examples.assemble(columns, np.zeros(CANDIDATES, np.int64)).batch, labels=None
+        )
+        lookups = LookupBuilder(plan.examples.features.tables).build(batch)
+        rows = shard.pull({table: one.fids for table, one in lookups.items()})
+        passes[name] = partial(model.forward, Inputs(batch, lookups, rows, shard.pull_dense()))
+    rounds = [
+        {name: median([seconds(one) for _ in range(100)]) for name, one in passes.items()}
+        for _ in range(9)
+    ]
+    return {
+        f"onnx_vs_{other}": median([one[other] / one["onnx"] for one in rounds])
+        for other in ("torch", "built_in")
+    }
+
+
+def main() -> None:
+    """Run it."""
+    options = parse_options(str(__doc__).splitlines()[0], ("torch", "onnxscript"))
+    records, rounds = (60_000, 1) if options.quick else (200_000, 3)
+    with tempfile.TemporaryDirectory(prefix="trilith-bench-") as folder:
+        arrow, _ = write_log(Path(folder), records)
+        figures = compare_answers(arrow)
+        for batch_size in (256, 4_096):
+            figures |= compare_learning(arrow, records, batch_size, rounds)
+    finish(options, figures)
+
+
+if __name__ == "__main__":
+    main()

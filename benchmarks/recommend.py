@@ -1,0 +1,256 @@
+"""The best 100 of 100 k, 1 M and 10 M items of dim 16: the search against those of Faiss, and whole answers while items change.
+
+    python -m benchmarks.recommend [--quick] [--json FILE]       (needs the extra search, and 8 GB)
+
+Vectors are drawn from a normal distribution, which has no clusters for an index to find. Searches have one thread and one query at a
+time. Answers are those of a factorisation machine, from the request's message to the answer's, without gRPC.
+"""
+
+from __future__ import annotations
+
+import os
+
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
+import importlib
+import json
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from benchmarks.harness import finish, median, parse_options, say, seconds
+from trilith.cluster.job import parse_job, resolve
+from trilith.cluster.job.open_source import NoSource
+from trilith.ps.block.block import TableDelta
+from trilith.ps.clock import SystemClock
+from trilith.ps.features import ATTRIBUTES, NAMES
+from trilith.ps.name_codec import encoded_names
+from trilith.ps.shard import Shard
+from trilith.ps.switching import SWITCH_INTERVAL_S
+from trilith.serving.answers import ModelAnswers
+from trilith.serving.metrics import ServingMetrics
+from trilith.serving.predictor import Predictor
+from trilith.serving.recommend.approximate import Groups
+from trilith.serving.recommend.catalog import Catalog
+from trilith.serving.recommend.factors import ItemFactors
+from trilith.serving.recommend.messages import recommend_request
+from trilith.serving.served_blocks import replica_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from benchmarks.harness import Figures
+    from trilith.ps.arrays import F32, I64, U64
+
+DIM, K, USERS, BRANDS = 16, 100, 1_000, 10
+CHANGES_PER_S, SYNC_S = 10_000, 0.25
+# A graph of more takes minutes to build.
+MOST_IN_GRAPH = 100_000
+_AT_ONCE = 250_000
+
+
+def compare_searches(n: int) -> Figures:
+    """Each search with its share of the true best."""
+    faiss: Any = importlib.import_module("faiss")
+    faiss.omp_set_num_threads(1)
+    rng, catalog, flat = np.random.default_rng(1), Catalog(DIM, ()), faiss.IndexFlatIP(1 + DIM)
+    factors = rng.standard_normal((n, 1 + DIM), np.float32)
+    catalog.put(np.arange(n, dtype=np.uint64), ItemFactors(factors, {}))
+    flat.add(factors)
+    items = catalog.items
+    groups = Groups(items)
+    say(f"{n:,} items: grouped in {seconds(groups.extend, items, len(items.fids)):.1f} s")
+    searches: dict[str, Callable[[F32], Any]] = {
+        "faiss_flat": lambda query: flat.search(query[None], K)[1][0],
+        "exact": lambda query: items.best(query[1:], K, items.is_there),
+        "faiss_ivf": lambda query: groups.best(query[1:], K),
+    }
+    if n <= MOST_IN_GRAPH:
+        graph = faiss.IndexHNSWFlat(1 + DIM, 16, faiss.METRIC_INNER_PRODUCT)
+        graph.hnsw.efSearch = 2 * K
+        say(f"  a graph is built in {seconds(graph.add, factors):.1f} s")
+        searches["faiss_hnsw"] = lambda query: graph.search(query[None], K)[1][0]
+    queries = rng.standard_normal((30, 1 + DIM), np.float32)
+    queries[:, 0] = 1
+    truth, figures = [*map(searches["faiss_flat"], queries)], {}
+    for name, search in searches.items():
+        found = [np.isin(best, search(query)) for query, best in zip(queries, truth, strict=True)]
+        figures[f"{name}_recall_{n}"] = float(np.mean(found))
+        figures[f"{name}_ms_{n}"] = 1e3 * median([seconds(search, query) for query in queries])
+    return figures | {
+        f"exact_vs_flat_{n}": figures[f"faiss_flat_ms_{n}"] / figures[f"exact_ms_{n}"]
+    }
+
+
+class Shop:
+    """A replica with n items, which is given made-up blocks. Each moves event time on by a second; seen_s: of each item."""
+
+    def __init__(self, n: int, ttl_s: int, shortlist: int) -> None:
+        job = {
+            "job": "shop",
+            "source": {"format": "synthetic"},
+            "features": [
+                {"name": "user", "kind": "categorical"},
+                {"name": "item", "kind": "categorical", "ttl": f"{ttl_s}s"},
+                {"name": "brand", "kind": "categorical", "attribute_of": "item"},
+            ],
+            "model": {"kind": "fm", "dim": DIM},
+            "serve": {"recommend": {"item": "item", "shortlist": shortlist}},
+        }
+        plan, clock = resolve(parse_job(json.dumps(job)), source=NoSource()), SystemClock()
+        self._examples, self._shard, self._rng = (
+            plan.examples,
+            Shard(plan.shards[0]),
+            np.random.default_rng(2),
+        )
+        self._replica = replica_of(plan.shards, clock)
+        self._writing = threading.Lock()
+        self.n, self.now_s, self.seen_s = n, 1, np.zeros(2 * n, np.int64)
+        self._apply(
+            {"default": (np.arange(USERS, dtype=np.uint64) | np.uint64(1 << 48), self._rows(USERS))}
+        )
+        for begin in range(0, n, _AT_ONCE):
+            self.show(np.arange(begin, min(begin + _AT_ONCE, n)))
+        predictor = Predictor(plan.examples.features, plan.make_model, self._replica, clock)
+        self._answers = ModelAnswers(
+            predictor, ServingMetrics(self._replica), clock, 10_000, recommend=plan.serve.recommend
+        )
+        self._answers.rehearse()
+        self.loaded_s = seconds(self._answers.open, wait=True)
+        recommender: Any = self._answers.recommender
+        settings: Any = plan.serve.recommend
+        _wait_for(lambda: n <= settings.exact_up_to or recommender.keeper.groups is not None)
+
+    def show(self, items: I64, worth: float = 0.0) -> None:
+        """Give items new rows. The brand of each is its last digit."""
+        with self._writing:
+            columns: Any = {
+                "user": items * 0,
+                "item": items,
+                "brand": items % BRANDS,
+                "click": items * 0,
+            }
+            batch = self._examples.assemble(pa.record_batch(columns), items * 0).batch
+            [memory], fids, rows = (
+                self._examples.features.memories,
+                batch.columns["item"].fids,
+                self._rows(len(items)),
+            )
+            kept = memory.complete(
+                batch, np.array([0, len(items)]), lambda ids: np.zeros((len(ids), 3), np.float32)
+            )
+            rows[:, 0] += worth
+            self.seen_s[items] = self.now_s + 1
+            names = encoded_names(items.astype("S48"))
+            self._apply(
+                {ATTRIBUTES: (kept.fids, kept.noted), NAMES: (fids, names), "default": (fids, rows)}
+            )
+
+    def best(self, user: int, k: int, **where: Any) -> I64:
+        request = recommend_request({"user": user % USERS}, k, where, None)
+        return np.array(self._answers.recommend(request, self).items, np.int64)
+
+    @contextmanager
+    def changing(self) -> Iterator[None]:
+        """Items change meanwhile; afterwards it answers no more."""
+        done, rng = threading.Event(), np.random.default_rng(3)
+
+        def change() -> None:
+            due_s = time.monotonic()
+            while not done.wait(max(due_s - time.monotonic(), 0)):
+                self.show(rng.choice(self.n, round(CHANGES_PER_S * SYNC_S), replace=False))
+                due_s += SYNC_S
+
+        with ThreadPoolExecutor(1) as threads:
+            changes = threads.submit(change)
+            try:
+                yield
+            finally:
+                done.set()
+                self._answers.close()
+            changes.result()
+
+    def is_active(self) -> bool:
+        """As a caller."""
+        return True
+
+    def time_remaining(self) -> None:
+        """As a caller."""
+
+    def _rows(self, n: int) -> F32:
+        return self._rng.standard_normal((n, 1 + DIM), np.float32) * np.float32(0.2)
+
+    def _apply(self, rows: dict[str, tuple[U64, F32]]) -> None:
+        now_s = self.now_s + 1
+        tables = {
+            name: TableDelta(fids, np.full(len(fids), now_s, np.uint32), own, own[:, :0], fids[:0])
+            for name, (fids, own) in rows.items()
+        }
+        self._replica.apply(
+            replace(self._shard.seal(0), tables=tables, event_ts_us=now_s * 1_000_000)
+        )
+        self.now_s = now_s
+
+
+def _wait_for(is_so: Callable[[], bool]) -> None:
+    until_s = time.monotonic() + 300
+    while not is_so():
+        if time.monotonic() > until_s:
+            sys.exit("the catalog did not follow its replica within five minutes")
+        time.sleep(0.002)
+
+
+def answer_while_changing(n: int, answers: int) -> Figures:
+    """Latency, and how long after its block a new item that beats all others is answered."""
+    shop = Shop(n, ttl_s=86_400, shortlist=500)
+    say(f"{n:,} items: read by a server in {shop.loaded_s:.1f} s")
+
+    def arrive(item: int) -> None:
+        shop.show(np.array([item]), worth=5.0)
+        _wait_for(lambda: item in shop.best(0, K))
+
+    with shop.changing():
+        each_ms = [1e3 * seconds(shop.best, user, K) for user in range(answers)]
+        fresh_s = [seconds(arrive, item) for item in range(n, n + 9)]
+    return {
+        f"answer_p50_ms_{n}": median(each_ms),
+        f"answer_p99_ms_{n}": float(np.quantile(each_ms, 0.99)),
+        f"new_item_s_{n}": median(fresh_s),
+    }
+
+
+def count_wrong(answers: int) -> Figures:
+    """Of 20,000 items about half have expired at any time, others four times a second."""
+    ttl_s, expired, filtered, returned = 4, 0, 0, 0
+    shop = Shop(20_000, ttl_s, shortlist=20)
+    with shop.changing():
+        for number in range(answers):
+            brands, asked_s = [number % BRANDS, number % 7], shop.now_s
+            found = shop.best(number, 10, brand=brands)
+            expired += int((shop.seen_s[found] + ttl_s < asked_s).sum())
+            filtered += int((~np.isin(found % BRANDS, brands)).sum())
+            returned += len(found)
+            if (number + 1) % 10_000 == 0:
+                say(f"{number + 1:,} of {answers:,} answers checked")
+    return {"items_returned": returned, "expired_returned": expired, "filtered_returned": filtered}
+
+
+def main() -> None:
+    """Run it."""
+    options = parse_options(str(__doc__).splitlines()[0], ("faiss",))
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    figures: Figures = {}
+    for n in (100_000,) if options.quick else (100_000, 1_000_000, 10_000_000):
+        figures |= compare_searches(n) | answer_while_changing(n, 2_000)
+    finish(options, figures | count_wrong(3_000 if options.quick else 100_000))
+
+
+if __name__ == "__main__":
+    main()
