@@ -335,6 +335,7 @@ def _feature_message(field: InputField) -> pb.Feature:
         types=TYPES,
         multi_valued=field.multi_valued,
         required=field.required,
+        size=field.size or 0,
     )
 
 

@@ -38,7 +38,8 @@ class InputField:
     """One column of a request.
 
     kind: how the model uses it. multi_valued: whether an example may have several values. required: the
-    model has no default for a missing value. features: that read it under another name, and computed columns.
+    model has no default for a missing value. features: that read it under another name, and computed columns. size: how many
+    numbers an example has, of a vector; None: it is none.
     """
 
     name: str
@@ -46,6 +47,7 @@ class InputField:
     multi_valued: bool = False
     required: bool = False
     features: tuple[str, ...] = ()
+    size: int | None = None
 
 
 def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
@@ -54,11 +56,16 @@ def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
     Of a computed column, those that it is computed from take its place.
     """
     of = {one.name: one.of for one in spec.computed}
+    sizes = {one.name: one.size for one in spec.dense if one.has_many}
     fields: dict[str, InputField] = {}
     for feature in spec.features:
         for column in feature.columns:
             required = feature.is_required and feature.name not in spec.held
-            found = [InputField(column, feature.kind, feature.has_many, required)]
+            found = [
+                InputField(
+                    column, feature.kind, feature.has_many, required, size=sizes.get(feature.name)
+                )
+            ]
             if column in of:
                 found = [InputField(name, "computed") for name in of[column]]
             others = dict.fromkeys((feature.name, column))

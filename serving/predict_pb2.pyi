@@ -898,11 +898,14 @@ class Feature(google.protobuf.message.Message):
     TYPES_FIELD_NUMBER: builtins.int
     MULTI_VALUED_FIELD_NUMBER: builtins.int
     REQUIRED_FIELD_NUMBER: builtins.int
+    SIZE_FIELD_NUMBER: builtins.int
     name: builtins.str
     kind: builtins.str
     """How the model uses it: categorical, multi_valued, numeric, ..."""
     multi_valued: builtins.bool
     required: builtins.bool
+    size: builtins.int
+    """Of a vector, how many numbers it has. 0: it is none."""
     @property
     def types(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The types of values it takes, of: string, int, number, bool."""
@@ -915,7 +918,8 @@ class Feature(google.protobuf.message.Message):
         types: collections.abc.Iterable[builtins.str] | None = ...,
         multi_valued: builtins.bool = ...,
         required: builtins.bool = ...,
+        size: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["kind", b"kind", "multi_valued", b"multi_valued", "name", b"name", "required", b"required", "types", b"types"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["kind", b"kind", "multi_valued", b"multi_valued", "name", b"name", "required", b"required", "size", b"size", "types", b"types"]) -> None: ...
 
 Global___Feature: typing_extensions.TypeAlias = Feature

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 _MOST_VALUES = 5
 # Ids are drawn by popularity: with u uniform, the pool's size times u to this power.
 _SKEW = 2.0
+# Different texts: few, as a server that has run for a while has met nearly all.
+_TEXTS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,10 @@ class SyntheticRequests:
 
     def _values(self, feature: pb.Feature, n: int, rng: np.random.Generator) -> list[Any]:
         """Of n examples."""
+        if feature.size:
+            return [*rng.normal(size=(n, feature.size)).round(3)]
+        if "text" in feature.kind:
+            return [f"title {number}" for number in rng.integers(_TEXTS, size=n)]
         if feature.multi_valued:
             ends = np.cumsum(rng.integers(1, _MOST_VALUES + 1, n)).tolist()
             drawn = self._ids(ends[-1], rng)

@@ -32,7 +32,9 @@ from trilith import Between, Client, Not
 from trilith.cluster.cli.app import app
 from trilith.cluster.errors import JobFileError
 from trilith.cluster.job import load_job, parse_job, resolve
+from trilith.cluster.load.synthetic import SyntheticRequests
 from trilith.ps.clock import SystemClock
+from trilith.serving.client import PredictClient
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import RequestRefusedError
 from trilith.serving.recommend.messages import recommend_request
@@ -201,6 +203,14 @@ def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where
 def test_a_wrong_request_is_told_what_to_change(shop, asked, says) -> None:
     with pytest.raises(RequestRefusedError, match=says):
         shop[0].recommend(**({"context": {}} | asked))
+
+
+def test_the_requests_of_a_load_test_have_vectors_that_the_model_takes(shop) -> None:
+    with PredictClient(shop[1], timeout_s=60.0) as client:
+        requests = SyntheticRequests().requests(
+            client.get_model().features, np.random.default_rng(1)
+        )
+        assert len(client.send(next(requests)).probabilities) == 100
 
 
 def test_the_command_prints_what_the_client_gets(shop) -> None:
