@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F32, I64
     from trilith.serving.recommend.catalog import Items
 
-# The share of the groups that is searched.
-_PROBED = 1 / 24
+# The share of the groups that is searched: with 1 / 24, a fifth of the best is missed.
+_PROBED = 1 / 7
 _LEAST_PROBED = 16
 # Items by which each group is found.
 _SAMPLE = 40
