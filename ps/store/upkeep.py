@@ -274,12 +274,11 @@ class Upkeep:
 
     def _note_failure(self, what: str, error: Exception, *, exc_info: bool = False) -> None:
         kind = type(error).__name__
-        self._errors[what] = (
-            f"{what} failed: {kind}: {error}" if exc_info else f"{what} failed: {error}"
-        )
+        text = f"{what} failed: {kind}: {error}" if exc_info else f"{what} failed: {error}"
         if (what, kind) not in self._told:
             self._told.add((what, kind))
-            logger.warning("%s; it will be retried", self._errors[what], exc_info=exc_info)
+            logger.warning("%s; it will be retried", text, exc_info=exc_info)
+        self._errors[what] = text  # last: whoever sees it finds it in the log
 
     def _delay_s(self) -> float:
         doublings = min(self._failures_in_a_row - 1, 20)
