@@ -134,6 +134,8 @@ def test_a_rollback_forgets_what_came_after_and_leaves_out_what_is_told(
     begin = good.positions["synthetic-1"] + 100
     skips: Skips = {"synthetic-1": ((begin, begin + SKIPPED),)}
     job.learn(SEVERAL)
+    # By the store: the status that learn() begins from may be older than the snapshot.
+    job.until("more is saved", lambda: job.target.checkpoints()[-1].positions != good.positions)
     planned = job.target.rollback(good.epoch, skips, dry_run=True)
     report = job.target.rollback(good.epoch, skips, dry_run=False)
     assert (planned.positions, report.positions) == (good.positions, good.positions)
