@@ -1,7 +1,7 @@
 """Memories: the latest of what happened to ids, kept in tables of their own.
 
 A push carries rows with the entries of its batch, and the shard puts them into those it has (ps.kernels.memories). It does not matter
-who comes first, or whether some come again.
+who comes first, or whether some come again; only of two vectors of one tick, that which comes last stays.
 """
 
 from __future__ import annotations

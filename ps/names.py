@@ -1,6 +1,6 @@
 """Names of ids: the texts that fids were made of, kept in a table of their own beside the rows.
 
-A name is there exactly as long as the row of its id: it comes at the first push after the row did, and
+Unless its slot has a ttl here, a name is there exactly as long as the row of its id: it comes at the first push after the row did, and
 goes with it, whether the row expires or is evicted. Being rows of a table, names are in blocks, bases and
 standbys, and go where their bucket goes, without a format of their own (ADR 0024).
 """

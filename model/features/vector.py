@@ -161,7 +161,7 @@ class EncodedText(_VectorFeature):
             )
 
     def given(self, rows: Rows) -> F32:
-        """Raises FeatureError for an encoder that cannot be had."""
+        """Raises ModelError for an encoder that cannot be had, or makes another size."""
         distinct, codes = self._texts(rows)
         # The last is for rows without a text.
         found = np.full((len(distinct) + 1, self.size), np.nan, np.float32)
