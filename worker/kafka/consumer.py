@@ -37,7 +37,7 @@ _CUT_OFF = re.compile(r"log truncation .* broker end offset is ([0-9]+)", re.DOT
 class Reading:
     """A partition that is read.
 
-    next: the offset after what was taken. heard_s: when something came of it, in seconds listened. n_bytes: of the messages'
+    next: the offset after what was taken, or waits to be. heard_s: when something came of it, in seconds listened. n_bytes: of the messages'
     values. is_at_end: all there is has been fetched, up to offset `end`. is_gone: the next message is not there. is_paused: enough of it waits, and
     no more is fetched. fault: the broker's last answer, if it was an error. cut_off_at: where the log ended before it grew
     again, if that is below what was read.
@@ -60,7 +60,8 @@ class TopicConsumer:
 
     The client goes on by itself after all errors but one, so an error never ends a reading: fault() tells of it. What
     the client has fetched and not given out is dropped with the assignment of its partition. So a partition is paused
-    by taking it back, and goes on with a new assignment at the offset that comes next.
+    by taking it back, and goes on with a new assignment at the offset that comes next. After an error the client may go
+    back to an offset that it has given out; such messages are dropped.
     """
 
     def __init__(self, topic: KafkaTopic, clock: Clock | None = None) -> None:
@@ -101,12 +102,11 @@ class TopicConsumer:
                     break
             messages, own.messages, own.n_bytes = own.messages, [], 0
             if messages:
-                last = messages[-1]
-                own.next, own.heard_s = (last.offset() or 0) + 1, self._attention.look()
+                own.heard_s = self._attention.look()
                 if own.is_paused:
                     own.is_paused = False
                     # With the epoch the broker sees whether the log was cut off below this offset meanwhile.
-                    epoch = last.leader_epoch()
+                    epoch = messages[-1].leader_epoch()
                     self._consumer.incremental_assign([self._at(partition, own.next, epoch)])
             else:
                 # Whoever asks again wants to know what has come since.
@@ -206,10 +206,11 @@ class TopicConsumer:
         readings = self._readings
         for message in messages:
             own = readings.get(message.partition())  # type: ignore[arg-type]
-            error = message.error()
+            error, offset = message.error(), message.offset() or 0
             if error is not None:
-                self._note(error, own, message.offset() or 0)
-            elif own is not None:
+                self._note(error, own, offset)
+            elif own is not None and offset >= own.next:
+                own.next = offset + 1
                 own.messages.append(message)
                 own.n_bytes += len(message)
                 own.is_at_end = False

@@ -149,6 +149,19 @@ def test_partitions_that_are_closed_and_opened_under_load_give_each_message_once
         reader.take_to(count)
 
 
+def test_messages_that_the_client_gives_again_are_read_once(cluster: MockCluster) -> None:
+    cluster.make_topic("clicks")
+    produce(cluster.servers, "clicks", numbered(0, 100))
+    read = source(cluster, "clicks")
+    reader = Reader(read, "clicks/0")
+    reader.take_to(100)
+    client, back = read._consumer._consumer, confluent_kafka.TopicPartition("clicks", 0, 43)
+    client.incremental_unassign([back])
+    client.incremental_assign([back])
+    produce(cluster.servers, "clicks", numbered(100, 200))
+    reader.take_to(200)
+
+
 def test_a_partition_that_was_closed_while_it_was_paused_is_read_again(
     cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
