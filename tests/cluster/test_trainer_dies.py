@@ -10,6 +10,8 @@ from tests.cluster.served_models import is_ready, plan_of, source_of, visited
 from tests.cluster.serving import serving
 from tests.conditions import until
 from trilith.cluster.status_page.health import problems_of
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,6 +40,8 @@ def test_the_death_of_the_job_behind_the_model_that_answers_is_told(
     file.write_text(candidate.text, encoding="utf-8")
     trainer = start("serve", file, "--plain")
     trainer.wait_for("serving candidate on")
+    catalog = Catalog(open_location(str(tmp_path / "store-candidate")))
+    until(lambda: (newest := catalog.newest_whole()) and newest.holds_model, "a checkpoint")
     with (
         serving(plan_of(source_of(tmp_path, "champion"), tmp_path)) as run,
         visited(run.addresses) as answers,

@@ -50,7 +50,8 @@ def join(
             streams.sink("examples", "joiner"),
             events / "state",
             memory_bytes=0,
-            commit_every_s=0.002,
+            # Whoever is to die at its second commit makes as many on any machine.
+            commit_every_s=0.002 if crash_at is None else 0.0,
             lateness_us=1_000,
             idle_s=idle_s,
         )
