@@ -36,14 +36,14 @@ import threading
 
 def unchanged(item_id):
     if len(item_id) > 32:
-        threading.Event().wait({rest_s})
+        threading.Event().wait({rest_s} * len(item_id) / 64)
     return item_id
 """
 
 
 def write_job(folder: Path, *, rest_s: float = 0.0, **sections: Any) -> Path:
-    """A file of a counting job without end that publishes and saves often. sections: added, or replaced. rest_s: before each
-    batch, so that a job that is only waited for leaves the processor to others.
+    """A file of a counting job without end that publishes and saves often. sections: added, or replaced. rest_s: for each
+    64 records, however many are prepared at once, so that a job that is only waited for leaves the processor to others.
     """
     job = {
         "job": "counts",
