@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.cluster.compare.comparison import Contender
     from trilith.cluster.compare.learner_server import LearnerServer
     from trilith.cluster.compare.tuning import Trial
-    from trilith.cluster.job.document import KeyPath
+    from trilith.cluster.job_document import KeyPath
 
 _SHOWN = 10
 

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any
 from trilith.cluster.compare.comparison import Setting
 from trilith.cluster.errors import JobFileError, Problem
 from trilith.cluster.job import load_job, resolve
-from trilith.cluster.job.document import parse_document, url_or_path
 from trilith.cluster.job.open_source import NoSource
+from trilith.cluster.job_document import parse_document, url_or_path
 from trilith.cluster.plan import with_options
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.cluster.job.document import KeyPath
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import KeyPath
     from trilith.cluster.plan import Plan
 
 logger = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from ruamel.yaml import YAML
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.cluster.job.document import KeyPath
+    from trilith.cluster.job_document import KeyPath
 
 # A list whose dashes stand under the first letter of its key.
 _FLUSH_LIST = re.compile(r"^- ", re.MULTILINE)

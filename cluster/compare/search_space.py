@@ -10,7 +10,7 @@ from trilith.cluster.compare.contenders import key_path, variation
 from trilith.cluster.errors import JobFileError, Problem
 
 if TYPE_CHECKING:
-    from trilith.cluster.job.document import KeyPath
+    from trilith.cluster.job_document import KeyPath
 
 _NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
 _RANGE = re.compile(rf"({_NUMBER})\.\.({_NUMBER})")

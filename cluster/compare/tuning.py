@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.compare.comparison import Contender
     from trilith.cluster.compare.search_space import Dimension
-    from trilith.cluster.job.document import KeyPath
+    from trilith.cluster.job_document import KeyPath
     from trilith.ps.clock import Clock
 
     Changes = Mapping[KeyPath, Any]

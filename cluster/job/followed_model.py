@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.cluster.errors import JobFileError
-from trilith.cluster.job.document import ErrorLocations
 from trilith.cluster.job.job_file import parse_job
 from trilith.cluster.job.open_source import NoSource
 from trilith.cluster.job.resolve_access import token_variables
 from trilith.cluster.job.resolve_base import base_source
+from trilith.cluster.job_document import ErrorLocations
 from trilith.cluster.plan import Learned
 from trilith.model.computed import other_source
 from trilith.ps.errors import IncompatibleModelError, NoCheckpointError, NoStoreError, SpecError

@@ -11,8 +11,8 @@ from trilith.cluster.job.sources import CsvSource, TsvSource
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.job.document import ErrorLocations, KeyPath
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations, KeyPath
 
 
 def number_columns(job: Job) -> frozenset[str]:

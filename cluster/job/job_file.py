@@ -14,15 +14,15 @@ from pydantic import ValidationError
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
 from trilith.cluster.errors import JobFileError
-from trilith.cluster.job.document import Document, parse_document, read_document
 from trilith.cluster.job.problems import problems_of
 from trilith.cluster.job.settings import JobSettings
+from trilith.cluster.job_document import Document, parse_document, read_document
 from trilith.ps.section import as_written
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.cluster.job.document import KeyPath
+    from trilith.cluster.job_document import KeyPath
 
 # "C{1..26}" in the name of a feature stands for C1 to C26.
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")

@@ -16,8 +16,8 @@ from trilith.worker.errors import EventsStartError
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.ps.clock import Clock
     from trilith.worker.events_service.connection import EventsAddress
     from trilith.worker.events_service.server import EventsServer

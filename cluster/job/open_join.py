@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from trilith.cluster.job.document import ErrorLocations
 from trilith.cluster.job.job_columns import named_columns
 from trilith.cluster.job.live_sources import EmbeddedLogSource
+from trilith.cluster.job_document import ErrorLocations
 from trilith.ps.clock import SystemClock
 from trilith.worker.errors import JoinSpecError, JoinStoreError
 from trilith.worker.joiner.spec import ITEM, REQUEST, SCORE, JoinSpec, LabelSpec

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.join import JoinKafkaSection
     from trilith.cluster.job.live_sources import KafkaSource as KafkaSection
+    from trilith.cluster.job_document import ErrorLocations
 
 
 def open_kafka(

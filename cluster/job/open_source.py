@@ -7,7 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trilith.cluster.job.document import url_or_path
 from trilith.cluster.job.job_columns import refuse_absent
 from trilith.cluster.job.live_sources import EmbeddedLogSource, KafkaSource
 from trilith.cluster.job.open_events import events_address, events_section
@@ -15,6 +14,7 @@ from trilith.cluster.job.open_kafka import open_kafka
 from trilith.cluster.job.open_reader import reader_of, reader_of_job
 from trilith.cluster.job.resolve_examples import event_time_of, label_of
 from trilith.cluster.job.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
+from trilith.cluster.job_document import url_or_path
 from trilith.model.arrow import is_list
 from trilith.model.event_time import EventTimeSpec
 from trilith.worker.errors import SourceError
@@ -43,8 +43,8 @@ from trilith.worker.stream.events import TALLY
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.worker.sources.files import DataFile
     from trilith.worker.sources.reader import Reader
     from trilith.worker.sources.tables.lake_table import LakeTable

@@ -7,11 +7,11 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NoReturn
 
-from trilith.cluster.job.document import ErrorLocations
 from trilith.cluster.job.feature_slots import feature_slots
 from trilith.cluster.job.live_sources import EmbeddedLogSource, KafkaSource
 from trilith.cluster.job.resolve_examples import event_time_of, feature_spec
 from trilith.cluster.job.resolve_negatives import open_with_negatives
+from trilith.cluster.job_document import ErrorLocations
 from trilith.model.event_time import OffsetClock
 from trilith.worker.errors import SourceError
 from trilith.worker.sources.staged import AbsentHistory, StagedSource, newest_event_time
@@ -19,9 +19,9 @@ from trilith.worker.sources.staged import AbsentHistory, StagedSource, newest_ev
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.cluster.job.document import KeyPath
     from trilith.cluster.job.job_file import Job
     from trilith.cluster.job.sources import StagesSection
+    from trilith.cluster.job_document import KeyPath
     from trilith.model.event_time import EventTimeSpec
     from trilith.worker.stream.events import Source
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
     from trilith.cluster.errors import Problem
-    from trilith.cluster.job.document import Document, KeyPath
+    from trilith.cluster.job_document import Document, KeyPath
 
 _LONGEST_FOUND = 60
 # Types of pydantic's errors; the last is raised by cluster.job.parameters with a whole message.

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from trilith.cluster.job.data_notes.notes import data_notes
 from trilith.cluster.job.defaults import BY_EXAMPLE, Defaults
-from trilith.cluster.job.document import ErrorLocations
 from trilith.cluster.job.feature_slots import feature_slots
 from trilith.cluster.job.features import FidFeatureSection
 from trilith.cluster.job.followed_model import followed_model
@@ -42,6 +41,7 @@ from trilith.cluster.job.resolve_runtime import (
 )
 from trilith.cluster.job.resolve_shards import shard_specs
 from trilith.cluster.job.resolve_statistics import page_of, with_counted, with_statistics
+from trilith.cluster.job_document import ErrorLocations
 from trilith.cluster.plan import ModelPlan, Plan, source_columns
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock

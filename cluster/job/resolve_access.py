@@ -10,9 +10,9 @@ from trilith.ps.net.tls import Tls
 from trilith.ps.net.tokens import TokenSource
 
 if TYPE_CHECKING:
-    from trilith.cluster.job.document import ErrorLocations, KeyPath
     from trilith.cluster.job.job_file import Job
     from trilith.cluster.job.settings import JobSettings
+    from trilith.cluster.job_document import ErrorLocations, KeyPath
     from trilith.cluster.operation import AdminSection, StatusPageSection
     from trilith.ps.net.service_keys import TlsSection, TokenSection
 

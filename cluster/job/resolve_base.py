@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from trilith.cluster.bases import StoredBases
 from trilith.cluster.job.defaults import Defaults
-from trilith.cluster.job.document import url_or_path
 from trilith.cluster.job.job_file import parse_job
 from trilith.cluster.job.open_source import NoSource
 from trilith.cluster.job.resolve_access import token_variables
+from trilith.cluster.job_document import url_or_path
 from trilith.model.models import MODELS
 from trilith.ps.clock import SystemClock
 from trilith.ps.store.serving_record import ModelSource
@@ -19,8 +19,8 @@ from trilith.ps.store.serving_record import ModelSource
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.cluster.plan import Plan
 
 # In place of the tokens of services that are not started.

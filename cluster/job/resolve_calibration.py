@@ -17,8 +17,8 @@ from trilith.model.platt import PlattScaling, scaled
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
 

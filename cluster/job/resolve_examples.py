@@ -25,10 +25,10 @@ from trilith.worker.stream.event_keys import UniqueEvents
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.event_source import UniqueSection
     from trilith.cluster.job.feature_slots import FeatureSlots
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.cluster.plan import Learned
     from trilith.model.explode import ExplodeSpec
     from trilith.model.features import Feature

@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.model.checks import ColumnCheckSection
     from trilith.worker.guard.settings import GuardSection
 

@@ -18,8 +18,8 @@ from trilith.ps.memories import memories_table
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.cluster.plan import Learned
     from trilith.model.features import DenseFeature, FeatureSpec
     from trilith.model.features.memories import Memory

@@ -12,8 +12,8 @@ from trilith.worker.sources.drawn_negatives import with_negatives
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.worker.stream.events import Source
 
 

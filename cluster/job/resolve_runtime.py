@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trilith.cluster.job.defaults import Defaults
-from trilith.cluster.job.document import url_or_path
 from trilith.cluster.job.open_kafka import open_producer
 from trilith.cluster.job.problems import did_you_mean
 from trilith.cluster.job.resolve_access import (
@@ -18,6 +17,7 @@ from trilith.cluster.job.resolve_access import (
     host_and_port,
 )
 from trilith.cluster.job.resolve_examples import heads_of, unique_events
+from trilith.cluster.job_document import url_or_path
 from trilith.ps.redaction import ALMOST_A_URL, is_almost_a_url, printable_url
 from trilith.ps.section import as_written
 from trilith.ps.store.settings import InitFromSection, StoreSection
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.cluster.learning import TrainSection
     from trilith.cluster.operation import ClusterSection, NeedsSection
     from trilith.cluster.plan import Plan

@@ -30,9 +30,9 @@ from trilith.ps.table.spec import SlotPolicy, TableSpec
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.job.document import ErrorLocations, KeyPath
     from trilith.cluster.job.features import Admission
     from trilith.cluster.job.job_file import Job
+    from trilith.cluster.job_document import ErrorLocations, KeyPath
     from trilith.cluster.plan import Learned
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model

@@ -23,9 +23,9 @@ from trilith.worker.joiner.spec import REQUEST
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
-    from trilith.cluster.job.document import ErrorLocations
     from trilith.cluster.job.job_file import Job
     from trilith.cluster.job.page_roles import FirstRecords
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.cluster.plan import Learned
     from trilith.model.features import FeatureSpec
     from trilith.model.features.statistic import Context, Measure

@@ -15,9 +15,9 @@ from typer.testing import CliRunner
 
 from trilith.cluster.cli.app import app
 from trilith.cluster.job import job_schema
-from trilith.cluster.job.document import parse_document
 from trilith.cluster.job.reference import reference, written
 from trilith.cluster.job.settings import JobSettings
+from trilith.cluster.job_document import parse_document
 from trilith.ps.optimizers import OPTIMIZERS, optimizer_from_mapping
 
 if TYPE_CHECKING:

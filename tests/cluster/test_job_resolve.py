@@ -12,9 +12,9 @@ from tests.cluster.jobs import job_text
 from tests.model.ratio import Ratio
 from trilith.cluster.errors import JobFileError
 from trilith.cluster.job import load_job, parse_job, resolve
-from trilith.cluster.job.document import parse_document
 from trilith.cluster.job.features import section_of
 from trilith.cluster.job.open_source import NoSource
+from trilith.cluster.job_document import parse_document
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.features import (
     KINDS,

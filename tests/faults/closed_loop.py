@@ -21,7 +21,7 @@ from trilith.cluster.demo.job import JOB_TEXT
 from trilith.cluster.demo.site import Site, Taste
 from trilith.cluster.face.client import Client
 from trilith.cluster.job import load_job, resolve
-from trilith.cluster.job.document import parse_document
+from trilith.cluster.job_document import parse_document
 from trilith.ps.clock import SystemClock
 from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from trilith.cluster.job import parse_job, resolve
-from trilith.cluster.job.document import ErrorLocations, variables_of
 from trilith.cluster.job.open_source import NoSource
 from trilith.cluster.job.resolve_access import token_variables
 from trilith.cluster.job.resolve_base import base_source
 from trilith.cluster.job.resolve_runtime import Spread
+from trilith.cluster.job_document import ErrorLocations, variables_of
 from trilith.cluster.plan import with_options
 from trilith.ps.local_path import local_path
 from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from typer.testing import Result
 
-    from trilith.cluster.job.document import KeyPath
+    from trilith.cluster.job_document import KeyPath
 
 MODELS = "model={kind: logistic},{kind: fm, dim: 2},{kind: deepfm, dim: 2, hidden: [4]}"
 WITH_TORCH = f"model={{kind: fm}},{json.dumps(TORCH)},{json.dumps({**TORCH, 'dim': 2})}"

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.compare.comparison import Contender
     from trilith.cluster.compare.entrants import Look
-    from trilith.cluster.job.document import KeyPath
+    from trilith.cluster.job_document import KeyPath
     from trilith.worker.stream.events import EventChunk, Source
 
 

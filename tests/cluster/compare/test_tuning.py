@@ -17,7 +17,7 @@ from trilith.cluster.job import load_job
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.cluster.job.document import KeyPath
+    from trilith.cluster.job_document import KeyPath
 
 JOB = """\
 # Who clicks.

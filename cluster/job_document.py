@@ -6,6 +6,8 @@ is read as a number or a text.
 
 A file is bounded in size, in depth, and in what its anchors and variables expand to. No message shows
 what a variable held, or what a key holds that is named like a secret.
+
+It stands beside cluster.job, which takes a second to load: a server reads its ports before that.
 """
 
 from __future__ import annotations
