@@ -12,6 +12,7 @@ p50_vs_bare: the median latency of DeepFM with one caller, over that of the bare
 candidates_per_s: of DeepFM, with 4 callers.
 counted_vs_deepfm: requests a second of the same DeepFM with a dozen statistics of items, over those without.
 named_vs_packed: requests a second of DeepFM by name, over packed.
+http_vs_grpc, lr_http_vs_grpc: requests a second of DeepFM and of logistic regression in HTTP and JSON, over gRPC by name.
 p99_rise_while_syncing: the 99th percentile of latency at half the rate of 4 callers, while 100,000 rows a second
 change, over the same without changes.
 forward_vs_onnx: see benchmarks.predict_ceiling.
@@ -20,13 +21,15 @@ forward_vs_onnx: see benchmarks.predict_ceiling.
 from __future__ import annotations
 
 import contextlib
+import json
+import socket
 import subprocess
 import sys
 import tempfile
 import threading
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import grpc
 import numpy as np
@@ -62,7 +65,7 @@ class Server:
         )
         assert self._process.stdout is not None  # noqa: S101  # it is a pipe
         self.pid = self._process.pid
-        self.port = self._process.stdout.readline().strip()
+        self.port, _, self.http_port = self._process.stdout.readline().strip().partition(" ")
         self._channel = grpc.insecure_channel(f"127.0.0.1:{self.port}")
         self.call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(METHOD)
 
@@ -78,19 +81,62 @@ class Server:
         self._process.communicate(timeout=30)
 
 
+class HttpCallers:
+    """Calls over HTTP, each thread on a connection of its own. Like those of gRPC they send what was encoded before."""
+
+    def __init__(self, server: Server) -> None:
+        self._address = "127.0.0.1", int(server.http_port)
+        self._connections: dict[int, socket.socket] = {}
+
+    def call(self, request: bytes) -> bytes:
+        """The answer to a whole request of make_http_requests()."""
+        connection = self._connections.get(threading.get_ident())
+        if connection is None:
+            connection = socket.create_connection(self._address)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._connections[threading.get_ident()] = connection
+        connection.sendall(request)
+        answer = b""
+        while not answer.endswith(b"}\n") and (part := connection.recv(1 << 16)):
+            answer += part
+        if not answer.startswith(b"HTTP/1.1 200"):
+            raise RuntimeError(f"the server answers {answer[:300]!r}")
+        return answer
+
+    def close(self) -> None:
+        while self._connections:
+            self._connections.popitem()[1].close()
+
+
 def make_requests() -> tuple[list[bytes], list[bytes]]:
-    """The same requests packed and by name. Small numbers are drawn more often, as popular items are."""
-    rng = np.random.default_rng(3)
+    """The same requests packed and by name."""
     packed, named = [], []
+    for context, columns, each in _features():
+        packed.append(packed_request(context, columns).SerializeToString())
+        named.append(named_request(context, each).SerializeToString())
+    return packed, named
+
+
+def make_http_requests() -> list[bytes]:
+    """The same once more."""
+    head = b"POST /v1/predict HTTP/1.1\r\nHost: bench\r\nContent-Length: %d\r\n\r\n%b"
+    asked = ({"context": context, "candidates": each} for context, _, each in _features())
+    bodies = (json.dumps(one, separators=(",", ":")).encode() for one in asked)
+    return [head % (len(body), body) for body in bodies]
+
+
+def _features() -> Iterator[tuple[dict[str, Any], dict[str, Any], list[dict[str, Any]]]]:
+    """Of each request: its context, and its candidates by column and one by one. Small numbers are drawn more often, as popular
+    items are.
+    """
+    rng = np.random.default_rng(3)
     for _ in range(REQUESTS):
         context = {name: values_of(name, _drawn(rng, ids, 1))[0] for name, ids in CONTEXT.items()}
         columns = {
             name: values_of(name, _drawn(rng, ids, SIZE)) for name, ids in CANDIDATES.items()
         }
-        packed.append(packed_request(context, columns).SerializeToString())
         each = [{name: column[i] for name, column in columns.items()} for i in range(SIZE)]
-        named.append(named_request(context, each).SerializeToString())
-    return packed, named
+        yield context, columns, each
 
 
 def _drawn(rng: np.random.Generator, ids: int, count: int) -> np.ndarray:
@@ -98,7 +144,7 @@ def _drawn(rng: np.random.Generator, ids: int, count: int) -> np.ndarray:
 
 
 def closed_loop(
-    server: Server, requests: Sequence[bytes], callers: int, seconds: float
+    server: Server | HttpCallers, requests: Sequence[bytes], callers: int, seconds: float
 ) -> tuple[float, float]:
     """Requests a second, and the median latency, of callers that each ask again as soon as answered."""
     end_s = time.perf_counter() + seconds
@@ -171,7 +217,10 @@ def main() -> None:
     options = parse_options(__doc__ or "", needs=("onnx", "onnxruntime", "threadpoolctl"))
     turns, turn_s = (1, 0.5) if options.quick else (5, 2.0)
     packed, named = make_requests()
-    say(f"requests of {len(packed[0]):,} bytes packed, {len(named[0]):,} by name")
+    plain = make_http_requests()
+    say(
+        f"requests of {len(packed[0]):,} bytes packed, {len(named[0]):,} by name, {len(plain[0]):,} over HTTP"
+    )
     rates: dict[str, list[float]] = {}
     p50s: dict[str, list[float]] = {}
     p99s: dict[str, list[float]] = {"quiet": [], "syncing": []}
@@ -183,9 +232,12 @@ def main() -> None:
                 p50s.setdefault(kind, []).append(
                     closed_loop(servers[kind], packed, 1, turn_s / 2)[1]
                 )
-            rates.setdefault("named", []).append(
-                closed_loop(servers["deepfm"], named, CALLERS, turn_s)[0]
-            )
+            for kind, prefix in (("deepfm", ""), ("lr", "lr_")):
+                rate = closed_loop(servers[kind], named, CALLERS, turn_s)[0]
+                rates.setdefault(f"{prefix}named", []).append(rate)
+                with contextlib.closing(HttpCallers(servers[kind])) as callers:
+                    rate = closed_loop(callers, plain, CALLERS, turn_s)[0]
+                rates.setdefault(f"{prefix}http", []).append(rate)
         half = median(rates["deepfm"]) / 2
         for _ in range(turns):
             for name, per_s in (("quiet", 0), ("syncing", ROWS_PER_S)):
@@ -210,6 +262,8 @@ def main() -> None:
         "candidates_per_s": SIZE * median(rates["deepfm"]),
         "counted_vs_deepfm": against("deepfm", "counted"),
         "named_vs_packed": median(rates["named"]) / median(rates["deepfm"]),
+        "http_vs_grpc": against("named", "http"),
+        "lr_http_vs_grpc": against("lr_named", "lr_http"),
         "p99_rise_while_syncing": median(p99s["syncing"]) / median(p99s["quiet"]),
         "forward_vs_onnx": forward_vs_onnx(SIZE, turns),
     }

@@ -4,7 +4,7 @@
     python -m benchmarks.predict_server counted           the last of these with a dozen statistics of items
     python -m benchmarks.predict_server bare ANSWER       gRPC alone: returns the bytes of this file
 
-It prints its port. A line of its standard input is the number of rows a second that are to change from now on; it ends
+It prints its port, and behind it that of HTTP where it has one. A line of its standard input is the number of rows a second that are to change from now on; it ends
 with its input.
 """
 
@@ -37,6 +37,7 @@ from trilith.ps.kernels.tallies import LAST, TICK_S
 from trilith.ps.optimizers import BASE_RATE, AdaGrad
 from trilith.ps.statistics import statistics_table
 from trilith.ps.table import TableSpec
+from trilith.serving.config import ServingConfig
 from trilith.serving.predictor import Predictor
 from trilith.serving.replica import Replica
 from trilith.serving.row_store import TableStore
@@ -274,10 +275,9 @@ def serve_model(kind: str) -> None:
     replica.apply(base)
     changes = Changes(replica, base)
     changes.start()
-    with PredictServer(
-        Predictor(features(kind), lambda: model_of(kind), replica, clock), clock
-    ) as server:
-        say(str(server.port))
+    predictor = Predictor(features(kind), lambda: model_of(kind), replica, clock)
+    with PredictServer(predictor, clock, ServingConfig(http_port=0)) as server:
+        say(f"{server.port} {server.http_port}")
         for line in sys.stdin:
             changes.set_rate(int(line))
 

@@ -57,7 +57,7 @@ class Plan:
     """Everything a run needs. make_model gives a model of its own to each thread that asks.
 
     store, admin, status_page, tracing, guard, events, open_join, init_from: None: there is none. streams: the folder that the last two have; None: there are
-    neither. open_topic: makes what appends to a topic of a broker what is shown, and raises worker.errors.SinkError; None: the
+    neither. actions: the stream that gets feedback. open_topic: makes what appends to a topic of a broker what is shown, and raises worker.errors.SinkError; None: the
     events service keeps it. make_shards: the shards of this plan in another number; None
     where nobody but the shards themselves knows. cluster: how it is spread, where it runs on one.
     fit_model: the model's part of the plan for a store that has learned something; None: it is fixed. open_source: the source
@@ -83,6 +83,7 @@ class Plan:
     open_join: Callable[[], AbstractContextManager[JoinPlan]] | None = None
     open_topic: Callable[[], Callable[[pa.RecordBatch], None]] | None = None
     streams: Path | None = None
+    actions: str = "actions"
     cluster: ClusterSection = field(default_factory=ClusterSection)
     make_shards: Callable[[int], tuple[ShardSpec, ...]] | None = None
     fit_model: Callable[[Learned], ModelPlan] | None = None

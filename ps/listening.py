@@ -21,6 +21,39 @@ class PortUnavailableError(PsError):
     """Nothing can listen on an address; the message says why."""
 
 
+def listeners(
+    host: str, port: int, *, backlog: int = 1, shared: bool = False
+) -> list[socket.socket]:
+    """Sockets that listen on all addresses of a host, on one port; 0: any free one. shared: others that say so too may listen there.
+
+    Raises PortUnavailableError.
+    """
+    sockets: list[socket.socket] = []
+    refused: OSError | None = None
+    try:
+        found = socket.getaddrinfo(
+            host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+    except (OSError, UnicodeError) as error:
+        raise PortUnavailableError(
+            f"{joined(host, port)} cannot be listened on: no machine is known as {host}"
+        ) from error
+    for family, _, _, _, (name, _, *more) in dict.fromkeys(found):
+        taken = sockets[0].getsockname()[1] if sockets else port
+        try:
+            sockets.append(_listening(family, (name, taken, *more), backlog, shared=shared))
+        except OSError as error:
+            # A name may stand for addresses of IPv4 and IPv6, and this machine have only one.
+            if refused is None or error.errno == errno.EADDRINUSE:
+                refused = error
+    if refused is not None and (not sockets or refused.errno == errno.EADDRINUSE):
+        for one in sockets:
+            one.close()
+        why = _WHY.get(refused.errno or 0, refused.strerror or str(refused))
+        raise PortUnavailableError(f"{joined(host, port)} cannot be listened on: {why}")
+    return sockets
+
+
 class HeldPort:
     """A port that no other process gets until release(). Nobody is answered on it meanwhile.
 
@@ -29,26 +62,7 @@ class HeldPort:
     """
 
     def __init__(self, host: str, port: int) -> None:
-        self._sockets: list[socket.socket] = []
-        name = host.strip("[]")
-        refused: OSError | None = None
-        try:
-            found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        except (OSError, UnicodeError) as error:
-            raise PortUnavailableError(
-                f"{joined(host, port)} cannot be listened on: no machine is known as {host}"
-            ) from error
-        for family, kind, protocol, _, address in found:
-            try:
-                self._sockets.append(_listening(family, kind, protocol, address))
-            except OSError as error:
-                # A name may stand for addresses of IPv4 and IPv6, and this machine have only one.
-                if refused is None or error.errno == errno.EADDRINUSE:
-                    refused = error
-        if refused is not None and (not self._sockets or refused.errno == errno.EADDRINUSE):
-            self.release()
-            why = _WHY.get(refused.errno or 0, refused.strerror or str(refused))
-            raise PortUnavailableError(f"{joined(host, port)} cannot be listened on: {why}")
+        self._sockets = listeners(host, port)
         if port == 0:
             self.release()
 
@@ -97,21 +111,20 @@ def allow_more_files() -> None:
 
 
 def _listening(
-    family: socket.AddressFamily,
-    kind: socket.SocketKind,
-    protocol: int,
-    address: tuple[object, ...],
+    family: socket.AddressFamily, address: tuple[object, ...], backlog: int, *, shared: bool
 ) -> socket.socket:
-    found = socket.socket(family, kind, protocol)
+    # asyncio sends small answers at once only where the protocol is named.
+    found = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         # As gRPC does: connections of a server that has just ended keep nobody from the port.
         found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, int(shared))
         if family == socket.AF_INET6:
             with suppress(OSError):
                 found.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address[0] != "::"))
         found.bind(address)
         # Only a port that is listened on is refused to all others.
-        found.listen(1)
+        found.listen(backlog)
     except BaseException:
         found.close()
         raise

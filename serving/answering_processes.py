@@ -106,6 +106,7 @@ class AnsweringProcesses:
         self._impressions = impressions
         self._orphaned_s = orphaned_s
         self._port: SharedPort | None = None
+        self._http_port: SharedPort | None = None
         self._fork_server: ForkClient | None = None
         self._page: MetricsPage | None = None
         self._seats = [_Seat(number) for number in range(config.processes)]
@@ -127,6 +128,11 @@ class AnsweringProcesses:
     def target(self) -> str:
         """host:port, for a client on this machine."""
         return joined(self.config.host, self.port)
+
+    @property
+    def http_port(self) -> int | None:
+        """None where there is none, and before start."""
+        return None if self._http_port is None else self._http_port.port
 
     @property
     def metrics_port(self) -> int | None:
@@ -159,6 +165,8 @@ class AnsweringProcesses:
             if config.tls is not None:
                 server_credentials(config.tls)
             self._port = SharedPort(config.host, config.port)
+            if config.http_port is not None:
+                self._http_port = SharedPort(config.http_host, config.http_port)
             if config.metrics_port is not None:
                 self._page = MetricsPage(
                     config.metrics_host, config.metrics_port, self._merged.registry
@@ -209,8 +217,9 @@ class AnsweringProcesses:
         if self._page is not None:
             self._page.close()
             self._page = None
-        if self._port is not None:
-            self._port.release()
+        for port in (self._port, self._http_port):
+            if port is not None:
+                port.release()
         atexit.unregister(self.stop)
         return all(seat.has_finished for seat in self._seats)
 
@@ -223,7 +232,12 @@ class AnsweringProcesses:
             model=replica.model,
             tables=shared_stores(replica.stores),
             config=replace(
-                self.config, port=port, metrics_port=None, processes=1, shares_port=True
+                self.config,
+                port=port,
+                http_port=self.http_port,
+                metrics_port=None,
+                processes=1,
+                shares_port=True,
             ),
             impressions=None if self._impressions is None else self._impressions.settings,
             orphaned_s=self._orphaned_s,

@@ -1,7 +1,8 @@
 """The section of a job file about servers of predictions: serve. It changes nothing of what is learned."""
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Annotated, Self
+from typing import Annotated, Any, Self
 
 from trilith.ps.addresses import is_loopback
 from trilith.ps.net.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
@@ -73,13 +74,17 @@ class ServingConfig:
     """How `trilith serve` answers Predict calls, and how often replicas get what was learned."""
 
     schema_name = "ServeSection"
-    # Of one server; cluster.job has them from `listen` and `metrics`. Port 0: any free one; None: no metrics.
+    # Of one server; cluster.job has them from `listen`, `http` and `metrics`. Port 0: any free one; None: there is no such server.
     host: str = "127.0.0.1"
     port: int = 0
+    http_host: str = "127.0.0.1"
+    http_port: int | None = None
     metrics_host: str = "127.0.0.1"
     metrics_port: int | None = None
     # How many calls compute at once: more than one pays only if large requests spend their time outside the interpreter.
     parallel_predictions: int = 1
+    # Makes a ps.net.http_calls.HttpService that answers on the port of HTTP as well, of this configuration.
+    beside_http: Callable[[Any], Any] | None = None
     # Whether other processes may listen there too.
     shares_port: bool = False
     # What several processes begin with (ps.net.tracing).
@@ -105,6 +110,12 @@ class ServingConfig:
         "ones. 0.0.0.0 lets other machines in, which needs `tokens`, `tls.client_ca` or `anonymous`.",
         "0.0.0.0:8500",
         default="127.0.0.1:8500",
+    )
+    http: Address | None = key(
+        "HOST:PORT for the same in HTTP and JSON, for feedback, and for /healthz and /readyz; further replicas take the ports "
+        "after it. Limits, tokens and TLS are those of `listen`. null: gRPC alone.",
+        "0.0.0.0:8080",
+        default=None,
     )
     sync_interval_s: Annotated[Duration, at_most("30d")] = key(
         "Wall time between two epochs: how often replicas get what was learned.",
@@ -150,6 +161,12 @@ class ServingConfig:
         ge=1,
         le=1_000_000,
         default=1_000,
+    )
+    notice_s: Annotated[Duration, at_most("1h")] = key(
+        "How long a server goes on answering after SIGTERM, while it says that it is not ready: callers turn to others meanwhile.",
+        "5s",
+        name="notice",
+        default=0.5,
     )
     grace_s: Annotated[Duration, at_most("1h")] = key(
         "How long a stop waits for calls under way.", "10s", name="grace", default=5.0
@@ -202,7 +219,7 @@ class ServingConfig:
         ):
             if getattr(self, name) < 1:
                 raise ConfigError(f"{name} is {getattr(self, name)}; it must be at least 1")
-        for name in ("port", "metrics_port"):
+        for name in ("port", "http_port", "metrics_port"):
             port = getattr(self, name)
             if port is not None and port not in _PORTS:
                 raise ConfigError(f"{name} is {port}; it must be 0 (any) to 65535")
@@ -213,11 +230,23 @@ class ServingConfig:
                 "host is empty; use 127.0.0.1, or 0.0.0.0 to be reached from other machines"
             )
         identifies = self.tokens or (self.tls is not None and self.tls.ca is not None)
-        if not identifies and not self.anonymous and not is_loopback(self.host):
+        hosts = (self.host, *([] if self.http_port is None else [self.http_host]))
+        reached = next((host for host in hosts if not is_loopback(host)), None)
+        if not identifies and not self.anonymous and reached is not None:
             raise ConfigError(
-                f"on {self.host} other machines reach this server, and anybody there may ask it: add tokens, or "
+                f"on {reached} other machines reach this server, and anybody there may ask it: add tokens, or "
                 "client_ca to tls; or set anonymous, if something else checks callers; or listen on 127.0.0.1"
             )
+
+    @property
+    def ports(self) -> dict[str, tuple[str, int]]:
+        """Where one server listens: host and port, by the key that says so."""
+        found = {
+            "listen": (self.host, self.port),
+            "http": (self.http_host, self.http_port),
+            "metrics": (self.metrics_host, self.metrics_port),
+        }
+        return {name: (host, port) for name, (host, port) in found.items() if port is not None}
 
     @property
     def servers(self) -> tuple[Self, ...]:
@@ -226,6 +255,7 @@ class ServingConfig:
             replace(
                 self,
                 port=self.port and self.port + number,
+                http_port=self.http_port and self.http_port + number,
                 metrics_port=self.metrics_port and self.metrics_port + number,
             )
             for number in range(self.replicas)

@@ -178,10 +178,12 @@ def _or_nan(value: float | None) -> float:
 class MetricsPage(WebServer):
     """Serves the metrics of a registry at every path, in threads of its own, until close()."""
 
-    def __init__(self, host: str, port: int, registry: CollectorRegistry) -> None:
+    def __init__(
+        self, host: str, port: int, registry: CollectorRegistry, *, shares_port: bool = False
+    ) -> None:
         """port: 0: any that is free. Raises ServerStartError where the address cannot be had."""
         try:
-            super().__init__(host, port, make_wsgi_app(registry))
+            super().__init__(host, port, make_wsgi_app(registry), shares_port=shares_port)
         except OSError as error:
             why = why_unavailable(host, port, error)
             raise ServerStartError(f"the address of metrics {why}") from error

@@ -87,7 +87,20 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
     return Query(_batch(candidates), _batch(context), _event_time(request, now_us), rules.max_ids)
 
 
-def _check_columns(count: int) -> None:
+def checked_size(size: int, max_candidates: int) -> int:
+    """How many candidates a request has. Raises BadRequestError for none, and for too many."""
+    if size == 0:
+        raise BadRequestError("there are no candidates; send at least one")
+    if size > max_candidates:
+        raise BadRequestError(
+            f"there are {size} candidates; this server takes {max_candidates} at once, "
+            "send the rest in further requests"
+        )
+    return size
+
+
+def check_columns(count: int) -> None:
+    """Raise BadRequestError for more features than a request may have."""
     if count > MOST_COLUMNS:
         raise BadRequestError(
             f"there are {count:,} features; send those of the model, and never more than {MOST_COLUMNS:,}"
@@ -121,17 +134,17 @@ class _Reader:
         self, context: Mapping[str, pb.Value], candidates: Sequence[pb.Candidate]
     ) -> tuple[dict[str, Column], dict[str, Column], int]:
         """The form by name: columns of the context and of the candidates, and how many candidates."""
-        _check_columns(len(context))
-        size = self._checked_size(len(candidates))
+        check_columns(len(context))
+        size = checked_size(len(candidates), self._max_candidates)
         shared = self._gather([context], shared=True)
         each = self._gather((candidate.features for candidate in candidates), size=size)
         return shared, each, size
 
     def packed(self, packed: pb.PackedFeatures) -> tuple[dict[str, Column], dict[str, Column], int]:
         """The packed form; returns the same."""
-        _check_columns(len(packed.context) + len(packed.candidates))
+        check_columns(len(packed.context) + len(packed.candidates))
         sizes = {column.name: _examples(column) for column in packed.candidates}
-        size = self._checked_size(next(iter(sizes.values()), 0))
+        size = checked_size(next(iter(sizes.values()), 0), self._max_candidates)
         for name, found in sizes.items():
             if found != size:
                 first = next(iter(sizes))
@@ -142,16 +155,6 @@ class _Reader:
                     column.name, f"has {_examples(column)} examples; the context is a single one"
                 )
         return self._columns(packed.context), self._columns(packed.candidates), size
-
-    def _checked_size(self, size: int) -> int:
-        if size == 0:
-            raise BadRequestError("there are no candidates; send at least one")
-        if size > self._max_candidates:
-            raise BadRequestError(
-                f"there are {size} candidates; this server takes {self._max_candidates} at once, "
-                "send the rest in further requests"
-            )
-        return size
 
     def _knows(self, name: str, candidate: int | None) -> bool:
         """Whether the model has a column. Raises FeatureValueError for another that is not ignored."""

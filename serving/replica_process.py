@@ -22,7 +22,7 @@ from trilith.serving.request_counts import RequestCounts
 from trilith.serving.served_blocks import replica_of
 from trilith.serving.served_models import ModelsReport
 from trilith.serving.server import PredictServer
-from trilith.serving.starting import start_near, start_server
+from trilith.serving.starting import http_url, server_of, start_near, start_server
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -43,8 +43,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 BEAT_S = 0.5
-# A server that is about to stop answers this much longer, so that all clients can turn away first.
-NOTICE_S = 0.5
 # How long stop() waits beyond the notice and the server's grace.
 _STOP_S = 15.0
 _ANY_ADDRESS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # compared with, not bound
@@ -76,7 +74,7 @@ class ReplicaProcess:
         node: str,
         node_ip: str | None = None,
         beat_s: float = BEAT_S,
-        notice_s: float = NOTICE_S,
+        notice_s: float | None = None,
         any_port: bool = True,
         impressions: ImpressionSink | None = None,
         part: Part | None = None,
@@ -89,7 +87,7 @@ class ReplicaProcess:
 
         store: bases are read from here first; None: from the leaders only. node, node_ip: where
         this process runs, as others see it. beat_s: the time between heartbeats. notice_s: how long
-        a ready replica still answers after it has said NOT_SERVING. any_port: listen on any free
+        a ready replica still answers after it has said NOT_SERVING; None: as the settings say. any_port: listen on any free
         port where another process has that of the settings; else that is an error. impressions: see
         PredictServer. part: whose rows it holds; the rest it reads from other replicas of the job. None: all. access:
         needed with a part: see PartExchange. checkpoints: where what is served comes from while publishing is
@@ -114,7 +112,7 @@ class ReplicaProcess:
         self._clock = clock
         self._coordination = coordination
         self._beat_s = beat_s
-        self._notice_s = notice_s
+        self._notice_s = config.notice_s if notice_s is None else notice_s
         self._any_port = any_port
         self._impressions = impressions
         self._exchange: PartExchange | None = None
@@ -142,6 +140,7 @@ class ReplicaProcess:
         self.server: AnyServer | None = None
         # None: the server has one model, as several processes do.
         self._models: ModelSet | None = None
+        self._is_listening = False
         self._is_reached = True
         self._changed = threading.Condition()
         self._due = False
@@ -151,24 +150,47 @@ class ReplicaProcess:
 
     @property
     def address(self) -> str:
-        """host:port under which any client can reach the server; empty before start."""
+        """host:port under which any client can reach the server; empty before it listens."""
+        if self.server is None or not self._is_listening:
+            return ""
+        return joined(self._reached_as(self._config.host), self.server.port)
+
+    @property
+    def http_url(self) -> str:
+        """The same for HTTP; empty where it has none."""
         if self.server is None:
             return ""
-        host = self._config.host
-        if host in _ANY_ADDRESS and self._node_ip is not None:
-            host = self._node_ip
-        return joined(host, self.server.port)
+        return http_url(self.server, self._reached_as(self._config.http_host))
+
+    @property
+    def awaits_live(self) -> bool:
+        """See ModelSet."""
+        return self._models is not None and self._models.awaits_live
 
     def start(self) -> None:
         """Start to listen, to send heartbeats and to follow. Raises serving.errors.ServerStartError."""
         start = start_near if self._any_port else start_server
-        self.server = start(self._predictor, self._clock, self._config, self._impressions)
+        server = start(self._predictor, self._clock, self._config, self._impressions)
+        self._is_listening = True
+        self._begin(server)
+
+    def start_unheard(self) -> None:
+        """As start(), but take no connection until listen(): others on its port get them all meanwhile."""
+        self._begin(server_of(self._predictor, self._clock, self._config, self._impressions))
+
+    def listen(self) -> None:
+        """After start_unheard(); again: no effect. Raises serving.errors.ServerStartError."""
+        if self.server is not None and not self._is_listening:
+            self.server.start()
+            self._is_listening = True
+            self.nudge()
+
+    def withdraw(self) -> None:
+        """Say NOT_SERVING from now on, and go on answering."""
         if self._exchange is not None:
-            self._exchange.start()
-        if isinstance(self.server, PredictServer):
-            self._models = ModelSet(self._predictor, self.server, self._clock, self.nudge)
-        self.replica.when_ready(self.nudge)
-        self._thread.start()
+            self._exchange.withdraw()
+        if self.server is not None:
+            self.server.withdraw()
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait until the replica has ended, as desired or by stop(); False if the time ran out first."""
@@ -206,6 +228,18 @@ class ReplicaProcess:
             ),
         )
 
+    def _reached_as(self, host: str) -> str:
+        return self._node_ip if host in _ANY_ADDRESS and self._node_ip is not None else host
+
+    def _begin(self, server: AnyServer) -> None:
+        self.server = server
+        if self._exchange is not None:
+            self._exchange.start()
+        if isinstance(server, PredictServer):
+            self._models = ModelSet(self._predictor, server, self._clock, self.nudge)
+        self.replica.when_ready(self.nudge)
+        self._thread.start()
+
     def _run(self) -> None:
         while not self._stopping:
             desired = self._beat()
@@ -223,7 +257,7 @@ class ReplicaProcess:
         if models is not None and desired.models is not None:
             models.turn_to(desired.models)
         # After a start, nobody is answered by the job's own model where another one was promoted.
-        if self.replica.ready or models is None or not models.awaits_live:
+        if self.replica.ready or not self.awaits_live:
             self.replication.turn_to(
                 desired.routing_table,
                 publishing=desired.publishing,
@@ -256,10 +290,8 @@ class ReplicaProcess:
         2. calls under way are finished, within the grace; new calls are refused
         3. replication stops
         """
-        if self._exchange is not None:
-            self._exchange.withdraw()  # 1
+        self.withdraw()  # 1
         if self.server is not None:
-            self.server.withdraw()  # 1
             if self.replica.ready:
                 threading.Event().wait(self._notice_s)
             self.server.stop()  # 2

@@ -68,6 +68,21 @@ def packed_request(
     )
 
 
+def scalar_column(column: pb.Column, values: list[Any]) -> bool:
+    """Fill a column with values that are all texts, all booleans, or all numbers that it holds exactly; False: they are not."""
+    types = set(map(type, values))
+    try:
+        if len(types) == 1 and (field := _FIELDS.get(type(values[0]))) is not None:
+            getattr(column, _PLURALS[field]).values.extend(values)
+            return True
+    except ValueError:  # an integer that is too large
+        return False
+    if types == {int, float} and all(type(v) is float or v in _EXACT for v in values):
+        column.numbers.values.extend(values)
+        return True
+    return False
+
+
 def _values(features: Mapping[str, FeatureValue], candidate: int | None) -> dict[str, pb.Value]:
     return {
         name: _value(name, value, candidate)

@@ -1,14 +1,16 @@
-"""The gRPC server of the Predict service, with health, reflection, metrics and a graceful stop."""
+"""The server of the Predict service, over gRPC and HTTP, with health, reflection, metrics and a graceful stop."""
 
 from __future__ import annotations
 
 import logging
 from typing import TYPE_CHECKING
 
+from trilith.ps.clock import SystemClock
+from trilith.ps.listening import PortUnavailableError
 from trilith.ps.net.grpc_server import GrpcServer, GrpcSettings
 from trilith.serving.answers import ModelAnswers
 from trilith.serving.config import ServingConfig
-from trilith.serving.errors import PartAwayError, PartBusyError
+from trilith.serving.errors import PartAwayError, PartBusyError, ServerStartError
 from trilith.serving.impressions import ImpressionLog
 from trilith.serving.metrics import MetricsPage, ServingMetrics
 from trilith.serving.model_server import ModelServer
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from trilith.ps.clock import Clock
+    from trilith.ps.net.http_server import HttpServer
     from trilith.serving.answers import Turns
     from trilith.serving.impressions import ImpressionSink
     from trilith.serving.predictor import Predictor
@@ -73,6 +76,12 @@ class PredictServer(ModelServer):
             PredictService(self.router).register,
             refused=self.metrics.observe_refusal,
         )
+        self._http = None if self.config.http_port is None else self._http_server()
+
+    @property
+    def http_port(self) -> int | None:
+        """None where there is none, and before start."""
+        return None if self._http is None else self._http.port
 
     @property
     def metrics_port(self) -> int | None:
@@ -84,12 +93,31 @@ class PredictServer(ModelServer):
 
     def start(self) -> None:
         """Listen. Raises ServerStartError where the address or the certificate cannot be had."""
-        if self.config.metrics_port is not None:
+        config, shares_port = self.config, self.config.shares_port
+        if config.metrics_port is not None:
             self._page = MetricsPage(
-                self.config.metrics_host, self.config.metrics_port, self.metrics.registry
+                config.metrics_host,
+                config.metrics_port,
+                self.metrics.registry,
+                shares_port=shares_port,
             )
         super().start()
+        if self._http is not None:
+            try:
+                self._http.start(config.http_host, config.http_port or 0, shares_port=shares_port)
+            except PortUnavailableError as error:
+                raise ServerStartError(f"the address of HTTP {error}") from error
         self._predictor.weights.when_ready(self._open)
+
+    def announce(self) -> None:
+        super().announce()
+        if self._http is not None:
+            self._http.announce()
+
+    def withdraw(self) -> None:
+        super().withdraw()
+        if self._http is not None:
+            self._http.withdraw()
 
     def prepare(self, predictor: Predictor) -> ModelAnswers:
         """Try another model out, so that no user waits for the compiler, and make what serve() takes.
@@ -112,7 +140,12 @@ class PredictServer(ModelServer):
         self.metrics.live = replicas[split.live]
 
     def stop(self, grace_s: float | None = None) -> bool:
+        grace_s = self.config.grace_s if grace_s is None else grace_s
+        if self._http is not None:
+            self._http.begin_stop(grace_s)
         finished = super().stop(grace_s)
+        if self._http is not None:
+            finished &= self._http.stop(grace_s)
         self.router.close()
         if self._impressions is not None:
             self._impressions.close()
@@ -124,6 +157,17 @@ class PredictServer(ModelServer):
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait until the server has stopped; False where the time ran out first."""
         return self._server.wait(timeout_s)
+
+    def _http_server(self) -> HttpServer:
+        # Not before it is wanted: aiohttp takes a tenth of a second to load.
+        from trilith.ps.net.http_server import HttpServer
+        from trilith.serving.over_http import predict_over_http
+
+        config, refused = self.config, self.metrics.observe_refusal
+        services = [predict_over_http(self.router, config, self._server.tokens, refused)]
+        if config.beside_http is not None:
+            services.append(config.beside_http(config))
+        return HttpServer(services, SystemClock(), config.tls)
 
     def _answers_of(self, predictor: Predictor, turns: Turns | None = None) -> ModelAnswers:
         return ModelAnswers(

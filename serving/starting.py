@@ -6,6 +6,7 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.ps.addresses import joined
 from trilith.serving.answering_processes import AnsweringProcesses
 from trilith.serving.errors import ServerStartError
 from trilith.serving.server import PredictServer
@@ -21,6 +22,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
+def server_of(
+    predictor: Predictor,
+    clock: Clock,
+    config: ServingConfig,
+    impressions: ImpressionSink | None = None,
+) -> AnyServer:
+    """A server that does not listen yet."""
+    kind = PredictServer if config.processes == 1 else AnsweringProcesses
+    return kind(predictor, clock, config, impressions)
+
+
 def start_server(
     predictor: Predictor,
     clock: Clock,
@@ -28,14 +40,22 @@ def start_server(
     impressions: ImpressionSink | None = None,
 ) -> AnyServer:
     """A started server on the address of its settings. Raises ServerStartError."""
-    kind = PredictServer if config.processes == 1 else AnsweringProcesses
-    server = kind(predictor, clock, config, impressions)
+    server = server_of(predictor, clock, config, impressions)
     try:
         server.start()
     except BaseException:
         server.stop(0)
         raise
     return server
+
+
+def http_url(server: AnyServer, host: str | None = None) -> str:
+    """Where a started server answers HTTP; "": it does not. host: in place of that of its settings."""
+    config = server.config
+    if server.http_port is None:
+        return ""
+    scheme = "http" if config.tls is None else "https"
+    return f"{scheme}://{joined(host or config.http_host, server.http_port)}"
 
 
 def start_near(
@@ -48,9 +68,9 @@ def start_near(
     try:
         return start_server(predictor, clock, config, impressions)
     except ServerStartError as error:
-        if not config.port and not config.metrics_port:
+        if not any(port for _, port in config.ports.values()):
             raise
         logger.warning("%s; taking any free port instead", error)
-        metrics_port = None if config.metrics_port is None else 0
-        anywhere = replace(config, port=0, metrics_port=metrics_port)
+        http_port, metrics_port = (one and 0 for one in (config.http_port, config.metrics_port))
+        anywhere = replace(config, port=0, http_port=http_port, metrics_port=metrics_port)
         return start_server(predictor, clock, anywhere, impressions)

@@ -76,8 +76,8 @@ class Job:
             given = None
             if events is not None and folder is not None:
                 given = GivenEvents(events, folder, SystemClock())
-            actions = "actions" if job.settings.join is None else job.settings.join.actions
-            with Loop(resolve(job, follow=True), given, actions=actions) as loop:
+            plan = resolve(job, follow=True)
+            with Loop(plan, given, actions=plan.actions) as loop:
                 yield loop
 
     def _checked(self, log: Path | None) -> CheckedJob:

@@ -73,8 +73,10 @@ class ClosedLoop:
             self._has_opened.wait(_OPEN_S)
         if plan.events is not None:
             from trilith.cluster.job.open_events import open_events
+            from trilith.worker.events_service.relay import put_up_signpost
 
             self._server = self._stack.enter_context(open_events(plan.events, self._clock))
+            put_up_signpost(plan.events, self._server.address)
 
     def append_impressions(self, records: pa.RecordBatch) -> None:
         """Write what a replica showed; returns once it is durable. Raises worker.errors.SinkError."""

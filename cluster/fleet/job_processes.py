@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 import uuid
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -10,7 +12,7 @@ from trilith.cluster.stream import open_stream as stream_of_plan
 from trilith.ps.fingerprint import code_fingerprint
 from trilith.serving.impressions import ImpressionSink
 from trilith.serving.part import Part
-from trilith.serving.replica_process import NOTICE_S, ReplicaProcess
+from trilith.serving.replica_process import ReplicaProcess
 from trilith.worker.batch_loop import WorkerSettings
 from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.loop import WorkerLoop
@@ -18,7 +20,7 @@ from trilith.worker.stream.batching import batches_at_once
 from trilith.worker.stream.events import Unread
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     import pyarrow as pa
@@ -27,10 +29,13 @@ if TYPE_CHECKING:
     from trilith.ps.clock import Clock
     from trilith.ps.net.access import DataAccess
     from trilith.ps.net.feed import Connect as ConnectReader
+    from trilith.ps.net.http_calls import HttpService
     from trilith.ps.store.location import Location
+    from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import Coordination as ReplicaCoordination
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.connections import Connect as ConnectWorker
+    from trilith.worker.events_service.settings import EventsServiceSection
     from trilith.worker.heartbeat import Coordination as WorkerCoordination
     from trilith.worker.ledger import BatchObserver
 
@@ -92,17 +97,18 @@ def make_replica(
     clock: Clock,
     node: str,
     node_ip: str | None = None,
-    notice_s: float = NOTICE_S,
+    notice_s: float | None = None,
     any_port: bool = True,
     impressions: AppendRecords | None = None,
     access: DataAccess | None = None,
     checkpoints: Location | None = None,
+    events_at: str | None = None,
 ) -> ReplicaProcess:
     """Replica `number`, not started. store: where bases come from first; None: from the leaders. access: what the
     job's processes show each other; needed where replicas hold parts.
 
     checkpoints: where they come from while publishing is held; None: there is no store. any_port: see
-    ReplicaProcess. impressions: appends to the stream of impressions, if the job has one.
+    ReplicaProcess. impressions: appends to the stream of impressions, if the job has one. events_at: see with_events.
     """
     settings, parts = plan.serve.impressions, plan.serve.parts
     return ReplicaProcess(
@@ -111,7 +117,7 @@ def make_replica(
         specs=plan.shard_specs,
         features=plan.examples.features,
         make_model=plan.make_model,
-        config=plan.serve.servers[number],
+        config=with_events(plan.serve.servers[number], plan, events_at),
         coordination=coordination,
         connect=connect,
         store=store,
@@ -129,6 +135,36 @@ def make_replica(
         else ImpressionSink(settings, impressions),
         checkpoints=checkpoints,
     )
+
+
+def stop_together(replicas: Sequence[ReplicaProcess], notice_s: float = 0.0) -> None:
+    """End replicas of this process, within their grace. notice_s: how long they go on answering, and say that they are not ready."""
+    for replica in replicas:
+        replica.withdraw()
+    if any(replica.replica.ready for replica in replicas):
+        threading.Event().wait(notice_s)
+    threads = [threading.Thread(target=replica.stop) for replica in replicas]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+
+
+def with_events(config: ServingConfig, plan: Plan, events_at: str | None = None) -> ServingConfig:
+    """The settings of a server whose port of HTTP takes the job's events too. events_at: host:port of the events service; None: where
+    the folder of the streams says.
+    """
+    if config.http_port is None:
+        return config
+    return replace(config, beside_http=partial(_events, plan.events, plan.actions, events_at))
+
+
+def _events(
+    section: EventsServiceSection | None, actions: str, target: str | None, config: ServingConfig
+) -> HttpService:
+    from trilith.worker.events_service.over_http import events_over_http
+
+    return events_over_http(section, actions, target, config.http_host, config.tls)
 
 
 def _own_file(file: Path | None, number: int, workers: int) -> Path | None:

@@ -68,7 +68,7 @@ def load_job(
     document = read_document(Path(path), known)
     for place, value in (changes or {}).items():
         document = document.changed(place, value)
-    return _checked(document, known)
+    return checked_job(document, known)
 
 
 def parse_job(
@@ -81,7 +81,7 @@ def parse_job(
     """A job from the text of a file; its relative paths start from folder. As load_job."""
     where = Path.cwd() if folder is None else folder
     known = _environment(environment)
-    return _checked(parse_document(text, file, where, known), known)
+    return checked_job(parse_document(text, file, where, known), known)
 
 
 @cache
@@ -105,7 +105,8 @@ def _environment(given: Mapping[str, str] | None) -> Mapping[str, str]:
     return os.environ if given is None else given
 
 
-def _checked(document: Document, environment: Mapping[str, str]) -> Job:
+def checked_job(document: Document, environment: Mapping[str, str]) -> Job:
+    """The job of a file that was read. Raises JobFileError."""
     document = _with_ranges_expanded(document)
     try:
         # In JSON, unlike in Python, strict mode tells texts from numbers and takes lists for tuples.

@@ -139,6 +139,7 @@ def resolve(
         guard=guard_of(job, errors, timed=timed),
         events=events_section(job, errors),
         streams=streams_folder(job) if settings.events or settings.join else None,
+        actions="actions" if settings.join is None else settings.join.actions,
         open_join=None if settings.join is None else partial(open_join, job),
         open_topic=impressions_topic(job, errors),
         cluster=cluster,

@@ -122,7 +122,8 @@ def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None)
     metrics_host, metrics_port = (
         ("127.0.0.1", None) if serve.metrics is None else host_and_port(serve.metrics)
     )
-    for key, first in (("listen", port), ("metrics", metrics_port or 0)):
+    http_host, http_port = ("127.0.0.1", None) if serve.http is None else host_and_port(serve.http)
+    for key, first in (("listen", port), ("http", http_port or 0), ("metrics", metrics_port or 0)):
         if first + replicas - 1 > LAST_PORT:
             errors.refuse(
                 ("serve", key),
@@ -136,6 +137,8 @@ def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None)
             replicas=replicas,
             host=host,
             port=port,
+            http_host=http_host,
+            http_port=http_port,
             metrics_host=metrics_host,
             metrics_port=metrics_port,
             # Threads that wait for rows leave the others room to compute.

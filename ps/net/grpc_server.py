@@ -76,7 +76,7 @@ class GrpcSettings:
 class GrpcServer:
     """A gRPC server in this process. Starting and stopping it is one thread's business.
 
-    health: says that nothing serves until it is told otherwise.
+    health: says that nothing serves until it is told otherwise. tokens: None: it asks for none.
     """
 
     def __init__(
@@ -97,6 +97,7 @@ class GrpcServer:
         name = service.rpartition(".")[2].lower()
         most = settings.threads + _MORE_THREADS
         max_streams = settings.max_calls + _MORE_STREAMS
+        self.tokens = Tokens(settings.tokens, clock) if settings.tokens else None
         self._threads = CallThreads(settings.threads, most, name)
         self._intake = Intake(
             service,
@@ -106,7 +107,7 @@ class GrpcServer:
             max_streams=max_streams,
             max_bytes=_LARGEST_AT_ONCE * settings.max_message_bytes,
             bounds_wait=settings.bounds_wait,
-            tokens=Tokens(settings.tokens, clock) if settings.tokens else None,
+            tokens=self.tokens,
             refused=refused,
         )
         self._stopping = threading.Event()

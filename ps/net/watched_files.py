@@ -9,7 +9,16 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     # What tells one state of a file from the next, also behind a link that was turned elsewhere.
-    _Stamp = tuple[int, int, int, int]
+    _Stamp = tuple[int, ...]
+
+# How often this process was told to read all of them again.
+_asked = 0
+
+
+def read_all_again() -> None:
+    """Have all files count as changed, as where a file system gives them no times."""
+    global _asked  # noqa: PLW0603  # a signal is for the whole process
+    _asked += 1
 
 
 class WatchedFiles:
@@ -31,4 +40,6 @@ class WatchedFiles:
 
     def _stamps(self) -> tuple[_Stamp, ...]:
         found = (path.stat() for path in self._paths)
-        return tuple((one.st_dev, one.st_ino, one.st_size, one.st_mtime_ns) for one in found)
+        return tuple(
+            (one.st_dev, one.st_ino, one.st_size, one.st_mtime_ns, _asked) for one in found
+        )

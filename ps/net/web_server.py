@@ -32,13 +32,21 @@ _PAUSE_S = 0.1
 class WebServer:
     """Serves a WSGI application in threads of its own, until close()."""
 
-    def __init__(self, host: str, port: int, app: WSGIApplication, tls: Tls | None = None) -> None:
-        """port: 0: any that is free. tls: its certificates are files. Raises OSError where the address cannot be had,
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        app: WSGIApplication,
+        tls: Tls | None = None,
+        *,
+        shares_port: bool = False,
+    ) -> None:
+        """port: 0: any that is free. tls: its certificates are files. shares_port: see GrpcSettings. Raises OSError where the address cannot be had,
         SpecError for a certificate that cannot be used.
         """
-        certificates = None if tls is None else _Certificates(tls)
+        certificates = None if tls is None else Certificates(tls)
         kind = _ServerV6 if ":" in host else _Server
-        self._server = kind((host.strip("[]"), port), _Handler)
+        self._server = kind((host.strip("[]"), port), _Handler, shares_port=shares_port)
         self._server.certificates = certificates
         self._server.set_app(app)
         self.port: int = self._server.server_port
@@ -69,7 +77,7 @@ class WebServer:
                 self._server.shutdown_request(request)
 
 
-class _Certificates:
+class Certificates:
     """A server's end of TLS; its files are read again at the next connection after they have changed."""
 
     def __init__(self, tls: Tls) -> None:
@@ -89,12 +97,12 @@ class _Certificates:
     def _pair(self) -> tuple[Path, Path]:
         return self._cert, self._key
 
-    def wrap(self, connection: socket.socket) -> ssl.SSLSocket:
-        """Agree with a client. Raises OSError."""
+    def current(self) -> ssl.SSLContext:
+        """For the next connection."""
         with self._reading, suppress(OSError, ValueError):  # half-written: the old ones stay in use
             if self._files.have_changed():
                 self._context = self._read()
-        return self._context.wrap_socket(connection, server_side=True)
+        return self._context
 
     def _read(self) -> ssl.SSLContext:
         self._files.read()
@@ -116,9 +124,10 @@ class _Handler(WSGIRequestHandler):
 class _Server(ThreadingMixIn, WSGIServer):
     daemon_threads = True
     request_queue_size = 128
-    certificates: _Certificates | None = None
+    certificates: Certificates | None = None
 
-    def __init__(self, *arguments: Any) -> None:
+    def __init__(self, *arguments: Any, shares_port: bool) -> None:
+        self.allow_reuse_port = shares_port
         super().__init__(*arguments)
         self._lock = threading.Lock()
         self._open: dict[socket.socket, None] = {}
@@ -147,7 +156,7 @@ class _Server(ThreadingMixIn, WSGIServer):
             super().finish_request(request, client_address)
             return
         request.settimeout(_SILENCE_S)
-        secured = self.certificates.wrap(request)
+        secured = self.certificates.current().wrap_socket(request, server_side=True)
         with self._lock:
             self._open.pop(request, None)
             self._open[secured] = None

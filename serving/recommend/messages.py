@@ -54,19 +54,20 @@ def recommend_request(
     if not 1 <= k < 1 << 32:
         raise BadRequestError(f"k is {k}; ask for one item or more, and no more than a page shows")
     request = pb.RecommendRequest(
-        context=named_request(context, []).context, k=k, exclude=_texts("exclude", exclude)
+        context=named_request(context, []).context, k=k, exclude=texts_of("exclude", exclude)
     )
     for name, wanted in where.items():
         if isinstance(wanted, Between):
             request.where.add(feature=name, at_least=wanted.at_least, at_most=wanted.at_most)
         elif not isinstance(wanted, Not):
-            request.where.add(feature=name, any_of=_texts(name, wanted))
-        elif unwanted := _texts(name, wanted.values):
+            request.where.add(feature=name, any_of=texts_of(name, wanted))
+        elif unwanted := texts_of(name, wanted.values):
             request.where.add(feature=name, none_of=unwanted)
     return request
 
 
-def _texts(name: str, values: Any) -> list[str]:
+def texts_of(name: str, values: Any) -> list[str]:
+    """A value, several or none, as a filter has them. Raises FeatureValueError."""
     if not isinstance(values, list | tuple | set | frozenset | range | np.ndarray):
         values = () if values is None else (values,)
     try:

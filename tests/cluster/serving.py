@@ -12,6 +12,7 @@ from tests.conditions import until
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.warmup import warm_up
 from trilith.ps.clock import SystemClock
+from trilith.ps.net.tokens import first_of
 from trilith.serving.client import PredictClient
 from trilith.serving.predictor import Predictor
 
@@ -35,7 +36,9 @@ def serving(plan: Plan, **options: Any) -> Iterator[LocalRun]:
         training = threading.Thread(target=run.run, args=(stop,), kwargs={"hold": True})
         training.start()
         try:
-            with PredictClient(run.addresses, timeout_s=60.0) as client:
+            with PredictClient(
+                run.addresses, timeout_s=60.0, token=first_of(plan.serve.tokens)
+            ) as client:
                 until(lambda: client.get_model().ready, "the model is complete")
             yield run
         finally:

@@ -159,6 +159,7 @@ def _make_replica(
         node_ip=address,
         impressions=_impressions(plan, events_at),
         access=access,
+        events_at=events_at,
     )
 
 

@@ -1,0 +1,80 @@
+"""Calls over HTTP as any program makes them; each answer is held against the OpenAPI document of its server."""
+
+from __future__ import annotations
+
+import http.client
+import json
+from contextlib import closing
+from functools import cached_property
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+from jsonschema import Draft202012Validator
+
+DEADLINE_S = 60.0
+
+
+class Answer(NamedTuple):
+    status: int
+    body: Any
+    headers: http.client.HTTPMessage
+
+    @property
+    def error(self) -> tuple[int, str, str]:
+        return self.status, self.body["error"]["code"], self.body["error"]["message"]
+
+
+class Web:
+    """A server by its URL. context: of ssl, for https."""
+
+    def __init__(self, url: str, context=None, token: str | None = None) -> None:
+        self.address = urlsplit(url).netloc
+        self._context = context
+        self._headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+
+    def connect(self) -> http.client.HTTPConnection:
+        if self._context is None:
+            return http.client.HTTPConnection(self.address, timeout=DEADLINE_S)
+        return http.client.HTTPSConnection(self.address, timeout=DEADLINE_S, context=self._context)
+
+    def send(self, connection, path: str, body: Any = None, verb: str = "", **headers) -> Answer:
+        """body: bytes as they are, anything else as JSON; None: a GET."""
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        named = {name.replace("_", "-"): value for name, value in headers.items()}
+        verb = verb or ("GET" if body is None else "POST")
+        connection.request(verb, path, data, self._headers | named)
+        response = connection.getresponse()
+        return Answer(response.status, json.loads(response.read()), response.headers)
+
+    def unchecked(self, path: str, body: Any = None, verb: str = "", **headers) -> Answer:
+        with closing(self.connect()) as connection:
+            return self.send(connection, path, body, verb, **headers)
+
+    def ask(self, path: str, body: Any = None, **headers) -> Answer:
+        """The answer is as the document says, and so is a request that is answered."""
+        answer = self.unchecked(path, body, **headers)
+        name = path.partition("?")[0]
+        name = "/v1/events/{stream}" if name.startswith("/v1/events/") else name
+        operation = self.document["paths"][name]["get" if body is None else "post"]
+        told = operation["responses"][str(answer.status)]
+        if "$ref" in told:
+            told = self.document["components"]["responses"][told["$ref"].rpartition("/")[2]]
+        self._check(answer.body, told)
+        if answer.status == 200 and body is not None and not isinstance(body, bytes):
+            self._check(body, operation["requestBody"])
+        return answer
+
+    def status(self, path: str) -> int | None:
+        """None: nobody answers."""
+        try:
+            return self.unchecked(path).status
+        except (OSError, http.client.HTTPException):
+            return None
+
+    @cached_property
+    def document(self) -> dict[str, Any]:
+        return self.unchecked("/openapi.json").body
+
+    def _check(self, value: Any, told: dict[str, Any]) -> None:
+        schema = told["content"]["application/json"]["schema"]
+        Draft202012Validator({**schema, "components": self.document["components"]}).validate(value)
