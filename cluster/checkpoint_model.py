@@ -80,21 +80,29 @@ def read_model(
             "train the job first"
         )
     plan = plan.fitted(Learned(manifest.description))
-    specs = plan.shards
-    if len(specs) != len(manifest.shards):
-        specs = spread(specs, len(manifest.shards))
-    found = differences(manifest.description, describe(specs))
-    if found:
-        raise IncompatibleModelError(location.url, found)
+    specs = _specs_for(plan, location, manifest)
     # Who holds a part hands out its rows, and predicts nothing.
     make_model = plan.make_model if buckets in (None, NO_BUCKETS) else None
     replica = replica_of(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
+    load_checkpoint(replica, plan, location, manifest, say, buckets or ALL_BUCKETS)
+    return StoredModel(plan, manifest, replica)
+
+
+def load_checkpoint(
+    replica: Replica,
+    plan: Plan,
+    location: Location,
+    manifest: Manifest,
+    say: Callable[[str], None],
+    buckets: BucketRange = ALL_BUCKETS,
+) -> None:
+    """Have a replica serve a checkpoint in place of what it has. plan: fitted to it. Raises IncompatibleModelError, StoreError."""
+    specs = _specs_for(plan, location, manifest)
     damaged: set[str] = set()
     source = manifest
     while True:
         try:
-            bases = _bases(location, source, specs, buckets or ALL_BUCKETS)
-            replica.reshard(bases, owner_of(len(specs)))
+            replica.reshard(_bases(location, source, specs, buckets), owner_of(len(specs)))
         except (CorruptFileError, FileMissingError) as error:
             damaged.add(error.name)
             other = Catalog(location).chain_without(manifest, damaged)
@@ -103,7 +111,18 @@ def read_model(
             say(f"{error}; reading other files")
             source = other
         else:
-            return StoredModel(plan, manifest, replica)
+            return
+
+
+def _specs_for(plan: Plan, location: Location, manifest: Manifest) -> tuple[ShardSpec, ...]:
+    """The plan's shards, as many as a checkpoint has. Raises IncompatibleModelError."""
+    specs = plan.shards
+    if len(specs) != len(manifest.shards):
+        specs = spread(specs, len(manifest.shards))
+    found = differences(manifest.description, describe(specs))
+    if found:
+        raise IncompatibleModelError(location.url, found)
+    return specs
 
 
 def _bases(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 
 from trilith.cluster.cli.compare import compare
@@ -71,4 +72,7 @@ def main() -> None:
     for name in _BLAS_THREADS:
         os.environ.setdefault(name, "1")
     allow_more_files()
+    if os.getpid() == 1:
+        # The first process of a container gets no signal for which it has no handler.
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     run_command(app)

@@ -180,7 +180,7 @@ def serve(
             ) from error
         tokens = [] if access.token is None else [token_source(access.token)]
         with (
-            StopOnSignal() as signals,
+            StopOnSignal(reloads=True) as signals,
             EventsServer(folder, listen, tokens=tokens, tls=access.tls) as server,
         ):
             typer.echo(f"taking events on {server.address}; Ctrl-C stops", err=True)

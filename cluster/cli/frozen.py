@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
@@ -12,6 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
+    from trilith.cluster.fleet.lobby import Lobby
+    from trilith.cluster.plan import Plan
     from trilith.serving.config import ServingConfig
     from trilith.serving.other_parts import OtherParts
     from trilith.serving.part import Part
@@ -60,27 +63,42 @@ class FrozenOptions:
     listen: str | None
     part: str | None = None
     parts: Sequence[str] | None = None
+    http: str | None = None
 
 
 def serve_frozen(
     job_file: Path, store: str | None, options: FrozenOptions, *, plain: bool, quiet: bool
 ) -> None:
     """Serve a checkpoint until a signal comes. Raises what load_stored_model and PredictServer raise."""
+    from trilith.cluster.cli.running import served_job
+
+    # With --listen or --part, the ports of the job file are not this server's, or not for Predict.
+    replicas = int(options.listen is None and options.part is None)
+    with served_job(job_file, http=options.http, replicas=replicas) as (job, lobby):
+        from trilith.cluster.job import resolve
+        from trilith.cluster.job.open_source import NoSource
+
+        plan = resolve(job, source=NoSource(), store=store)
+        _serve(plan, options, lobby, plain=plain, quiet=quiet)
+
+
+def _serve(plan: Plan, options: FrozenOptions, lobby: Lobby, *, plain: bool, quiet: bool) -> None:
     from trilith.cluster.cli.predict import freshness
     from trilith.cluster.cli.reporter import reporting
-    from trilith.cluster.cli.running import served_job
+    from trilith.cluster.cli.running import ending_at_once, unless_stopped
     from trilith.cluster.cli.signals import StopOnSignal
-    from trilith.cluster.job import resolve
-    from trilith.cluster.job.open_source import NoSource
+    from trilith.cluster.fleet.job_processes import with_events
     from trilith.cluster.stored_model import load_stored_model
     from trilith.ps.clock import SystemClock
     from trilith.ps.wording import Routine
     from trilith.serving.errors import ConfigError
     from trilith.serving.part import NO_BUCKETS, Part
+    from trilith.serving.starting import http_url
 
-    plan = resolve(served_job(job_file, replicas=1), source=NoSource(), store=store)
     clock = SystemClock()
-    config = plan.serve
+    config = with_events(plan.serve, plan)
+    if options.listen is not None and options.http is None:
+        config = replace(config, http_port=None)  # that port is the job's own server's
     part = None
     if options.part is not None:
         try:
@@ -99,7 +117,11 @@ def serve_frozen(
         )
     buckets = part.buckets if part else NO_BUCKETS if addresses else None
     # Lines in any case: nothing is learned that a live panel could show.
-    with StopOnSignal() as signals, reporting(plan.name, plain=plain, quiet=quiet) as reporter:
+    with (
+        StopOnSignal(reloads=True) as signals,
+        ending_at_once(plan.name, signals, is_done=True),
+        reporting(plan.name, plain=plain, quiet=quiet) as reporter,
+    ):
         reporter.step("reading the model")
         model = load_stored_model(
             plan,
@@ -127,8 +149,11 @@ def serve_frozen(
                         return
                 else:
                     reporter.step(compiling)
-                    predictor.rehearse()
+                    unless_stopped(predictor.rehearse, signals.stop)
+                lobby.close()
                 server = _started(predictor, config, options.listen)
+                if url := http_url(server):
+                    reporter.say(f"answering HTTP at {url}")
                 what = f"serving {plan.name}"
             ends.callback(server.stop)
             version = model.replica.version()
@@ -138,6 +163,8 @@ def serve_frozen(
             )
             signals.stop.wait()
             reporter.say(Routine(f"stopped by {signals.cause}: finishing the calls under way"))
+            server.withdraw()
+            threading.Event().wait(signals.notice_s(config.notice_s))
 
 
 def _started(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:

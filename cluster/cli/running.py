@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import sys
+import threading
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -10,52 +14,72 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.cluster.cli.reporter import Reporter
+    from trilith.cluster.cli.signals import StopOnSignal
+    from trilith.cluster.fleet.lobby import Lobby
     from trilith.cluster.fleet.local.run import LocalRun
+    from trilith.cluster.fleet.local.waiting import WaitingProcess
     from trilith.cluster.job import Job
     from trilith.cluster.plan import Plan
     from trilith.cluster.progress import RunProgress
     from trilith.cluster.warmup import Duty
     from trilith.ps.store.resume import ResumeSpec
 
+# A compilation is left so long after a signal; kernels that are only loaded may be there by then.
+_LOOK_S = 0.1
+
 
 def planned(
-    job_file: Path,
+    job: Path | Job,
     *,
     max_examples: int | None = None,
     store: str | None = None,
     init_from: str | None = None,
     keep_going: bool = False,
     follow: bool = False,
-    serve: bool = False,
 ) -> Plan:
-    """The plan of a job file. store, init_from: URLs instead of the job's. keep_going: any share may be unusable.
-    follow: go on as records are added to the source, where the job leaves that open. serve: see served_job.
+    """The plan of a job, or of its file. store, init_from: URLs instead of the job's. keep_going: any share may be unusable.
+    follow: go on as records are added to the source, where the job leaves that open.
 
     Raises JobFileError, SourceError.
     """
-    from trilith.cluster.job import load_job, resolve
+    from trilith.cluster.job import Job, load_job, resolve
     from trilith.cluster.plan import with_options
 
-    job = served_job(job_file) if serve else load_job(job_file)
+    job = job if isinstance(job, Job) else load_job(job)
     plan = resolve(job, store=store, init_from=init_from, follow=follow)
     return with_options(plan, max_examples=max_examples, keep_going=keep_going)
 
 
-def served_job(job_file: Path, *, replicas: int | None = None) -> Job:
-    """A job file that this process is about to serve. Call it before anything runs here: see serving.early_fork.
+@contextmanager
+def served_job(
+    job_file: Path, *, http: str | None, replicas: int | None = None, shares_ports: bool = False
+) -> Iterator[tuple[Job, Lobby]]:
+    """A job file that this process is about to serve, and its ports, which answer health checks.
 
-    replicas: None: as many as the file says. Raises JobFileError.
+    Call it before anything runs here: see serving.early_fork. http: in place of serve.http. replicas: None: as many as the file
+    says. Raises JobFileError.
     """
-    from trilith.cluster.job import load_job
+    from trilith.cluster.fleet.lobby import Lobby
+    from trilith.cluster.job_document import read_document
 
-    job = load_job(job_file)
-    serve = job.settings.serve
-    if serve.processes > 1:
-        from trilith.serving.early_fork import fork_early
+    document = read_document(job_file, os.environ)
+    if http is not None:
+        document = document.changed(("serve", "http"), http)
+    # A process with threads cannot fork: it opens its ports once it has.
+    forks = document.at(("serve", "processes")) not in (None, 1)
+    with Lobby() as lobby:
+        if not forks:
+            lobby.open(document, replicas, shares_ports=shares_ports)
+        from trilith.cluster.job.job_file import checked_job
 
-        for _ in range(replicas or serve.replicas):
-            fork_early()
-    return job
+        job = checked_job(document, os.environ)
+        if forks:
+            from trilith.serving.early_fork import fork_early
+
+            for _ in range(job.settings.serve.replicas if replicas is None else max(1, replicas)):
+                fork_early()
+            lobby.open(document, replicas, shares_ports=shares_ports)
+        yield job, lobby
 
 
 def go_on_from(plan: Plan, epoch: int | None, reset: Sequence[str] | None) -> ResumeSpec:
@@ -69,59 +93,111 @@ def go_on_from(plan: Plan, epoch: int | None, reset: Sequence[str] | None) -> Re
     return ResumeSpec(epoch, tuple(reset or ()))
 
 
-def compile_kernels(plan: Plan, reporter: Reporter, duty: Duty = "everything") -> None:
-    """Compile before anything is timed or served; says so, since it takes a while the first time."""
+def compile_kernels(
+    plan: Plan, reporter: Reporter, duty: Duty = "everything", stop: threading.Event | None = None
+) -> None:
+    """Compile before anything is timed or served; says so, since it takes a while the first time. Raises as unless_stopped does."""
     from trilith.cluster.warmup import warm_up
 
     def say(step: str) -> None:
         reporter.step(f"{step} (the first time it takes up to a minute)")
 
-    warm_up(plan, say, duty)
+    unless_stopped(lambda: warm_up(plan, say, duty), stop)
+
+
+def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | None) -> None:
+    """Compile, in a thread that is left behind once stop is set: nothing interrupts the compiler.
+
+    Raises what compiling does, and CompilingStoppedError: see ending_at_once.
+    """
+    if stop is None:
+        compile_all()
+        return
+    done: Future[object] = Future()
+
+    def run() -> None:
+        try:
+            done.set_result(compile_all())
+        except BaseException as error:  # noqa: BLE001  # raised to whoever waits
+            done.set_exception(error)
+
+    threading.Thread(target=run, name="compile", daemon=True).start()
+    while wait([done], _LOOK_S).not_done:
+        if stop.is_set():
+            raise CompilingStoppedError
+    done.result()
+
+
+class CompilingStoppedError(Exception):
+    """A signal came while kernels were compiled."""
 
 
 @contextmanager
-def started(
+def ending_at_once(name: str, signals: StopOnSignal, *, is_done: bool) -> Iterator[None]:
+    """End the process where a compilation was left behind, once all within has ended in order. is_done: with exit code 0.
+
+    An interpreter that ends the usual way would take LLVM from under that thread.
+    """
+    try:
+        yield
+    except CompilingStoppedError:
+        sys.stderr.write(f"{name}: stopped by {signals.cause}, before it learned anything\n")
+        sys.stderr.flush()
+        os._exit(0 if is_done else signals.exit_code)
+
+
+def local_run(
     plan: Plan,
     reporter: Reporter,
     wanted: ResumeSpec,
     *,
     serve: bool,
+    stop: threading.Event | None = None,
     on_progress: Callable[[RunProgress], None] | None = None,
-) -> Iterator[LocalRun]:
-    """A run that listens, and has said where: what it goes on from is checked, then kernels compiled.
+    lobby: Lobby | None = None,
+    waiting: WaitingProcess | None = None,
+) -> LocalRun:
+    """A run that has the store: what it goes on from is checked, then kernels compiled, unless it has waited.
 
-    on_progress: told how it goes, as the reporter is.
-
-    Raises what LocalRun and its start_servers() raise.
+    on_progress: told how it goes, as the reporter is. Raises what LocalRun and compile_kernels() raise.
     """
     from trilith.cluster.fleet.local.run import LocalRun
     from trilith.ps.clock import SystemClock
     from trilith.ps.redaction import printable_url
-    from trilith.ps.wording import Routine
 
     def tell(progress: RunProgress) -> None:
         reporter.progress(progress)
         if on_progress is not None:
             on_progress(progress)
 
-    if plan.store is not None:
+    if plan.store is not None and waiting is None:
         reporter.step(f"opening {printable_url(plan.store.url)}")
-    with LocalRun(
+    duty: Duty = "everything" if serve else "training"
+    return LocalRun(
         plan,
         clock=SystemClock(),
         serve=serve,
         on_progress=tell,
         go_on_from=wanted,
         say=reporter.say,
-        prepare=lambda: compile_kernels(plan, reporter, "everything" if serve else "training"),
-    ) as run:
+        prepare=None if waiting else lambda: compile_kernels(plan, reporter, duty, stop),
+        lobby=lobby,
+        waiting=waiting,
+    )
+
+
+@contextmanager
+def started(run: LocalRun, reporter: Reporter) -> Iterator[LocalRun]:
+    """The run, once it listens and has said where; closed at the end. Raises what its start_servers() does."""
+    from trilith.ps.wording import Routine
+
+    with run:
         run.start_servers()
+        told = str if run.fleet.replicas else Routine
         if run.admin_address is not None:
-            reached = f"ps-admin reaches this job at {run.admin_address}"
-            reporter.say(reached if serve else Routine(reached))
+            reporter.say(told(f"ps-admin reaches this job at {run.admin_address}"))
         if run.page_url is not None:
-            seen = f"see how it stands: {run.page_url}"
-            reporter.say(seen if serve else Routine(seen))
+            reporter.say(told(f"see how it stands: {run.page_url}"))
         if run.events_address is not None:
             reporter.say(f"taking events on {run.events_address}")
         yield run

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from dataclasses import replace
+from typing import Annotated
 
 import typer
 
@@ -30,11 +31,7 @@ from trilith.cluster.cli.options import (
     Reset,
     Store,
 )
-from trilith.cluster.cli.running import go_on_from, planned
-
-if TYPE_CHECKING:
-    from trilith.cluster.plan import Plan
-    from trilith.ps.store.resume import ResumeSpec
+from trilith.cluster.cli.running import go_on_from, planned, served_job
 
 
 def serve(
@@ -44,6 +41,22 @@ def serve(
     from_epoch: FromEpoch = None,
     reset: Reset = None,
     keep_going: KeepGoing = False,
+    http: Annotated[
+        str | None,
+        typer.Option(
+            "--http",
+            metavar="HOST:PORT",
+            help="Answer HTTP and JSON there as well. Default: as the job file says (serve.http).",
+            show_default=False,
+        ),
+    ] = None,
+    wait: Annotated[
+        bool,
+        typer.Option(
+            "--wait",
+            help="Where another process has the store, serve its checkpoints, and learn once that one has ended.",
+        ),
+    ] = False,
     frozen: Annotated[
         bool,
         typer.Option(
@@ -72,6 +85,10 @@ def serve(
     was learned is saved where the job has a store, then it ends with 0. With --cluster it runs on a Ray
     cluster.
 
+    With --wait any number of processes serve one job: one learns, the others answer from its checkpoints and pass
+    events on to it. Start the new one, wait until it is ready, send the old one SIGTERM: no call fails. SIGHUP
+    has tokens and certificates read again.
+
     With --frozen it serves one checkpoint of the store and learns nothing. It only reads: beside a running
     job or without one, and as many times as you start it. A model that is larger than one machine is served in
     parts: servers with --part hold its rows, and those with --parts answer clients.
@@ -79,6 +96,7 @@ def serve(
     \b
     Examples:
       trilith serve examples/movielens-fm.yaml
+      trilith serve my-job.yaml --http 127.0.0.1:8080 --wait
       trilith serve my-job.yaml --frozen
       trilith serve my-job.yaml --frozen --snapshot before-launch --listen 127.0.0.1:8600
       trilith serve my-job.yaml --frozen --part 1/2 --listen 127.0.0.1:8601
@@ -93,16 +111,25 @@ def serve(
     numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
     if cluster is None:
         refuse_numbers(**numbers, show_logs=show_logs)
+    elif http is not None or wait:
+        raise typer.BadParameter(
+            "--http and --wait are for one process; on a cluster set serve.http in the job file"
+        )
+    if wait and (from_epoch is not None or reset):
+        raise typer.BadParameter(
+            "--from and --reset are for a start that has the store to itself; leave --wait out"
+        )
     if frozen:
         training = {
             "--init-from": init_from,
             "--from": from_epoch,
             "--reset": reset,
             "--keep-going": keep_going,
+            "--wait": wait,
         }
         _refuse_with_frozen(**training, **{"--cluster": cluster})
         with exit_codes(str(job_file)):
-            serve_frozen(job_file, store, options, plain=plain, quiet=quiet)
+            serve_frozen(job_file, store, replace(options, http=http), plain=plain, quiet=quiet)
         if not quiet:
             typer.echo(f"{job_file}: stopped", err=True)
         return
@@ -128,15 +155,16 @@ def serve(
             if not quiet:
                 typer.echo(f"{job_file}: stopped", err=True)
             return
-        plan = planned(
-            job_file,
-            store=store,
-            init_from=init_from,
-            keep_going=keep_going,
-            follow=True,
-            serve=True,
-        )
-        _serve(plan, go_on_from(plan, from_epoch, reset), plain=plain, quiet=quiet)
+        with served_job(job_file, http=http, shares_ports=wait) as (job, lobby):
+            plan = planned(
+                job, store=store, init_from=init_from, keep_going=keep_going, follow=True
+            )
+            from trilith.cluster.cli.serving import serve_here
+
+            wanted = go_on_from(plan, from_epoch, reset)
+            serve_here(plan, wanted, lobby, wait=wait, plain=plain, quiet=quiet)
+        if not quiet:
+            typer.echo(f"{plan.name}: stopped", err=True)
 
 
 def _refuse_with_frozen(**given: object) -> None:
@@ -147,32 +175,3 @@ def _refuse_with_frozen(**given: object) -> None:
             f"{', '.join(wrong)} {'is' if len(wrong) == 1 else 'are'} for a job that learns; leave "
             f"{'it' if len(wrong) == 1 else 'them'} out with --frozen (--epoch chooses a checkpoint)"
         )
-
-
-def _serve(plan: Plan, wanted: ResumeSpec, *, plain: bool, quiet: bool) -> None:
-    from trilith.cluster.cli.reporter import reporting
-    from trilith.cluster.cli.running import started
-    from trilith.cluster.cli.signals import StopOnSignal
-    from trilith.ps.wording import Routine
-    from trilith.worker.errors import SourceError, UnusableDataError
-
-    with (
-        StopOnSignal() as signals,
-        reporting(plan.name, plain=plain, quiet=quiet) as reporter,
-        started(plan, reporter, wanted, serve=True) as run,
-    ):
-        reporter.say(f"serving {plan.name} on {', '.join(run.addresses)}; Ctrl-C stops")
-        try:
-            run.run(signals.stop, hold=True)
-        except (SourceError, UnusableDataError) as error:
-            # A model that users depend on is not taken from them since a log went bad.
-            if isinstance(error, UnusableDataError) and not run.progress().examples_before:
-                raise
-            reporter.say(f"{error}; serving what was learned until then")
-            run.hold(signals.stop)
-            raise
-        finally:
-            cause = f" by {signals.cause}" if signals.cause else ""
-            reporter.say(Routine(f"stopped{cause}: finishing the calls under way"))
-    if not quiet:
-        typer.echo(f"{plan.name}: stopped", err=True)

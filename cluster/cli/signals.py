@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import socket
 import threading
 from typing import TYPE_CHECKING, Self
 
+from trilith.ps.net.watched_files import read_all_again
+
 if TYPE_CHECKING:
     from types import FrameType
+
+logger = logging.getLogger(__name__)
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -22,7 +27,10 @@ class StopOnSignal:
     enter it in the main thread.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, reloads: bool = False) -> None:
+        """reloads: for servers. SIGHUP has tokens and certificates read again, unless it says that the terminal is gone."""
+        self._reloads = reloads
+        self._had_terminal = _has_terminal()
         self.stop = threading.Event()
         self.signal: signal.Signals | None = None
         self._reader, self._writer = socket.socketpair()
@@ -37,6 +45,10 @@ class StopOnSignal:
         if self.signal is None:
             return ""
         return "Ctrl-C" if self.signal == signal.SIGINT else self.signal.name
+
+    def notice_s(self, usual_s: float) -> float:
+        """How long servers go on answering: whoever presses Ctrl-C does not wait."""
+        return usual_s if self.signal == signal.SIGTERM else 0.0
 
     @property
     def exit_code(self) -> int:
@@ -66,10 +78,27 @@ class StopOnSignal:
             for number in received:
                 if number not in _SIGNALS:
                     continue
+                if number == signal.SIGHUP and self._is_reload():
+                    read_all_again()
+                    logger.warning(
+                        "SIGHUP: tokens and certificates are read again, and nothing else"
+                    )
+                    continue
                 if self.stop.is_set():
                     os._exit(128 + number)
                 self.signal = signal.Signals(number)
                 self.stop.set()
+
+    def _is_reload(self) -> bool:
+        return self._reloads and (not self._had_terminal or _has_terminal())
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY))
+    except OSError:
+        return False
+    return True
 
 
 def _nothing(number: int, frame: FrameType | None) -> None:

@@ -142,15 +142,21 @@ def _train(
 ) -> int:
     from trilith.cluster.cli.outcome import outcome, show_outcome
     from trilith.cluster.cli.reporter import reporting
-    from trilith.cluster.cli.running import started
+    from trilith.cluster.cli.running import ending_at_once, local_run, started
     from trilith.cluster.cli.signals import StopOnSignal
     from trilith.ps.wording import Routine
     from trilith.worker.errors import UnusableDataError
 
     with StopOnSignal() as signals:
         with (
+            ending_at_once(plan.name, signals, is_done=False),
             reporting(plan.name, plain=plain, quiet=quiet) as reporter,
-            started(plan, reporter, wanted, serve=False, on_progress=report.note) as run,
+            started(
+                local_run(
+                    plan, reporter, wanted, serve=False, stop=signals.stop, on_progress=report.note
+                ),
+                reporter,
+            ) as run,
         ):
             saved_before = run.progress().saved_epoch
             progress, failure = _learn(run, signals.stop)

@@ -90,6 +90,17 @@ def acquire_lease(
         raise
 
 
+def current_holder(location: Location, now_us: int) -> LeaseHolder | None:
+    """Who keeps acquire_lease() from succeeding now; None: nobody. Writes no lease. Raises StoreUnavailableError."""
+    _, record = newest_lease(location)
+    if record is None or record.released:
+        return None
+    lock, lock_state = _StoreLock.try_take(location)
+    if lock is not None:
+        lock.release()
+    return record.holder if record.is_in_force(now_us, lock=lock_state) else None
+
+
 def _next_lease(
     location: Location,
     holder: LeaseHolder,

@@ -11,7 +11,7 @@ from trilith.ps.errors import (
 )
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.manifest import Snapshot, decode_snapshot, encode_snapshot
-from trilith.ps.store.names import SNAPSHOTS, snapshot_file, snapshot_of
+from trilith.ps.store.names import LAST_GOOD, SNAPSHOTS, snapshot_file, snapshot_of
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
@@ -67,3 +67,8 @@ def delete_snapshot(location: Location, name: str, *, dry_run: bool = False) -> 
         ) from error
     if not dry_run:
         location.delete([file])
+
+
+def is_held(location: Location) -> bool:
+    """Whether a guard keeps what was learned last from users. Raises StoreUnavailableError."""
+    return any(info.name == snapshot_file(LAST_GOOD) for info in location.list(SNAPSHOTS))

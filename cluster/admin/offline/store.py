@@ -16,8 +16,9 @@ from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.lease_record import lease_in_force, newest_lease, read_leases
 from trilith.ps.store.location import DEADLINE_S, Location
-from trilith.ps.store.names import LAST_GOOD, MANIFESTS, SNAPSHOTS, is_snapshot_name, snapshot_file
+from trilith.ps.store.names import LAST_GOOD, MANIFESTS, is_snapshot_name
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.snapshots import is_held
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -126,7 +127,7 @@ class OfflineStore:
     @property
     def is_held(self) -> bool:
         """Whether a guard keeps what was learned last from users: its job's, running or not."""
-        return any(info.name == snapshot_file(LAST_GOOD) for info in self.location.list(SNAPSHOTS))
+        return is_held(self.location)
 
     def verify(self, which: str | None, *, on_progress: OnProgress) -> VerifyReport:
         """Read every file, or those that one checkpoint needs, and check every byte.

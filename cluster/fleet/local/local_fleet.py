@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.cluster.fleet.job_processes import make_replica, make_worker
+from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_together
 from trilith.ps.errors import ShardUnavailableError
 from trilith.ps.net.access import DataAccess
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -20,16 +20,17 @@ from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.cluster.plan import Plan
     from trilith.ps.clock import Clock
+    from trilith.ps.net.feed import Connect
     from trilith.ps.routing_table import Leader
     from trilith.ps.shard_spec import ShardSpec
-    from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
+    from trilith.serving.heartbeat import Coordination, DesiredReplicaState, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.ledger import BatchObserver
@@ -225,7 +226,7 @@ class LocalFleet:
                 checkpoints=None if plan.store is None else open_location(plan.store.url),
                 clock=self._clock,
                 node=self._node,
-                # All of them go at once, so clients have nobody to turn to meanwhile.
+                # Whoever ends the process gives notice, for all of them at once.
                 notice_s=0.0,
                 any_port=False,
                 impressions=self.impressions,
@@ -235,6 +236,14 @@ class LocalFleet:
             self._replicas.append(replica)
         for replica in self._replicas:
             replica.replica.wait_ready(_FIRST_BASE_S)
+
+    def adopt_replicas(
+        self,
+        coordinator: Coordinator,
+        hand_over: Callable[[Plan, Coordination, Connect], list[ReplicaProcess]],
+    ) -> None:
+        """In place of start_replicas(): those that have served while this process waited. Raises what hand_over does."""
+        self._replicas = hand_over(coordinator.plan, _UntilClosed(coordinator), self.reach)
 
     def start_workers(self, coordinator: Coordinator, stop: threading.Event) -> None:
         """Learn, until the coordinator tells the workers to end, or stop is set."""
@@ -269,11 +278,7 @@ class LocalFleet:
 
     def stop_replicas(self) -> None:
         """End the replicas, within their grace."""
-        threads = [threading.Thread(target=replica.stop) for replica in self._replicas]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
+        stop_together(self._replicas)
 
     def close(self) -> None:
         """End everything that is left; shards can still be hashed."""

@@ -11,6 +11,7 @@ from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.errors import RunError, UnsavedError
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.job_ports import JobPorts
+from trilith.cluster.fleet.job_processes import stop_together
 from trilith.cluster.fleet.local.local_fleet import LocalFleet
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import Incidents
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.cluster.admin.job_target import JobTarget
+    from trilith.cluster.fleet.job_ports import Service
+    from trilith.cluster.fleet.lobby import Lobby
+    from trilith.cluster.fleet.local.waiting import WaitingProcess
     from trilith.cluster.plan import Plan
     from trilith.cluster.progress import RunProgress
     from trilith.ps.clock import Clock
@@ -55,11 +59,14 @@ class LocalRun:
         go_on_from: ResumeSpec | None = None,
         say: Callable[[str], None] | None = None,
         prepare: Callable[[], None] | None = None,
+        lobby: Lobby | None = None,
+        waiting: WaitingProcess | None = None,
     ) -> None:
         """say: told what a person should know, by any thread: where it goes on, what takes long, what is
         damaged, what an operator did. on_batch: called by the workers' threads. open_stream: what they learn from; None:
         the plan's stream. prepare: called once
-        the store is this run's, and what it holds fits the job, before anything of it is read.
+        the store is this run's, and what it holds fits the job, before anything of it is read. lobby: has ports of its servers
+        until they listen. waiting: has waited for the store; its replicas become this run's.
 
         Raises what JobPorts raises, before the store is touched; with a store, what Coordinator raises.
         """
@@ -77,13 +84,16 @@ class LocalRun:
             on_batch=on_batch,
             open_stream=open_stream,
         )
-        self._ports = JobPorts(plan, "admin", "serve")
+        self._lobby, self._waiting = lobby, waiting if waiting and waiting.replicas else None
+        # A process that waited has seen to the ports of its servers.
+        own: tuple[Service, ...] = ("admin", "events") if waiting else ("admin", "events", "serve")
+        self._ports = JobPorts(plan, *own, lobby=lobby)
         try:
             self.coordinator = Coordinator(
                 plan, self.fleet, clock=clock, say=self._say, go_on_from=go_on_from
             )
         except BaseException:
-            self._ports.release("admin", "serve")
+            self._ports.release()
             raise
         try:
             if prepare is not None:
@@ -97,7 +107,7 @@ class LocalRun:
                 lambda: None if self._loop is None else self._loop.joining,
             )
         except BaseException:
-            self._ports.release("admin", "serve")
+            self._ports.release()
             self.coordinator.abandon(0.0)
             self.coordinator.job.store.close()
             raise
@@ -146,17 +156,36 @@ class LocalRun:
         Raises cluster.admin.errors.AdminStartError, worker.errors.EventsStartError,
         serving.errors.ServerStartError, StoreError; what was started is then stopped by close().
         """
+        if self.fleet.replicas and self._loop is not None:
+            # First of all: events do not wait for a model that takes long to be read.
+            self._ports.release("events")
+            self._loop.start()
+            self.fleet.impressions = self._loop.append_impressions
         self._start()
         self._ports.release("admin")
         self.job.start_admin()
-        if self.fleet.replicas:
-            # Where the shards go on under a new generation, replicas can follow from this epoch on.
-            self.coordinator.checkpoints.seal()
-            self._ports.release("serve")
-            if self._loop is not None:
-                self._loop.start()
-                self.fleet.impressions = self._loop.append_impressions
-            self.fleet.start_replicas(self.coordinator)
+        if not self.fleet.replicas:
+            return
+        # Where the shards go on under a new generation, replicas can follow from this epoch on.
+        self.coordinator.checkpoints.seal()
+        if self._waiting is not None:
+            self.fleet.adopt_replicas(self.coordinator, self._waiting.hand_over)
+            return
+        self._ports.release("serve")
+        if self._lobby is not None:
+            self._lobby.close()
+        self.fleet.start_replicas(self.coordinator)
+
+    def leave(self, notice_s: float) -> None:
+        """End what others call, while learning goes on; from any thread. Whoever has the lease next finds ports and streams free.
+
+        1. servers say that they are not ready, and answer for notice_s more
+        2. they finish the calls under way, and write what they have shown
+        3. the events service and the joiner end
+        """
+        stop_together(self.fleet.replica_processes, notice_s)  # 1, 2
+        if self._loop is not None:
+            self._loop.close()  # 3
 
     def run(self, stop: threading.Event | None = None, *, hold: bool = False) -> RunProgress:
         """Learn until the stream ends or stop is set; with hold, go on serving until stop is set.
@@ -206,7 +235,7 @@ class LocalRun:
         if self._is_closed:
             return
         self._is_closed = True
-        self._ports.release("admin", "serve")
+        self._ports.release()
         self.job.stop_admin()
         if not self.coordinator.job.stopped.is_set():
             self.coordinator.abandon(0.0)

@@ -1,0 +1,263 @@
+"""What a platform sees of trilith serve: health from its start, notice at its end, and a process that waits for its turn."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from typer.testing import CliRunner
+
+from tests.cluster.jobs import write_job
+from tests.cluster.processes import start
+from tests.cluster.served_models import is_ready, learned, plan_of, source_of
+from tests.cluster.serving import serving
+from tests.conditions import until
+from tests.ports import free_port
+from tests.web import DEADLINE_S, Web
+from trilith.cluster.cli import signals
+from trilith.cluster.cli.app import app
+from trilith.cluster.coordinator.operations.snapshot import pin
+from trilith.cluster.job import load_job, resolve
+from trilith.ps.clock import SystemClock
+from trilith.ps.net.watched_files import WatchedFiles
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.lease import current_holder
+from trilith.ps.store.lease_record import read_leases
+from trilith.ps.store.names import LAST_GOOD, block_name
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.snapshots import delete_snapshot
+from trilith.serving.client import PredictClient
+from trilith.worker.events_service.client import EventsClient
+
+__all__ = ["start"]
+
+ASKED = {"context": {"user_id": 1}, "candidates": [{"item_id": 2}]}
+CLICKS = [{"user_id": 1, "item_id": 2, "click": 1}] * 50
+LIVE = {
+    "source": {"format": "log", "path": "events/clicks"},
+    "label": {"column": "click"},
+    "events": {"listen": "127.0.0.1:0"},
+    "store": {"url": "store"},
+}
+# Kernels are tried out on the first records: this stands for a compiler that takes for ever.
+ENDLESS_COMPILER = """
+import sys, threading
+
+def unchanged(item_id):
+    if threading.current_thread().name == "compile":
+        print("the compiler is at work", file=sys.stderr, flush=True)
+        threading.Event().wait()
+    return item_id
+"""
+
+
+def health_of(target: str) -> str:
+    with grpc.insecure_channel(target, [("grpc.use_local_subchannel_pool", 1)]) as channel:
+        check = health_pb2_grpc.HealthStub(channel).Check
+        status = check(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S).status
+    return health_pb2.HealthCheckResponse.ServingStatus.Name(status)
+
+
+def waiting(start, job):
+    """A process that serves the checkpoints of another, and its HTTP."""
+    process = start("serve", job, "--wait", "--http", "127.0.0.1:0", "--plain")
+    web = Web(process.wait_for(r"answering HTTP at (\S+)")[1])
+    process.wait_for("learns; this process waits")
+    return process, web
+
+
+def epoch_of(web: Web) -> int:
+    return web.ask("/v1/predict", ASKED).body["version"]["shards"][0]["epoch"]
+
+
+def saved(folder, store: str = "store"):
+    catalog = Catalog(open_location(str(folder / store)))
+    until(lambda: (found := catalog.newest_whole()) and found.holds_model, "a checkpoint")
+    return catalog.newest_whole()
+
+
+@pytest.mark.parametrize(("command", "code"), [("serve", 0), ("train", 143)])
+def test_while_it_compiles_it_lives_and_is_not_ready_and_ends_when_it_is_told(
+    start, tmp_path, command: str, code: int
+) -> None:
+    (tmp_path / "compiler.py").write_text(ENDLESS_COMPILER)
+    listen, http = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    job = write_job(
+        tmp_path,
+        computed={"item_id": {"function": "compiler:unchanged", "of": {"item_id": "number"}}},
+        serve={"listen": listen, "http": http},
+        store={"url": "store", "checkpoint_every": "1s"},
+    )
+    process = start(command, job, "--plain")
+    process.wait_for("the compiler is at work")
+    if command == "serve":
+        web = Web(f"http://{http}")
+        assert [web.status("/healthz"), web.status("/readyz")] == [200, 503]
+        assert "starting" in web.unchecked("/v1/predict", ASKED).error[2]
+        assert health_of(listen) == "NOT_SERVING"
+    ended, _, said = process.end(signal.SIGTERM)
+    assert (ended, "before it learned anything" in said) == (code, True)
+    assert read_leases(open_location(str(tmp_path / "store")))[-1].released
+
+
+def test_after_sigterm_it_says_that_it_is_not_ready_and_answers_on(start, tmp_path) -> None:
+    serve = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "notice": "10m"}
+    process = start("serve", write_job(tmp_path, serve=serve), "--plain")
+    web = Web(process.wait_for(r"answering HTTP at (\S+)")[1])
+    target = process.wait_for(r"serving small on (\S+:\d+)")[1]
+    until(lambda: web.status("/readyz") == 200)
+    os.kill(process.pid, signal.SIGHUP)
+    process.wait_for("SIGHUP: tokens and certificates are read again")
+    assert (web.status("/readyz"), health_of(target)) == (200, "SERVING")
+    os.kill(process.pid, signal.SIGTERM)
+    until(lambda: web.status("/readyz") == 503)
+    assert health_of(target) == "NOT_SERVING"
+    assert web.ask("/v1/predict", ASKED).status == 200
+    with PredictClient(target, timeout_s=DEADLINE_S) as client:
+        client.predict(ASKED["context"], ASKED["candidates"])
+    assert process.end(signal.SIGTERM)[0] == 143  # who says so twice does not wait
+
+
+def test_sighup_has_files_read_again_until_the_terminal_is_gone(tmp_path, monkeypatch) -> None:
+    (tmp_path / "token").touch()
+    files, terminal = WatchedFiles([tmp_path / "token"]), [True]
+    files.read()
+    monkeypatch.setattr(signals, "_has_terminal", lambda: bool(terminal))
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # tests may run under nohup
+    try:
+        with signals.StopOnSignal(reloads=True) as heard:
+            signal.raise_signal(signal.SIGHUP)
+            until(files.have_changed)
+            assert not heard.stop.is_set()
+            terminal.clear()
+            signal.raise_signal(signal.SIGHUP)
+            assert heard.stop.wait(DEADLINE_S)
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
+def test_who_waits_follows_the_store_passes_events_on_and_takes_over_from_the_dead(
+    start, tmp_path
+) -> None:
+    job = write_job(tmp_path, **LIVE)
+    first = start("serve", job, "--plain")
+    with EventsClient(first.wait_for(r"taking events on (\S+:\d+)")[1]) as events:
+        events.append("clicks", CLICKS)
+    until(lambda: sum(saved(tmp_path).positions.values()) == 50)
+    second, web = waiting(start, job)
+    third, other = waiting(start, job)
+    for learned_from, ended in ((100, None), (150, first)):
+        if ended is not None:
+            ended.end(signal.SIGKILL)
+        before = web.ask("/v1/predict", ASKED).body["probabilities"]
+        assert web.ask("/v1/events/clicks", CLICKS).status == 200
+        until(lambda: sum(saved(tmp_path).positions.values()) == learned_from)  # noqa: B023
+        epoch = saved(tmp_path).shards[0].cursor.epoch
+        until(lambda: min(epoch_of(web), epoch_of(other)) >= epoch)  # noqa: B023
+        now = [one.ask("/v1/predict", ASKED).body["probabilities"] for one in (web, other)]
+        assert now[0] == now[1] > before
+    holder = current_holder(open_location(str(tmp_path / "store")), SystemClock().now_us())
+    assert holder.pid in (second.pid, third.pid)
+    assert [one.end(signal.SIGINT)[0] for one in (second, third)] == [0, 0]
+
+
+def test_who_waits_with_another_feature_serves_what_was_learned_and_goes_on_from_it(
+    start, tmp_path
+) -> None:
+    job = write_job(tmp_path, store={"url": "store"})
+    with serving(resolve(load_job(job))) as run, PredictClient(run.addresses) as client:
+        until(lambda: sum(saved(tmp_path).positions.values()) == 2_000)
+        features = [
+            *load_job(job).document.root["features"],
+            {"name": "hour", "kind": "hour_of_day"},
+        ]
+        process, web = waiting(
+            start, write_job(tmp_path, store={"url": "store"}, features=features)
+        )
+        until(lambda: client.get_model().version.shards[0].epoch >= epoch_of(web))
+        wanted = client.predict(ASKED["context"], ASKED["candidates"], timeout_s=DEADLINE_S)
+        before = epoch_of(web)
+    process.wait_for(r"serving small on \S+; Ctrl-C")
+    until(lambda: epoch_of(web) > before + 20)
+    found = web.ask("/v1/predict", ASKED).body["probabilities"]
+    assert found == pytest.approx(wanted.probabilities.tolist(), abs=1e-6)
+
+
+def test_who_waits_answers_with_the_promoted_model_from_its_first_request(start, tmp_path) -> None:
+    candidate, champion = learned(tmp_path, "candidate"), source_of(tmp_path, "champion")
+    job = tmp_path / champion.file
+    job.write_text(champion.text)
+    with serving(plan_of(champion, tmp_path)) as run:
+        saved(tmp_path, "store-champion")
+        run.target.add_model(candidate, 0.0, new_columns=False)
+        until(lambda: is_ready(run.target, "candidate"))
+        until(lambda: all(one.behind_s == 0.0 for one in run.target.models()))
+        run.target.promote("candidate", max_behind_s=60.0)
+        process, web = waiting(start, job)
+        assert web.ask("/v1/predict", ASKED).body["model"] == "candidate"
+        process.end(signal.SIGINT)
+
+
+def test_who_waits_serves_the_last_good_weights_while_the_guard_holds(start, tmp_path) -> None:
+    job = write_job(tmp_path, **LIVE)
+
+    def learn(positions: int) -> int:
+        events.append("clicks", CLICKS)
+        until(lambda: sum(saved(tmp_path).positions.values()) == positions)
+        return run.target.create_snapshot(f"at-{positions}").epoch
+
+    def answered() -> list[float]:
+        return web.ask("/v1/predict", ASKED).body["probabilities"]
+
+    plan = resolve(load_job(job), follow=True)
+    with serving(plan) as run, EventsClient(run.events_address) as events:
+        epoch = learn(50)
+        process, web = waiting(start, job)
+        good = answered()
+        learn(100)
+        until(lambda: answered() > good)
+        store = run.coordinator.job.store.checkpoints("holding")
+        pin(store, LAST_GOOD, epoch, SystemClock())
+        until(lambda: answered() == good)
+        delete_snapshot(open_location(store.url), LAST_GOOD)
+        until(lambda: answered() > good)
+        process.end(signal.SIGINT)
+
+
+def test_who_waits_goes_on_from_an_older_checkpoint_where_the_newest_is_damaged(
+    start, tmp_path
+) -> None:
+    job = write_job(tmp_path, store={"url": "store"})
+    for more in (["--max-examples", "1000"], []):
+        assert start("train", job, "--plain", *more).end()[0] == 0
+    chain = saved(tmp_path).shards[0]
+    file = tmp_path / "store" / block_name(0, chain.blocks[-1])
+    file.write_bytes(bytes(byte ^ 1 for byte in file.read_bytes()))
+    process = start("serve", job, "--wait", "--plain")
+    process.wait_for("nothing is served until there is another checkpoint")
+    process.wait_for(r"serving small on \S+; Ctrl-C")
+
+
+def test_another_job_does_not_share_the_ports(start, tmp_path) -> None:
+    serve = {"listen": f"127.0.0.1:{free_port()}", "sync_interval": "50ms"}
+    job = write_job(tmp_path, serve=serve, store={"url": "store"})
+    start("serve", job, "--wait", "--plain").wait_for("serving small on")
+    code, _, said = start("serve", job, "--wait", "--store", tmp_path / "other", "--plain").end()
+    assert (code, "in use by another process; change serve.listen" in said) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ([], "needs a block store"),
+        (["--frozen"], "--wait is for a job that learns"),
+        (["--from", "3"], "leave --wait out"),
+    ],
+)
+def test_what_does_not_go_with_waiting_is_refused(tmp_path, options, told: str) -> None:
+    command = ["serve", str(write_job(tmp_path)), "--wait", *options]
+    result = CliRunner().invoke(app, command, env={"COLUMNS": "300"})
+    assert (result.exit_code, told in result.output) == (2, True), result.output
