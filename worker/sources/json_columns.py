@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import math
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
+from trilith.model.canonical import text_of
 from trilith.worker.sources.json_values import member, names_within
 
 if TYPE_CHECKING:
@@ -29,7 +31,7 @@ def json_column(values: list[Any]) -> ArrowArray:
     Values of one kind keep it: bool, int64 or uint64, float64 (also for whole numbers among fractions
     if all are exact), string, or a list of these. Where kinds are mixed, and for whole numbers beyond
     64 bits, values become the text that a CSV file would have of them. A scalar among lists is a list
-    of one. An object is its JSON text.
+    of one. An object is its JSON text. Timestamps and bytes, which other encodings have, keep their kind as well.
     """
     try:
         column: ArrowArray = pa.array(values)
@@ -39,8 +41,10 @@ def json_column(values: list[Any]) -> ArrowArray:
     if pa.types.is_list(kind):
         kinds = {type(item) for value in values if value for item in value} - {type(None)}
         return column if len(kinds) <= 1 and not kinds & {dict, list} else _mixed(values)
-    # Among fractions, Arrow takes booleans for numbers.
-    hides = pa.types.is_floating(kind) and bool in set(map(type, values))
+    # Among fractions, Arrow takes booleans for numbers; among timestamps, numbers for microseconds.
+    hides = (pa.types.is_floating(kind) and bool in set(map(type, values))) or (
+        pa.types.is_timestamp(kind) and not set(map(type, values)) <= {datetime, type(None)}
+    )
     return _mixed(values) if hides or pa.types.is_struct(kind) else column
 
 
@@ -108,9 +112,13 @@ def _scalars(values: list[Any]) -> ArrowArray:
         (v for v in values if type(v) is int), range(-_EXACT, _EXACT + 1)
     ):
         return pa.array([None if v is None else float(v) for v in values], pa.float64())
-    if len(kinds) <= 1 and kinds <= {bool, float, str}:
+    if len(kinds) <= 1 and kinds <= {bool, float, str, datetime}:
         column: ArrowArray = pa.array(values)
         return column
+    if bytes in kinds:
+        raw = [v if v is None or isinstance(v, bytes) else _text(v) for v in values]
+        binary: ArrowArray = pa.array(raw, pa.binary())
+        return binary
     return pa.array([None if value is None else _text(value) for value in values], pa.string())
 
 
@@ -129,4 +137,13 @@ def _text(value: Any) -> str | None:
             return str(int(value))
         case float() | int() if not isinstance(value, bool):
             return repr(value)
-    return json.dumps(value, ensure_ascii=False)
+        case datetime():
+            return text_of(value)
+    return json.dumps(value, ensure_ascii=False, default=_within)
+
+
+def _within(value: Any) -> str | None:
+    """The text of what JSON has no type for, within an object."""
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "backslashreplace")
+    return text_of(value) if isinstance(value, datetime) else str(value)

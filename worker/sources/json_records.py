@@ -22,7 +22,7 @@ from trilith.worker.sources.records import printable
 from trilith.worker.stream.events import EventChunk, Rejected, reject_rows
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from trilith.ps.arrays import I64
     from trilith.ps.stream import Span
@@ -58,6 +58,10 @@ class ObjectParser:
         self._passes_deletes = (
             select is not None and encoding == "json" and not wants_deletes(select)
         )
+        # Of the outermost object, those that are looked at; None: all.
+        self.members: Collection[str] | None = None
+        if select is not None:
+            self.members = {name[:i] for name in select for i in _ends(name)} | {*_OF_CHANGES}
         self._parsed = parsed_object if encoding == "json" else _parsed_msgpack
 
     def parse(
@@ -76,6 +80,22 @@ class ObjectParser:
         skipped = count - len(offsets) - len(rejected)
         chunk = EventChunk(span, offsets, columns, rejected, skipped)
         return reject_rows(chunk, misfits(columns, self._types)) if self._types else chunk
+
+    def of_objects(
+        self,
+        span: Span,
+        offsets: I64,
+        objects: Sequence[dict[str, Any]],
+        rejected: Sequence[Rejected],
+    ) -> EventChunk:
+        """As parse(), of objects that somebody else has decoded. What else the span has is skipped."""
+        if self._passes_deletes:
+            kept = [i for i, one in enumerate(objects) if not _is_deleted(one)]
+            if len(kept) < len(objects):
+                objects, offsets = [objects[i] for i in kept], offsets[kept]
+        columns = self._members.columns(list(map(self._members.taken_from, objects)))
+        skipped = span.end - span.begin - len(offsets) - len(rejected)
+        return EventChunk(span, offsets, columns, rejected, skipped)
 
     def _one_by_one(
         self,
@@ -140,7 +160,7 @@ class _SelectedMembers:
         self.decode = _decoder(encoding, self._struct)
 
     def taken_from(self, value: dict[str, Any]) -> Any:
-        return self._struct(*(value.get(name) for name in self._fields))
+        return self._struct(*map(value.get, self._fields))
 
     def columns(self, found: list[Any]) -> pa.RecordBatch:
         columns = [json_column(self._values(found, name)) for name in self._select]
@@ -169,6 +189,14 @@ def _decoder(encoding: Encoding, kind: type) -> Callable[[bytes], Any]:
 def _ends(name: str) -> list[int]:
     """Where a name and the names before its dots end, the longest first."""
     return [len(name), *(i for i in range(len(name) - 1, -1, -1) if name[i] == ".")]
+
+
+def object_in(text: bytes) -> dict[str, Any] | str:
+    """The object that a JSON text is; or why there is none."""
+    try:
+        return msgspec.json.decode(text, type=dict)
+    except _REFUSALS:
+        return parsed_object(text)
 
 
 def parsed_object(line: bytes) -> dict[str, Any] | str:
@@ -225,6 +253,8 @@ _VERBS = {"op", "payload.op", "__deleted", "operationType", "eventName", "type"}
 _SIGN = re.compile(rb'"(op|__deleted|operationType|eventName|database)"')
 # Of Debezium: a row is gone, a table was emptied, a message that is of no row.
 _OF_NO_ROW = ("d", "t", "m")
+_OF_CHANGES = tuple(one.encode_name for one in msgspec.structs.fields(_Change))
+_SIGNS = frozenset(["op", "payload", "__deleted", "operationType", "eventName", "database"])
 
 
 def wants_deletes(columns: Sequence[str]) -> bool:
@@ -243,6 +273,17 @@ def is_delete(text: bytes) -> bool:
         change = _decode(text)
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return False
+    return _says_gone(change)
+
+
+def _is_deleted(value: dict[str, Any]) -> bool:
+    """Whether an object says that a row is gone."""
+    if value.keys().isdisjoint(_SIGNS):
+        return False
+    return _says_gone(_Change(*map(value.get, _OF_CHANGES)))
+
+
+def _says_gone(change: _Change) -> bool:
     if isinstance(change.payload, dict) and "op" in change.payload:
         inner = change.payload
         return inner["op"] in _OF_NO_ROW and inner.get("after") is None
