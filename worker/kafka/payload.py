@@ -38,8 +38,8 @@ KEY, TIMESTAMP, HEADER = "kafka.key", "kafka.timestamp_ms", "kafka.headers."
 # compression, and sixteen bytes. No JSON text begins with one of these.
 _HEADS = {b"\x00": (5, 9), b"\x03": (18,)}
 _BINARY = (
-    "Avro or Protobuf behind the id of a schema registry, not JSON; have it written as JSON, as by a JSON Schema "
-    "serializer"
+    "Avro or Protobuf behind the id of a schema registry, not JSON; set payload: avro or payload: protobuf, and "
+    "registry: {url: …}"
 )
 
 
@@ -61,11 +61,16 @@ class Payload(Protocol):
 
 def payload_of(kind: PayloadFormat, columns: Sequence[str] | None) -> Payload:
     """How messages of a kind are read. columns: to read; None: all of the payload, and none of the message."""
-    own = None if columns is None else [name for name in columns if not is_of_message(name)]
-    meta = () if columns is None else tuple(filter(is_of_message, columns))
+    own, meta = parted(columns)
     if kind == "arrow":
         return _ArrowPayload(own, meta)
     return _ObjectPayload(kind, own, meta)
+
+
+def parted(columns: Sequence[str] | None) -> tuple[Sequence[str] | None, Sequence[str]]:
+    """Columns of the payload, and those of the message itself."""
+    own = None if columns is None else [name for name in columns if not is_of_message(name)]
+    return own, () if columns is None else tuple(filter(is_of_message, columns))
 
 
 class _ObjectPayload:
@@ -103,7 +108,7 @@ class _ObjectPayload:
                 if len(chunk.offsets) < len(part):
                     good = np.isin(offsets, chunk.offsets)
                     kept = [one for one, is_good in zip(part, good, strict=True) if is_good]
-                chunk = replace(chunk, columns=_with_meta(chunk.columns, self._meta, kept))
+                chunk = replace(chunk, columns=with_meta(chunk.columns, self._meta, kept))
             yield replace(chunk, skipped=chunk.skipped + end - start - len(part))
             begin = end
 
@@ -167,7 +172,7 @@ class _ArrowPayload:
                 # Whoever reads on within a message has had its first rows.
                 records = records.slice(begin - at)
                 if records.num_rows:
-                    held.append(_with_meta(records, self._meta, [message] * records.num_rows))
+                    held.append(with_meta(records, self._meta, [message] * records.num_rows))
                     offsets.append(np.arange(begin, begin + records.num_rows))
             begin = at + self.stride
             if sum(map(len, offsets)) >= DEFAULT_CHUNK_ROWS:
@@ -205,7 +210,7 @@ def is_of_message(name: str) -> bool:
     return name in (KEY, TIMESTAMP) or name.startswith(HEADER)
 
 
-def _with_meta(
+def with_meta(
     columns: pa.RecordBatch, names: Sequence[str], messages: Sequence[Message]
 ) -> pa.RecordBatch:
     """With columns of the messages that the rows are of."""
@@ -214,11 +219,16 @@ def _with_meta(
     return pa.RecordBatch.from_arrays([*columns.columns, *added], [*columns.schema.names, *names])
 
 
+def time_ms_of(message: Message) -> int | None:
+    """When a message was written, since the Unix epoch; None: it does not say."""
+    kind, at_ms = message.timestamp()
+    # A producer that knows no time writes -1.
+    return at_ms if kind and at_ms != -1 else None
+
+
 def _meta(message: Message, name: str) -> str | int | None:
     if name == TIMESTAMP:
-        kind, at_ms = message.timestamp()
-        # A producer that knows no time writes -1.
-        return at_ms if kind and at_ms != -1 else None
+        return time_ms_of(message)
     value = (
         message.key()
         if name == KEY

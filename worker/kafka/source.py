@@ -9,25 +9,33 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from dataclasses import dataclass
+from bisect import bisect_left
+from dataclasses import dataclass, replace
+from operator import methodcaller
 from typing import TYPE_CHECKING, Literal
 
 from trilith.ps.attention import Attention
 from trilith.ps.clock import SystemClock
-from trilith.worker.errors import SourceError
+from trilith.worker.errors import SourceError, SourceSpecError
 from trilith.worker.kafka.connection import library
 from trilith.worker.kafka.consumer import TopicConsumer
 from trilith.worker.kafka.identity import TopicIdentity
 from trilith.worker.kafka.payload import payload_of
+from trilith.worker.kafka.registry import RegistryError
+from trilith.worker.kafka.schema_payload import SchemaPayload
+from trilith.worker.kafka.schemas import Schemas
 from trilith.worker.sources.stored_columns import names_within
-from trilith.worker.stream.events import lost_chunks, quiet_chunk
+from trilith.worker.stream.events import PREVIEWED_RECORDS, lost_chunks, quiet_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
+    from confluent_kafka import Message
+
     from trilith.ps.clock import Clock
     from trilith.worker.kafka.connection import KafkaTopic
-    from trilith.worker.kafka.payload import PayloadFormat
+    from trilith.worker.kafka.payload import Payload, PayloadFormat
+    from trilith.worker.kafka.registry import Registry, SchemaFormat
     from trilith.worker.stream.events import EventChunk
 
 logger = logging.getLogger(__name__)
@@ -45,6 +53,7 @@ _SETTLED_S = 1.0
 _AGAIN_S = 0.1
 # How often it is asked whether a partition is still quiet.
 _VOUCH_EVERY_S = 0.25
+_OFFSET = methodcaller("offset")
 _ANOTHER = "the topic was deleted, and this is another one of the same name. Give the job another name, or the topic"
 
 
@@ -53,15 +62,18 @@ class KafkaView:
     """How a topic is read. payload: what a message holds. columns: to read; None: all. follow: go on as
     messages come. begin: where a partition is begun that nothing was read of. skip_lost: pass over messages
     that are gone; else that is an error. vouch: ask the broker again and again whether a quiet partition still is; else one
-    counts as quiet whose end was reached, also where the broker has gone since.
+    counts as quiet whose end was reached, also where the broker has gone since. registry: who has the schemas of Avro
+    and Protobuf. counted_us: a member of these whose timestamps are wanted as microseconds since the Unix epoch.
     """
 
-    payload: PayloadFormat = "json"
+    payload: PayloadFormat | SchemaFormat = "json"
     columns: tuple[str, ...] | None = None
     follow: bool = True
     begin: Literal["beginning", "end"] = "beginning"
     skip_lost: bool = False
     vouch: bool = False
+    registry: Registry | None = None
+    counted_us: str | None = None
 
 
 class KafkaSource:
@@ -71,11 +83,14 @@ class KafkaSource:
     """
 
     def __init__(self, topic: KafkaTopic, view: KafkaView, clock: Clock | None = None) -> None:
-        """Raises SourceError where no broker answers, or there is no such topic."""
+        """Raises SourceError where no broker or no registry answers, or there is no such topic; SourceSpecError."""
         self._clock = SystemClock() if clock is None else clock
         self._topic = topic
         self._view = view
-        self._payload = payload_of(view.payload, view.columns)
+        self._schemas: Schemas | None = None
+        self._payload = self._open_payload()
+        # Partitions whose next message waits for its schema.
+        self._held: set[str] = set()
         self._consumer = TopicConsumer(topic)
         self._names: dict[int, str] = {}
         self._naming = threading.Lock()
@@ -115,9 +130,15 @@ class KafkaSource:
         return max(0, self._bounds(number)[1] - first) * self._payload.stride
 
     def wait(self, timeout_s: float) -> None:
-        self._consumer.wait(timeout_s)
+        if self._held:
+            # The consumer has messages, and would not wait at all.
+            _pause(min(timeout_s, _AGAIN_S))
+        else:
+            self._consumer.wait(timeout_s)
 
     def why_unread(self) -> str | None:
+        if self._held and self._schemas is not None and self._schemas.fault is not None:
+            return self._schemas.fault
         answered_s = 0.0 if self._identity is None else self._identity.answered_s
         if not self._consumer.is_down(answered_s):
             return None
@@ -136,16 +157,84 @@ class KafkaSource:
                 return
 
     def known_columns(self) -> list[str]:
-        """The columns of the oldest records of each partition; none if there are no records yet."""
-        everything = KafkaSource(self._topic, KafkaView(self._view.payload))
-        found: dict[str, None] = {}
-        for partition in everything.partitions():
-            for chunk in everything.preview(partition):
-                found |= dict.fromkeys(names_within(chunk.columns, self._view.columns or ()))
-        return list(found)
+        """The columns of the oldest records of each partition; none if there are no records yet.
+
+        Where messages have schemas, also what those of the oldest and the newest have of the columns that are read.
+        """
+        view = replace(self._view, columns=None, follow=False, begin="beginning", skip_lost=False)
+        return KafkaSource(self._topic, view)._columns(self._view.columns or ())  # noqa: SLF001
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         return self._reading(partition, begin)
+
+    def _open_payload(self) -> Payload:
+        view = self._view
+        if view.payload != "avro" and view.payload != "protobuf":  # so mypy follows
+            return payload_of(view.payload, view.columns)
+        if view.registry is None:
+            raise SourceSpecError(f"messages of {view.payload} need a registry for their schemas")
+        self._schemas = Schemas(view.registry, view.payload, self._clock)
+        try:
+            self._schemas.greet()
+        except RegistryError as error:
+            raise SourceError(self._topic.topic, 0, error.reason) from None
+        return SchemaPayload(
+            self._schemas, view.columns, view.registry.max_record_bytes, view.counted_us
+        )
+
+    def _columns(self, wanted: Sequence[str]) -> list[str]:
+        found: dict[str, None] = {}
+        for partition in self.partitions():
+            for chunk in self.preview(partition):
+                found |= dict.fromkeys(names_within(chunk.columns, wanted))
+        payload = self._payload
+        if not found or not isinstance(payload, SchemaPayload):
+            return list(found)
+        for partition in self.partitions():
+            if any(name not in found and not payload.declares(name) for name in wanted):
+                found |= dict.fromkeys(self._newest_columns(partition, wanted))
+        return list(found | dict.fromkeys(filter(payload.declares, wanted)))
+
+    def _newest_columns(self, partition: str, wanted: Sequence[str]) -> Iterator[str]:
+        number, first = self._parsed(partition)
+        oldest, end = self._bounds(number)
+        for chunk in self._reading(partition, max(oldest, end - PREVIEWED_RECORDS) - first):
+            yield from names_within(chunk.columns, wanted)
+            if chunk.span.end >= end - first:
+                return
+
+    def _chunks(
+        self, partition: str, first: int, begin: int, messages: Sequence[Message]
+    ) -> Iterator[EventChunk]:
+        """The records of all these messages. While one waits for its schema, a live partition is silent."""
+        if self._schemas is None:
+            yield from self._payload.chunks(partition, first, begin, messages)
+            return
+        attention, heard_s = Attention(self._clock), 0.0
+        try:
+            while True:
+                try:
+                    for chunk in self._payload.chunks(partition, first, begin, messages):
+                        self._held.discard(partition)
+                        begin = chunk.span.end
+                        yield chunk
+                        heard_s = attention.look()
+                except RegistryError as error:
+                    is_over = not error.is_passing or attention.look() > heard_s + _MOST_SILENT_S
+                    if is_over and not self._view.follow:
+                        raise SourceError(partition, begin, error.reason) from None
+                    self._schemas.tell()
+                messages = messages[bisect_left(messages, first + begin, key=_OFFSET) :]
+                if not messages:
+                    return
+                attention.look()
+                self._held.add(partition)
+                if self._view.follow:
+                    yield quiet_chunk(partition, begin, is_silent=True)
+                else:
+                    _pause(_AGAIN_S)
+        finally:
+            self._held.discard(partition)
 
     def _reading(self, partition: str, begin: int) -> Iterator[EventChunk]:
         number, first = self._parsed(partition)
@@ -160,7 +249,7 @@ class KafkaSource:
                 if self._identity is not None and self._identity.is_another:
                     raise SourceError(partition, begin, _ANOTHER)
                 if messages:
-                    for chunk in self._payload.chunks(partition, first, begin, messages):
+                    for chunk in self._chunks(partition, first, begin, messages):
                         begin = chunk.span.end
                         yield chunk
                     heard_s = attention.look()
@@ -291,3 +380,7 @@ class KafkaSource:
         if found is None:
             raise SourceError(partition, 0, "not a partition of a topic")
         return int(found["number"]), int(found["first"] or 0)
+
+
+def _pause(seconds: float) -> None:
+    threading.Event().wait(seconds)
