@@ -3,11 +3,14 @@
 from typing import Annotated, Literal
 
 from trilith.cluster.job.live_sources import (
+    KafkaPayload,
     KafkaSaslSection,
     KafkaTlsSection,
     OnLost,
+    RegistrySection,
     kafka_tls_key,
     on_lost_key,
+    registry_key,
     sasl_key,
     servers_key,
 )
@@ -43,12 +46,13 @@ class JoinKafkaSection(Section):
     """The broker whose topics are joined (needs trilith[kafka])."""
 
     servers: Text = servers_key()
-    payload: Literal["json", "msgpack", "arrow"] = key(
+    payload: KafkaPayload = key(
         "What messages of impressions and actions hold, as in `source`. Examples are written as "
-        "JSON.",
+        "JSON; with avro and protobuf, so is what `serve.impressions` writes.",
         "msgpack",
         default="json",
     )
+    registry: RegistrySection | None = registry_key()
     tls: KafkaTlsSection | None = kafka_tls_key()
     sasl: KafkaSaslSection | None = sasl_key()
     settings: dict[str, str] | None = key(

@@ -8,6 +8,7 @@ from trilith.ps.section import Text, key
 
 _Begin = Literal["beginning", "end"]
 OnLost = Literal["stop", "skip"]
+KafkaPayload = Literal["json", "msgpack", "arrow", "avro", "protobuf"]
 
 
 def _begin_key() -> Any:
@@ -55,7 +56,7 @@ class EmbeddedLogSource(EventSource):
 
 
 class KafkaTlsSection(Section):
-    """TLS to a broker; files are relative to the job file."""
+    """TLS to a broker or a schema registry; files are relative to the job file."""
 
     ca: Text | None = key(
         "PEM file with the authorities to trust. null: those of the machine.",
@@ -83,6 +84,59 @@ class KafkaSaslSection(Section):
     username: Text = key("Who logs in.", "trilith")
     password: Text = key(
         "The password, best kept in the environment.", "${KAFKA_PASSWORD}", repr=False
+    )
+
+
+class RegistrySection(Section):
+    """A schema registry with Confluent's API (needs trilith[registry])."""
+
+    url: Text = key(
+        "Where it is; several servers of one registry are separated by commas.",
+        "https://registry:8081",
+        repr=False,
+    )
+    username: Text | None = key(
+        "Who logs in with a password, or an API key. null: nobody.", "trilith", default=None
+    )
+    password: Text | None = key(
+        "The password or the key's secret, best kept in the environment. null: there is no username.",
+        "${REGISTRY_PASSWORD}",
+        default=None,
+        repr=False,
+    )
+    token: Text | None = key(
+        "A bearer token instead, best kept in the environment. null: none.",
+        "${REGISTRY_TOKEN}",
+        default=None,
+        repr=False,
+    )
+    tls: KafkaTlsSection | None = key(
+        "Certificates for a URL with https. null: the authorities of the machine, and none of its own.",
+        {"ca": "tls/ca.crt"},
+        default=None,
+    )
+    settings: dict[str, str] | None = key(
+        "Further settings of Confluent's client that are text, by its names, such as those for OAuth; they win "
+        "over Trilith's. null: none.",
+        {"bearer.auth.logical.cluster": "lsrc-123456"},
+        default=None,
+        repr=False,
+    )
+    max_record_bytes: int = key(
+        "Bytes of a message. A longer one is quarantined.",
+        4_194_304,
+        ge=1,
+        le=1 << 30,
+        default=1 << 20,
+    )
+
+
+def registry_key() -> Any:
+    """Of type RegistrySection | None."""
+    return key(
+        "Who has the schemas of payload avro or protobuf. null: there is another payload.",
+        {"url": "https://registry:8081"},
+        default=None,
     )
 
 
@@ -115,11 +169,13 @@ class KafkaSource(EventSource):
     format: Literal["kafka"]
     servers: Text = servers_key()
     topic: Text = key("The topic's name.", "clicks")
-    payload: Literal["json", "msgpack", "arrow"] = key(
-        "What a message holds: one object, or a stream of Arrow IPC with up to 4,096 rows.",
+    payload: KafkaPayload = key(
+        "What a message holds: one object, a stream of Arrow IPC with up to 4,096 rows, or a record of Avro "
+        "or Protobuf whose schema is in `registry`.",
         "msgpack",
         default="json",
     )
+    registry: RegistrySection | None = registry_key()
     begin: _Begin = _begin_key()
     follow: bool | None = _follow_key()
     on_lost: OnLost = on_lost_key()

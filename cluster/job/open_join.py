@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 
 from trilith.cluster.job.job_columns import named_columns
 from trilith.cluster.job.live_sources import EmbeddedLogSource
+from trilith.cluster.job.open_kafka import check_registry, client_settings, registry_of
 from trilith.cluster.job_document import ErrorLocations
 from trilith.ps.clock import SystemClock
 from trilith.worker.errors import JoinSpecError, JoinStoreError
-from trilith.worker.joiner.spec import ITEM, REQUEST, SCORE, JoinSpec, LabelSpec
+from trilith.worker.joiner.spec import ITEM, REQUEST, SCORE, TIME, JoinSpec, LabelSpec
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -39,6 +40,8 @@ def join_spec(job: Job, errors: ErrorLocations) -> JoinSpec | None:
         errors.refuse(
             ("join",), "impressions, actions and examples share a stream; give each its own"
         )
+    if section.kafka is not None:
+        check_registry(section.kafka, errors, "join", "kafka")
     with errors.located_at("join"):
         return JoinSpec(
             tuple(
@@ -173,7 +176,6 @@ def _topics(
     job: Job, section: JoinSection, errors: ErrorLocations, part: int, parts: int, *, follow: bool
 ) -> Iterator[Streams]:
     """Topics of a broker; each part has a partition of the examples to itself."""
-    from trilith.cluster.job.open_kafka import client_settings
     from trilith.worker.joiner.process import consumer_of
     from trilith.worker.kafka.connection import KafkaTopic
     from trilith.worker.kafka.sink import KafkaSink
@@ -183,7 +185,12 @@ def _topics(
     assert kafka is not None  # noqa: S101  # who calls this has looked
     settings = client_settings(kafka, job.document.folder, errors, "join", "kafka")
     view = KafkaView(
-        kafka.payload, follow=follow, skip_lost=section.on_lost == "skip", vouch=follow
+        kafka.payload,
+        follow=follow,
+        skip_lost=section.on_lost == "skip",
+        vouch=follow,
+        registry=registry_of(kafka, job.document.folder, errors, "join", "kafka"),
+        counted_us=TIME,
     )
     yield (
         KafkaSource(KafkaTopic(kafka.servers, section.impressions, settings), view),
