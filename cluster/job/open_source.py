@@ -37,7 +37,7 @@ from trilith.worker.sources.synthetic import (
     WideSyntheticClicks,
 )
 from trilith.worker.sources.tables.lake_table import LakeTableReader, UndeletedReader
-from trilith.worker.sources.tables.source import TableSource, open_table
+from trilith.worker.sources.tables.source import TableSource, open_table, table_around
 from trilith.worker.stream.events import TALLY
 
 if TYPE_CHECKING:
@@ -103,8 +103,10 @@ def open_source(
         _check_own_files(job, path, errors)
         wanted = list(dict.fromkeys(wanted))
         plain = reader_of_job(job, wanted)
-        if isinstance(section, ParquetSource) and (table := open_table(path)) is not None:
-            return _open_table(job, section, table, wanted, errors, also)
+        if isinstance(section, ParquetSource):
+            table = open_table(path) or (None if section.follow else table_around(path, wanted))
+            if table is not None:
+                return _open_table(job, section, table, wanted, errors, also)
         find = LogFinder(path)
         if also:
             plain = reader_of_job(job, [*wanted, *_there(plain, find(), also)])
@@ -153,9 +155,8 @@ def _open_table(
             "a table is read as it is when the run starts; leave follow out, and train again when it has grown",
         )
     known = column_names(table.schema)
-    for name in wanted:
-        if name not in known and name.partition(".")[0] not in known:
-            refuse_absent(job, name, known, errors)
+    for name in table.lacking(wanted):
+        refuse_absent(job, name, known, errors)
     wanted = [*wanted, *(name for name in also if name in known)]
     reader = LakeTableReader(table, wanted, lambda names: reader_of(section, list(names)))
     whole = ConstantColumnsReader(reader, wanted, table.constants)

@@ -34,7 +34,8 @@ def open_iceberg(metadata: str, filesystem: Any, root: str) -> LakeTable:
 
     # So it finds servers and credentials as our own file systems do.
     properties = {"py-io-impl": "pyiceberg.io.fsspec.FsspecFileIO"}
-    table = StaticTable.from_metadata(filesystem.unstrip_protocol(metadata), properties)
+    table: Any = StaticTable.from_metadata(filesystem.unstrip_protocol(metadata), properties)
+    table.io = copy = _Copy(table, filesystem, root)
     tasks = list(table.scan().plan_files())
     if other := {task.file.file_format.name for task in tasks} - {"PARQUET"}:
         raise SourceSpecError(f"it has files of format {', '.join(other)}; rewrite them as Parquet")
@@ -42,7 +43,8 @@ def open_iceberg(metadata: str, filesystem: Any, root: str) -> LakeTable:
         raise SourceSpecError(
             f"older records have the value of {', '.join(added)} from its default, which is not read here; rewrite them"
         )
-    paths = {task.file.file_path: _path(filesystem, task.file.file_path) for task in tasks}
+    urls = [task.file.file_path for task in tasks]
+    paths = {url: _path(filesystem, copy.url_of(url)) for url in urls}
     files = [
         DataFile(path.removeprefix(f"{root}/"), path, filesystem) for path in sorted(paths.values())
     ]
@@ -55,6 +57,36 @@ def open_iceberg(metadata: str, filesystem: Any, root: str) -> LakeTable:
         lambda file: constants[file.path],
         deleted_records(table.io, deletes.values(), paths),
     )
+
+
+class _Copy:
+    """A FileIO for a table that may have been copied or moved: its log names every file where it was written.
+
+    A folder of the table is read here if the first file that is asked for in it is here.
+    """
+
+    def __init__(self, table: Any, filesystem: Any, root: str) -> None:
+        self._io = table.io
+        self._filesystem = filesystem
+        self._root = root
+        self._written_at = f"{table.metadata.location.rstrip('/')}/"
+        self._is_here: dict[str, bool] = {}
+
+    def new_input(self, location: str) -> Any:
+        return self._io.new_input(self.url_of(location))
+
+    def url_of(self, written: str) -> str:
+        """Where a file is that the log names."""
+        name = written.removeprefix(self._written_at)
+        here, folder = f"{self._root}/{name}", name.rpartition("/")[0].partition("/")[0]
+        if name == written or _path(self._filesystem, written) == here:
+            return written
+        if folder not in self._is_here:
+            self._is_here[folder] = self._filesystem.exists(here)
+        return str(self._filesystem.unstrip_protocol(here)) if self._is_here[folder] else written
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._io, name)
 
 
 class _Names:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 
+from trilith.model.numbers import numbers_of
 from trilith.worker.arrow import arrow_array, where
+from trilith.worker.sources.stored_columns import locate
 from trilith.worker.stream.events import close_stream
 
 if TYPE_CHECKING:
@@ -23,6 +25,9 @@ if TYPE_CHECKING:
 
 # The mark of deleted records: no table has a column of this name.
 _DELETED = "\0deleted"
+# SageMaker's offline store adds these to every table. A row with the first set only says that an entity is gone.
+_IS_DELETED = "is_deleted"
+_OF_SAGEMAKER = frozenset([_IS_DELETED, "write_time", "api_invocation_time"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +44,11 @@ class LakeTable:
     stored: Callable[[DataFile, Sequence[str]], Sequence[str]]
     constants: Callable[[DataFile], Constants]
     deleted: Mapping[str, I64] = field(default_factory=dict)
+
+    def lacking(self, names: Sequence[str]) -> list[str]:
+        """Those of the names that are neither a column nor can lie within one."""
+        fields: Any = self.schema
+        return [name for name in names if locate(fields, name) is None]
 
 
 class LakeTableReader:
@@ -57,6 +67,9 @@ class LakeTableReader:
         """make_reader: what reads columns by the names that files have for them."""
         self._table = table
         self._select = list(select)
+        # A job that reads the mark learns from such rows, too.
+        is_marked = _OF_SAGEMAKER.issubset(table.schema.names) and _IS_DELETED not in select
+        self._marks = [_IS_DELETED] if is_marked else []
         self._make_reader = make_reader
         self._readers: dict[tuple[str, ...], Reader] = {}
 
@@ -68,7 +81,7 @@ class LakeTableReader:
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        stored = tuple(self._table.stored(file, self._select))
+        stored = tuple(self._table.stored(file, [*self._select, *self._marks]))
         if stored not in self._readers:
             self._readers[stored] = self._make_reader(stored)
         deleted = self._table.deleted.get(file.path)
@@ -76,8 +89,11 @@ class LakeTableReader:
         try:
             for chunk in chunks:
                 columns, names = list(chunk.columns.columns), list(self._select)
-                if deleted is not None:
-                    columns.append(arrow_array(np.isin(chunk.offsets, deleted)))
+                gone = [] if deleted is None else [np.isin(chunk.offsets, deleted)]
+                if self._marks:
+                    gone.append(numbers_of(columns.pop()).values == 1)
+                if gone:
+                    columns.append(arrow_array(np.any(gone, axis=0)))
                     names.append(_DELETED)
                 yield replace(chunk, columns=pa.RecordBatch.from_arrays(columns, names=names))
         finally:

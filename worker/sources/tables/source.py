@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 from trilith.ps.redaction import printable_url, redacted, secrets_of
@@ -20,6 +21,10 @@ if TYPE_CHECKING:
     from trilith.worker.sources.tables.lake_table import LakeTable
     from trilith.worker.stream.events import EventChunk
 
+logger = logging.getLogger(__name__)
+
+# The folder of an Iceberg table's files, beside that of its log.
+_DATA = "data"
 # No file has as many records.
 _BEYOND = 1 << 60
 
@@ -57,6 +62,37 @@ def open_table(url: str) -> LakeTable | None:
         ) from error
 
 
+def table_around(url: str, columns: Sequence[str]) -> LakeTable | None:
+    """The Iceberg table whose folder `data` is at a URL, as SageMaker names its offline stores.
+
+    None: there is none, or it cannot give these columns; a line says so then, since the folder holds more than its records.
+    """
+    folder, _, name = url.rstrip("/").rpartition("/")
+    if name != _DATA or not folder:
+        return None
+    filesystem, root = located(folder)
+    try:
+        if newest_metadata(filesystem, root.rstrip("/")) is None:
+            return None
+    except Exception:  # noqa: BLE001  # whoever may read a folder need not be let into the one around it
+        return None
+    try:
+        table = open_table(folder)
+    except SourceSpecError as error:
+        reason = str(error)
+    else:
+        lacking = [] if table is None else table.lacking(columns)
+        if not lacking:
+            return table
+        reason = f"the table has no column {lacking[0]}"
+    logger.warning(
+        "%s is read as plain files, also those that were deleted from its table or rewritten: %s",
+        printable_url(url),
+        reason,
+    )
+    return None
+
+
 class TableSource:
     """A Source over files that are known by their names: a table never uses one twice, and may hold the same records twice.
 
@@ -76,7 +112,7 @@ class TableSource:
 
     def recognise(self, known: Collection[str]) -> list[str]:
         """Who read the folder as plain files knows their content as well."""
-        own = {**self._known, **{parse_name(name)[0]: name for name in known}}
+        own = {**self._known, **{self._own(parse_name(name)[0]): name for name in known}}
         self._known = own
         self._files = {own.get(name, name): file for name, file in self._by_name.items()}
         gone = own.keys() - self._by_name.keys()
@@ -104,6 +140,12 @@ class TableSource:
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         for chunk in self.reader.read(self._file(partition, begin), begin):
             yield chunk if chunk.span.partition == partition else chunk.renamed(partition)
+
+    def _own(self, name: str) -> str:
+        """What a file is called here that was read in the folder `data`, or where the table was copied from."""
+        within = name.rpartition(f"/{_DATA}/")[2]
+        names = (name, f"{_DATA}/{name}", f"{_DATA}/{within}")
+        return next((one for one in names if one in self._by_name), name)
 
     def _file(self, partition: str, begin: int) -> DataFile:
         if partition not in self._files:
