@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.ps.arrays import F32, Int
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.jit import kernel
 from trilith.ps.kernels.optimize import apply_gradient, init_state
@@ -17,9 +17,9 @@ _NONE = np.int64(0)
 def init_variable(
     initializer: Int,
     kind: Int,
-    words: np.ndarray,
+    words: F32,
     width: Int,
-    hyper: np.ndarray,
+    hyper: F32,
     scale: np.float32,
     seed: np.uint64,
     key: np.uint64,
@@ -30,8 +30,6 @@ def init_variable(
 
 
 @kernel
-def apply_variable(
-    kind: Int, words: np.ndarray, width: Int, grads: np.ndarray, hyper: np.ndarray
-) -> None:
+def apply_variable(kind: Int, words: F32, width: Int, grads: F32, hyper: F32) -> None:
     """Move one variable by its gradient, float32[width]."""
     apply_gradient(kind, words, _START, width, width, grads, _START, hyper, _START, 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from trilith.ps.arrays import I64, U16, U64
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.jit import inlined, kernel
@@ -20,7 +21,7 @@ def bucket_of_fid(fid: np.uint64) -> np.int64:
 
 
 @kernel
-def fill_buckets(fids: np.ndarray, buckets: np.ndarray) -> None:
+def fill_buckets(fids: U64, buckets: U16) -> None:
     """buckets[i], uint16, of fids[i], uint64."""
     for i in range(fids.shape[0]):
         store(buckets, i, np.uint16(bucket_of_fid(load(fids, i))))
@@ -28,11 +29,11 @@ def fill_buckets(fids: np.ndarray, buckets: np.ndarray) -> None:
 
 @kernel
 def group_by_shard(
-    fids: np.ndarray,
-    shard_map: np.ndarray,
-    order: np.ndarray,
-    grouped: np.ndarray,
-    starts: np.ndarray,
+    fids: U64,
+    shard_map: U16,
+    order: I64,
+    grouped: U64,
+    starts: I64,
 ) -> None:
     """Sort a batch by owner, keeping the order within one shard.
 

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.ps.arrays import I64, U8, U16, Int
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.jit import inlined, kernel
@@ -127,10 +127,10 @@ def _places(mixed: np.uint64, line: Int, wide: Int) -> tuple[Int, Int, Int, Int]
 @kernel
 def sketch_count(
     fid: np.uint64,
-    cells: np.ndarray,
-    wide_cells: np.ndarray,
-    periods: np.ndarray,
-    clock: np.ndarray,
+    cells: U8,
+    wide_cells: U16,
+    periods: I64,
+    clock: I64,
 ) -> Int:
     """How often a fid occurred in this period and the last, as it stands: nothing is written."""
     mixed = mix64(fid ^ _APART)
