@@ -23,6 +23,7 @@ from trilith.cluster.cli.serve import serve
 from trilith.cluster.cli.stop import stop
 from trilith.cluster.cli.train import train
 from trilith.cluster.cli.tune import tune
+from trilith.cluster.cli.warm_up import warm_up
 from trilith.cluster.console_app import console_app, reflow
 from trilith.cluster.standard_streams import run_command
 from trilith.ps.listening import allow_more_files
@@ -54,6 +55,7 @@ app.command()(score)
 app.command()(explain)
 app.command()(evaluate)
 app.command()(promote)
+app.command()(warm_up)
 app.add_typer(models_app, name="models")
 app.add_typer(job_app, name="job")
 app.add_typer(events_app, name="events")

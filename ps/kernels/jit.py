@@ -6,6 +6,7 @@ import hashlib
 import inspect
 import logging
 import os
+import pickle
 import stat
 import tempfile
 from collections.abc import Callable, Iterator
@@ -16,16 +17,20 @@ from typing import Any, TypeVar, cast
 
 import numba
 
+from trilith.ps.kernel_folder import KernelFolder, folder_in_use, is_named
 from trilith.ps.kernels.turns import compile_in_turn
 
 logger = logging.getLogger(__name__)
 
 # Of brief_kernel: some ten nanoseconds each.
 BRIEF = 4_096
+# Ours that were imported, by name: ps.kernels.pull.pull.
+KERNELS: dict[str, Any] = {}
 
 _Fn = TypeVar("_Fn", bound=Callable[..., Any])
 # _nrt is not in numba's annotations: no reference counting, so what allocates does not compile.
 _njit: Any = partial(numba.njit, nogil=True, error_model="numpy", _nrt=False)
+_core: Any = numba.core
 
 
 @cache
@@ -43,7 +48,10 @@ def _tie_cache_to_folders(dispatcher: Any, fn: Callable[..., Any]) -> None:
     from another file would go on running the old code.
     """
     cache_file = dispatcher._cache._cache_file  # noqa: SLF001  numba has no public name for it
-    folders = {Path(__file__).parent, Path(inspect.getfile(fn)).parent}
+    shared, own = Path(__file__).parent, Path(inspect.getfile(fn)).parent
+    folders = {shared, own}
+    if own.parent.name == "serving":  # requests are read with the model's hashing of ids
+        folders.add(shared.parents[1] / "model" / "kernels")
     stamps = tuple(_folder_digest(folder) for folder in sorted(folders))
     cache_file._source_stamp = (cache_file._source_stamp, *stamps)  # noqa: SLF001
     load_index = cache_file._load_index  # noqa: SLF001
@@ -58,8 +66,8 @@ def _tie_cache_to_folders(dispatcher: Any, fn: Callable[..., Any]) -> None:
     cache_file._load_index = load_known_index  # noqa: SLF001
 
 
-def _enable_cache(dispatcher: Any) -> bool:
-    """Cache compiled code on disk, as numba chooses or else in a temporary folder; False: nowhere.
+def _enable_cache(dispatcher: Any, fn: Callable[..., Any]) -> None:
+    """Cache compiled code on disk, as numba chooses or else in a temporary folder, if there is one.
 
     numba raises if neither the folder of the sources nor the user's can be written, as in a container
     with a read-only root.
@@ -68,13 +76,13 @@ def _enable_cache(dispatcher: Any) -> bool:
         dispatcher.enable_caching()
     except RuntimeError:
         if not _cache_in_temporary_folder():
-            return False
+            return
         dispatcher.enable_caching()
     # Raises OSError by default: a disk that has become full must not end what can run without it.
     dispatcher._cache._guard_against_spurious_io_errors = _without_cache  # noqa: SLF001
     dispatcher._cache.load_overload = partial(_load_overload, dispatcher._cache)  # noqa: SLF001
+    _tie_cache_to_folders(dispatcher, fn)
     compile_in_turn(dispatcher)
-    return True
 
 
 def _load_overload(cache: Any, signature: Any, target: Any) -> Any:
@@ -136,6 +144,64 @@ def _tell_of_other_numba(why: str) -> None:
     )
 
 
+class _FolderFirst:
+    """In place of a dispatcher's cache: kernels compiled ahead of time (ps.kernel_folder), then the usual cache.
+
+    That is opened when a kernel is missed, so a process that finds all of them writes nothing. Code of the folder runs as it is,
+    beside what numba compiles for this very processor. numba calls it under the lock of its compiler.
+    """
+
+    def __init__(self, dispatcher: Any, fn: Callable[..., Any], name: str) -> None:
+        self._dispatcher, self._fn, self._name = dispatcher, fn, name
+        self._no_cache = self._usual = dispatcher._cache  # noqa: SLF001
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._usual, name)
+
+    def load_overload(self, signature: Any, target: Any) -> Any:
+        folder, types = folder_in_use(), _spelled(signature)
+        code = None if folder is None else folder.read(self._name, types)
+        if folder is not None and code is not None:
+            try:
+                parts = pickle.loads(code)  # noqa: S301  # it is machine code, which is run
+                return _core.compiler.CompileResult._rebuild(target, *parts)  # noqa: SLF001
+            except (AttributeError, ImportError, TypeError) as error:
+                folder.missed(self._name, types, f"does not load with this numba ({error})")
+        if self._usual is self._no_cache:
+            self._open_usual(folder)
+        return self._usual.load_overload(signature, target)
+
+    def _open_usual(self, folder: KernelFolder | None) -> None:
+        dispatcher = self._dispatcher
+        try:
+            dispatcher._cache = self._no_cache  # noqa: SLF001
+            _enable_cache(dispatcher, self._fn)
+            self._usual = dispatcher._cache  # noqa: SLF001
+            if folder is not None and self._usual is not self._no_cache:
+                self._offer_to(folder, self._usual._cache_file)  # noqa: SLF001
+        except AttributeError as error:
+            _tell_of_other_numba(str(error))
+        finally:
+            dispatcher._cache = self  # noqa: SLF001
+
+    def _offer_to(self, folder: KernelFolder, cache_file: Any) -> None:
+        """What goes into the usual cache or comes out of it: once numba has loaded code, it cannot give it back."""
+        load, save, dumps = cache_file.load, cache_file.save, _core.serialize.dumps
+
+        def offered(key: Any, parts: Any) -> Any:
+            if parts is not None:
+                signature, (_, cpu, _), *_ = key
+                folder.offer(self._name, _spelled(signature), dumps(parts), cpu)
+            return parts
+
+        cache_file.load = lambda key: offered(key, load(key))
+        cache_file.save = lambda key, parts: save(key, offered(key, parts))
+
+
+def _spelled(signature: Any) -> str:
+    return ", ".join(map(str, signature))
+
+
 def kernel(fn: _Fn) -> _Fn:
     """Compile fn on first use, cached on disk, without the GIL, allocations or reference counts.
 
@@ -146,13 +212,19 @@ def kernel(fn: _Fn) -> _Fn:
 
 def _cached(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
     dispatcher = compiled(fn)
+    package, _, name = f"{fn.__module__}.{fn.__qualname__}".partition(".")
+    is_ours = package == "trilith"
     try:
-        if _enable_cache(dispatcher):
-            _tie_cache_to_folders(dispatcher, fn)
+        if is_ours and is_named():
+            dispatcher._cache = _FolderFirst(dispatcher, fn, name)  # noqa: SLF001
+        else:
+            _enable_cache(dispatcher, fn)
     except AttributeError as error:
         # Not with numba's cache as it is, which does not know when a file changes whose functions are inlined.
         _tell_of_other_numba(str(error))
         dispatcher = compiled(fn)
+    if is_ours:
+        KERNELS[name] = dispatcher
     return cast("_Fn", dispatcher)
 
 
