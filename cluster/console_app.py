@@ -19,9 +19,10 @@ def console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
 
     def show_version(wanted: bool) -> None:
         if wanted:
-            from importlib.metadata import version
+            from trilith.versioning import running
 
-            typer.echo(f"{name} {version('trilith')}")
+            build = running()
+            typer.echo(f"{name} {build.version} (commit {build.commit or 'unknown'})")
             raise typer.Exit
 
     @app.callback(help=help_text)
@@ -29,7 +30,10 @@ def console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
         version: Annotated[
             bool,
             typer.Option(
-                "--version", callback=show_version, is_eager=True, help="Print the version."
+                "--version",
+                callback=show_version,
+                is_eager=True,
+                help="Print the version and its commit.",
             ),
         ] = False,
     ) -> None:

@@ -16,7 +16,7 @@ _ROOT = Path(__file__).resolve().parents[1]
 
 @cache
 def code_fingerprint() -> str:
-    """Version, Python and a hash of the sources, as of the first call: `0.1.0 py3.11 6f0e…`.
+    """Version, Python and a hash of the sources, as of the first call: `0.2.0 py3.11 6f0e…`.
 
     Two processes with one fingerprint run the same lines of this project under the same Python x.y.
     """
@@ -43,7 +43,8 @@ def describe(fingerprint: str) -> str:
 
 
 def _version() -> str:
+    """Without what tells builds apart: a clone and a copy of it build the same sources as two versions."""
     try:
-        return version("trilith")
+        return ".".join(version("trilith").split(".")[:3])
     except PackageNotFoundError:  # from a checkout that was never installed
         return "unknown"

@@ -1,0 +1,158 @@
+"""Versions: each build replaces the last, whatever there is of git beside the sources."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+from packaging.version import Version
+from typer.testing import CliRunner
+
+from trilith.cluster.admin.cli.app import app as ps_admin
+from trilith.cluster.cli.app import app as trilith
+from trilith.ps import fingerprint
+from trilith.versioning import RELEASE, build_of, running
+
+ROOT = Path(__file__).parents[1]
+FIRST_S = 1_800_000_000
+
+
+def git(folder: Path, *arguments: object, at_s: int = FIRST_S) -> str:
+    environment = {
+        "PATH": os.environ["PATH"],
+        "GIT_COMMITTER_DATE": f"{at_s} +0900",
+        "GIT_CONFIG_NOSYSTEM": "1",
+    }
+    command = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", *map(str, arguments)]
+    return subprocess.check_output(command, cwd=folder, env=environment, text=True).strip()
+
+
+def commit(folder: Path, at_s: int) -> Version:
+    git(folder, "commit", "--quiet", "--allow-empty", "--message=more", at_s=at_s)
+    return Version(build_of(folder).version)
+
+
+def stamped(tree: Path) -> str:
+    """What a build of that tree is told, by the tree's own file."""
+    program = "import runpy; print(runpy.run_path('trilith/versioning.py')['stamp']())"
+    return subprocess.check_output(
+        [sys.executable, "-S", "-c", program], cwd=tree, text=True
+    ).strip()
+
+
+def archived(clone: Path, tree: Path) -> Path:
+    git(clone, "archive", f"--output={tree}.tar", "HEAD")
+    tree.mkdir()
+    subprocess.run(["tar", "-xf", f"{tree}.tar", "-C", tree], check=True)
+    return tree
+
+
+@pytest.fixture
+def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.delenv("TRILITH_COMMIT", raising=False)
+    if "$Format" not in (ROOT / "trilith/versioning.py").read_text():
+        pytest.skip("these sources are an archive themselves")
+    folder = tmp_path / "clone"
+    (folder / "trilith").mkdir(parents=True)
+    for name in ("trilith/versioning.py", ".gitattributes", ".gitignore"):
+        shutil.copy(ROOT / name, folder / name)
+    git(folder, "init", "--quiet", "--initial-branch=main")
+    git(folder, "add", ".")
+    commit(folder, FIRST_S)
+    return folder
+
+
+def test_a_later_commit_has_a_higher_version_also_in_one_second_or_by_a_slow_clock(clone) -> None:
+    found = [commit(clone, FIRST_S + later_s) for later_s in (9, 9, 9, 9, 2, 86_400)]
+    public = [Version(one.public) for one in found]
+    assert public == sorted({*public})
+    assert Version("0.1.0") < found[0] < found[-1] < Version(RELEASE)
+
+
+def test_a_shallow_clone_an_archive_and_a_tree_that_is_told_have_the_version_of_the_clone(
+    clone, tmp_path, monkeypatch
+) -> None:
+    version = str(commit(clone, FIRST_S + 60))
+    assert version == f"{RELEASE}.dev20270115080100+g{git(clone, 'rev-parse', 'HEAD')[:8]}"
+    git(tmp_path, "clone", "--quiet", "--depth=1", clone.as_uri(), "shallow")
+    assert stamped(tmp_path / "shallow") == version
+    assert stamped(archived(clone, tmp_path / "archive")) == version
+    monkeypatch.setenv("TRILITH_COMMIT", git(clone, "log", "-1", "--format=%H %ct"))
+    shutil.rmtree(clone / ".git")
+    assert stamped(clone) == version
+    monkeypatch.setenv("TRILITH_COMMIT", "main")
+    with pytest.raises(ValueError, match="git log -1"):
+        build_of(clone)
+
+
+def test_a_tree_without_git_goes_by_its_newest_source_and_not_by_a_clone_around_it(clone) -> None:
+    tree = clone / "vendored"
+    shutil.copytree(clone / "trilith", tree / "trilith")
+    found = []
+    for at_s in (0, FIRST_S):
+        os.utime(tree / "trilith/versioning.py", (at_s, at_s))
+        found.append(Version(stamped(tree)))
+    assert Version("0.1.0") < found[0] < found[1]
+    assert found[1].local == "unknown"
+
+
+def test_changes_that_are_not_committed_have_a_version_between_two_commits(clone) -> None:
+    found, file = [commit(clone, FIRST_S + 1)], clone / "trilith" / "new.py"
+    file.touch()
+    for at_s in (4_000_000_000, 4_000_000_001):
+        os.utime(file, (at_s, at_s))
+        found.append(Version(build_of(clone).version))
+    found.append(commit(clone, FIRST_S + 2))
+    assert found == sorted({*found})
+
+
+def test_the_tag_is_the_release_and_what_follows_is_higher(clone, tmp_path) -> None:
+    git(clone, "tag", f"v{RELEASE}")
+    assert build_of(clone) == (RELEASE, git(clone, "rev-parse", "HEAD")[:8])
+    assert stamped(archived(clone, tmp_path / "archive")) == RELEASE
+    assert commit(clone, FIRST_S + 1) > Version(RELEASE)
+    git(clone, "tag", "v99.0.0")
+    with pytest.raises(ValueError, match="RELEASE"):
+        build_of(clone)
+
+
+def test_both_commands_name_the_commit() -> None:
+    version, commit = running()
+    if (ROOT / ".git").exists():
+        assert commit == git(ROOT, "-c", "safe.directory=*", "rev-parse", "HEAD")[:8]
+    for name, app in (("trilith", trilith), ("ps-admin", ps_admin)):
+        said = CliRunner().invoke(app, ["--version"]).output
+        assert said == f"{name} {version} (commit {commit or 'unknown'})\n"
+
+
+def test_two_builds_of_the_same_sources_may_run_one_job(monkeypatch) -> None:
+    found = set()
+    for version in ("0.2.0", "0.2.0.dev20270115080100+g0123abcd", "0.2.0.dev2027+unknown"):
+        monkeypatch.setattr(fingerprint, "version", lambda _, version=version: version)
+        found.add(fingerprint._version())
+    assert found == {"0.2.0"}
+
+
+@pytest.mark.more
+def test_a_wheel_has_its_version_its_commit_and_the_protos(tmp_path, monkeypatch) -> None:
+    from tests.e2e.ray_up.cluster import build_wheel
+
+    monkeypatch.setenv("TRILITH_COMMIT", f"0123abcd4567 {FIRST_S} v{RELEASE}")
+    wheel = build_wheel(tmp_path)
+    assert wheel.name == f"trilith-{RELEASE}-py3-none-any.whl"
+    with zipfile.ZipFile(wheel) as packed:
+        packed.extractall(tmp_path / "site")
+    monkeypatch.delenv("TRILITH_COMMIT")
+    command = [sys.executable, "-m", "trilith", "--version"]
+    said = subprocess.check_output(command, cwd=tmp_path / "site", text=True)
+    assert said == f"trilith {RELEASE} (commit 0123abcd)\n"
+    protos = [file.relative_to(ROOT) for file in (ROOT / "proto").rglob("*.proto")]
+    assert protos
+    for file in protos:
+        text = (tmp_path / "site/trilith" / file).read_text()
+        assert ("option go_package" in text, "option java_package" in text) == (True, True)
