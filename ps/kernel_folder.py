@@ -75,9 +75,6 @@ class KernelFolder:
                 *(VARIABLE, self.path, kernel, why, self.path),
             )
 
-    def offer(self, kernel: str, types: str, code: bytes, cpu: str) -> None:
-        """Be told of a kernel that was missed, once it is compiled for that processor. Only a Filling keeps it."""
-
     def _file(self, kernel: str, types: str) -> Path:
         """Files of another version have other names, should one folder be copied over another."""
         key = _digest(json.dumps([self._contents, types], sort_keys=True).encode())
@@ -114,6 +111,7 @@ class Filling(KernelFolder):
         self._missed.add((kernel, types))
 
     def offer(self, kernel: str, types: str, code: bytes, cpu: str) -> None:
+        """Keep the code of a kernel that was missed until save(), if it is for the folder's processor."""
         if cpu == self.target.cpu:
             self._offered[kernel, types] = code
 

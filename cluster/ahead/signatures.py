@@ -28,6 +28,7 @@ class _Unlike:
     read_only: str = ""
 
 
+_typeof: Any = numba.typeof  # numba's own annotations stop short of it
 _PLAIN = _Unlike()
 _TEXTS = [_Unlike(read_only="starts text")]
 _BODY = [_Unlike(read_only="body")]
@@ -81,10 +82,7 @@ def signatures_of(name: str) -> list[tuple[Any, ...]]:
     fn = KERNELS[name].py_func
     hints = get_type_hints(fn, localns=vars(arrays))
     return [
-        tuple(
-            numba.typeof(_made_up(one, hints[one], call))
-            for one in inspect.signature(fn).parameters
-        )
+        tuple(_typeof(_made_up(one, hints[one], call)) for one in inspect.signature(fn).parameters)
         for call in _CALLS.get(name, [_PLAIN])
     ]
 

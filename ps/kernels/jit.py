@@ -11,13 +11,14 @@ import stat
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from copy import copy
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import numba
 
-from trilith.ps.kernel_folder import KernelFolder, folder_in_use, is_named
+from trilith.ps.kernel_folder import Filling, KernelFolder, folder_in_use, is_named
 from trilith.ps.kernels.turns import compile_in_turn
 
 logger = logging.getLogger(__name__)
@@ -153,7 +154,8 @@ class _FolderFirst:
 
     def __init__(self, dispatcher: Any, fn: Callable[..., Any], name: str) -> None:
         self._dispatcher, self._fn, self._name = dispatcher, fn, name
-        self._no_cache = self._usual = dispatcher._cache  # noqa: SLF001
+        self._usual = dispatcher._cache  # noqa: SLF001  until it is opened, one that holds nothing
+        self._is_open = False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._usual, name)
@@ -167,24 +169,25 @@ class _FolderFirst:
                 return _core.compiler.CompileResult._rebuild(target, *parts)  # noqa: SLF001
             except (AttributeError, ImportError, TypeError) as error:
                 folder.missed(self._name, types, f"does not load with this numba ({error})")
-        if self._usual is self._no_cache:
+        if not self._is_open:
+            self._is_open = True
             self._open_usual(folder)
         return self._usual.load_overload(signature, target)
 
     def _open_usual(self, folder: KernelFolder | None) -> None:
         dispatcher = self._dispatcher
         try:
-            dispatcher._cache = self._no_cache  # noqa: SLF001
+            dispatcher._cache = copy(self._usual)  # noqa: SLF001  what fails halfway spoils the copy
             _enable_cache(dispatcher, self._fn)
             self._usual = dispatcher._cache  # noqa: SLF001
-            if folder is not None and self._usual is not self._no_cache:
+            if isinstance(folder, Filling):
                 self._offer_to(folder, self._usual._cache_file)  # noqa: SLF001
         except AttributeError as error:
             _tell_of_other_numba(str(error))
         finally:
             dispatcher._cache = self  # noqa: SLF001
 
-    def _offer_to(self, folder: KernelFolder, cache_file: Any) -> None:
+    def _offer_to(self, folder: Filling, cache_file: Any) -> None:
         """What goes into the usual cache or comes out of it: once numba has loaded code, it cannot give it back."""
         load, save, dumps = cache_file.load, cache_file.save, _core.serialize.dumps
 
