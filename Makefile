@@ -17,7 +17,7 @@ TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
 # Tests start hundreds of processes. Where nothing keeps their bytecode, each spends 1.5 s on compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test kernels faults check format stubs reference bench wheel clean
+.PHONY: help demo test kernels faults check format stubs reference bench wheel smoke clean
 
 help:
 	@echo "make demo     a model that learns from a stream and answers over gRPC, in about a minute"
@@ -29,6 +29,7 @@ help:
 	@echo "make stubs    compile proto/ into the committed stubs"
 	@echo "make reference  docs/job-file.md from the schema of job files, and the dashboard for Grafana"
 	@echo "make wheel    dist/*.whl, which is all that a machine of a cluster needs"
+	@echo "make smoke    that wheel with the lowest and the newest libraries that it allows, in place of the last release's"
 	@echo "make clean    remove .venv, caches and runs"
 
 $(INSTALLED): pyproject.toml
@@ -114,6 +115,9 @@ wheel: $(INSTALLED)
 	rm -rf build
 	@ls dist
 
+smoke: $(INSTALLED)
+	scripts/smoke.sh $(BIN)/python
+
 clean:
-	rm -rf $(VENV) runs build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) runs build dist trilith/built.json .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
