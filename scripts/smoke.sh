@@ -21,7 +21,7 @@ tests=(
     tests/serving/test_http.py
     tests/serving/test_hostile_http.py
     tests/released
-    tests/cluster/fleet/ray/test_closed_loop.py
+    tests/cluster/fleet/ray/test_on_a_cluster.py::test_one_worker_and_one_shard_end_where_one_process_does
 )
 
 uv build --wheel --out-dir "$work/new" .
