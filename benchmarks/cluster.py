@@ -34,6 +34,7 @@ from rich.table import Table
 
 from benchmarks.harness import finish, median, parse_options, say, seconds
 from benchmarks.sizing import Costs, Machine, needs, saturations
+from tests.ray_head import quiet_head
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
@@ -199,10 +200,9 @@ def three_nodes() -> Iterator[str]:
     """A Ray cluster on this machine; its address."""
     from ray.cluster_utils import Cluster
 
-    cluster = Cluster(
-        initialize_head=True,
-        head_node_args={"num_cpus": 8, "include_dashboard": False, "node_ip_address": "127.0.0.1"},
-    )
+    arguments = {"num_cpus": 8, "include_dashboard": False, "node_ip_address": "127.0.0.1"}
+    with quiet_head():
+        cluster = Cluster(initialize_head=True, head_node_args=arguments)
     try:
         for _ in range(2):
             cluster.add_node(num_cpus=8)

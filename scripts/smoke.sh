@@ -36,9 +36,6 @@ fi
 # Tests find the wheel there, and not these sources.
 mkdir "$work/tests"
 cp -r tests examples docs pyproject.toml "$work/tests"
-# A head of Ray that does not find this file asks the metadata services of three clouds where it is, also without usage statistics.
-mkdir "$work/home"
-echo '{}' >"$work/home/ray_bootstrap_config.yaml"
 
 for resolution; do
     echo "== $resolution"
@@ -58,6 +55,6 @@ for resolution; do
         "$venv/bin/ps-admin" --version | grep commit
         "$venv/bin/trilith" warm-up --quiet
         # An older Ray leaves files open.
-        HOME=$work/home "$venv/bin/python" -m pytest -W default::ResourceWarning "${tests[@]}"
+        "$venv/bin/python" -m pytest -W default::ResourceWarning "${tests[@]}"
     )
 done

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 
-from tests.ports import free_port, refusing
+from tests.ports import free_port
+from tests.ray_head import quiet_head
 
 # Before Ray is imported: a head on loopback, and the death of a machine noticed in seconds: what is
 # dead answers at once that nobody is there, what is only busy is given time.
@@ -18,9 +19,6 @@ os.environ |= {
     "GRPC_ENABLE_FORK_SUPPORT": "0",
     # Ray runs actors at 15, behind everything else on the machine, even these tests.
     "RAY_worker_niceness": "0",
-    # Ray tells its makers of every cluster, also that one does not want it to. Here that finds nobody.
-    "RAY_USAGE_STATS_ENABLED": "0",
-    "RAY_USAGE_STATS_REPORT_URL": f"http://{refusing()}",
 }
 
 from typing import TYPE_CHECKING
@@ -54,7 +52,8 @@ def add_machine(cluster: Cluster, **options: object) -> None:
 def add_head(cluster: Cluster) -> None:
     """Have the first machine, without what Ray runs there for people and for clusters that grow."""
     options = {"include_dashboard": False, "include_log_monitor": False, "no_monitor": True}
-    add_machine(cluster, node_name="one", node_ip_address="127.0.0.1", **options)
+    with quiet_head():
+        add_machine(cluster, node_name="one", node_ip_address="127.0.0.1", **options)
 
 
 @pytest.fixture(scope="session")
