@@ -161,7 +161,7 @@ class JoinStore:
         # The lock is ours: LMDB needs none of its own.
         try:
             self._environment: Any = lmdb.open(
-                str(folder), map_size=_LARGEST, lock=False, readahead=False, meminit=False
+                str(folder), map_size=_LARGEST, lock=False, readahead=False
             )
         except lmdb.Error as error:
             self._lock.close()
