@@ -98,9 +98,10 @@ def compile_kernels(
 ) -> None:
     """Compile before anything is timed or served; says so, since it takes a while the first time. Raises as unless_stopped does."""
     from trilith.cluster.warmup import warm_up
+    from trilith.ps.kernel_folder import is_named
 
     def say(step: str) -> None:
-        reporter.step(f"{step} (the first time it takes up to a minute)")
+        reporter.step(step if is_named() else f"{step} (the first time it takes up to a minute)")
 
     unless_stopped(lambda: warm_up(plan, say, duty), stop)
 
@@ -141,7 +142,7 @@ def ending_at_once(name: str, signals: StopOnSignal, *, is_done: bool) -> Iterat
     try:
         yield
     except CompilingStoppedError:
-        sys.stderr.write(f"{name}: stopped by {signals.cause}, before it learned anything\n")
+        sys.stderr.write(f"{name}: stopped by {signals.cause} while it compiled\n")
         sys.stderr.flush()
         os._exit(0 if is_done else signals.exit_code)
 
