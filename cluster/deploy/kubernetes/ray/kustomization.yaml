@@ -1,0 +1,6 @@
+# The job on a Ray cluster, where KubeRay's operator runs: kubectl apply -k cluster/deploy/kubernetes/ray
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [trilith.yaml]
+images:
+  - {name: trilith-shop, newName: registry.example/trilith-shop, newTag: "1"}    # CHANGE

@@ -1,0 +1,111 @@
+apiVersion: ray.io/v1
+kind: RayCluster
+metadata: {name: shop}
+spec:
+  headGroupSpec:
+    rayStartParams: {}
+    template:
+      metadata:
+        labels: {app.kubernetes.io/part-of: shop}
+      spec:
+        terminationGracePeriodSeconds: 90    # serve.notice, serve.grace, and a minute for a store that is slow
+        automountServiceAccountToken: false
+        enableServiceLinks: false
+        securityContext: &user
+          runAsNonRoot: true
+          runAsUser: 10001
+          runAsGroup: 10001
+          fsGroup: 10001
+          fsGroupChangePolicy: OnRootMismatch
+          seccompProfile: {type: RuntimeDefault}
+        containers:
+          - name: ray
+            image: trilith-shop
+            # KubeRay leaves a command with `ray start` as it is. The job begins with the head, and SIGTERM stops it in order.
+            # Its one CPU is for the coordinator and the events service, which could not follow a node that is replaced.
+            command: [bash, -c]
+            args:
+              - >-
+                ray start --head --port=6379 --num-cpus=1 --object-store-memory=100000000
+                --include-dashboard=false --disable-usage-stats
+                && exec trilith serve /etc/trilith/job.yaml --cluster auto --plain
+            ports:
+              - {name: gcs-server, containerPort: 6379}
+            # Who does not know the token is refused by Ray.
+            env: &env
+              - {name: RAY_AUTH_MODE, value: token}
+              - name: RAY_AUTH_TOKEN
+                valueFrom:
+                  secretKeyRef: {name: shop, key: ray.token}
+            # KubeRay's own probes need wget and Ray's dashboard, which the image does not have.
+            startupProbe: {tcpSocket: {port: 6379}, periodSeconds: 2, failureThreshold: 60}
+            readinessProbe: {tcpSocket: {port: 6379}}
+            livenessProbe: {tcpSocket: {port: 6379}, failureThreshold: 6}
+            resources:
+              requests: {cpu: "2", memory: 4Gi}
+              limits: {memory: 4Gi}
+            securityContext: &confined
+              readOnlyRootFilesystem: true
+              allowPrivilegeEscalation: false
+              capabilities: {drop: [ALL]}
+            volumeMounts: &mounts
+              - {name: state, mountPath: /var/lib/trilith}
+              - {name: tokens, mountPath: /run/secrets/trilith, readOnly: true}
+              - {name: tmp, mountPath: /tmp}
+        volumes: &volumes
+          - name: state
+            persistentVolumeClaim: {claimName: shop}
+          - name: tokens
+            secret: {secretName: shop, defaultMode: 288}    # 0440
+          - name: tmp
+            emptyDir: {}
+  workerGroupSpecs:
+    - groupName: nodes
+      replicas: 2    # CHANGE, with num-cpus and resources: room for the job's cluster section
+      minReplicas: 2
+      maxReplicas: 2
+      rayStartParams: {num-cpus: "3", node-manager-port: "6380", object-store-memory: "100000000"}
+      template:
+        metadata:
+          labels: {app.kubernetes.io/part-of: shop}
+        spec:
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext: *user
+          containers:
+            - name: ray
+              image: trilith-shop
+              env: *env
+              startupProbe: {tcpSocket: {port: 6380}, periodSeconds: 2, failureThreshold: 60}
+              readinessProbe: {tcpSocket: {port: 6380}}
+              livenessProbe: {tcpSocket: {port: 6380}, failureThreshold: 6}
+              resources:
+                requests: {cpu: "3", memory: 4Gi}
+                limits: {memory: 4Gi}
+              securityContext: *confined
+              volumeMounts: *mounts
+          volumes: *volumes
+---
+# Replica N listens on the job's ports plus N, in whichever pod Ray has put it. So this name stands for the addresses of all
+# pods, and a client takes the one that accepts its connection.
+apiVersion: v1
+kind: Service
+metadata: {name: shop}
+spec:
+  clusterIP: None
+  selector: {app.kubernetes.io/part-of: shop}
+  ports:
+    - {name: http-0, port: 8080}
+    - {name: http-1, port: 8081}
+    - {name: grpc-0, port: 8500}
+    - {name: grpc-1, port: 8501}
+    - {name: grpc-events, port: 8600}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: shop}
+spec:
+  accessModes: [ReadWriteMany]
+  storageClassName: shared    # CHANGE: a file system that all machines mount, with locks
+  resources:
+    requests: {storage: 20Gi}

@@ -1,0 +1,102 @@
+"""The files of cluster/deploy, and what each says of how a process is to be run."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+ROOT = Path(__file__).parents[2]
+DEPLOY = ROOT / "cluster" / "deploy"
+UNIT = DEPLOY / "trilith@.service"
+TOKENS = {f"{name}.token": f"token-of-{name}" for name in ("predict", "events", "ray")}
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """A process in the image. Beside its mounts, nothing can be written.
+
+    user: None: the image's. mounts: by path, one of state, tmp, tokens, a token's file, release.
+    """
+
+    command: list[str]
+    mounts: dict[str, str]
+    grace_s: float
+    environment: dict[str, str] = field(default_factory=dict)
+    user: str | None = None
+
+
+def instructions(name: str) -> list[str]:
+    """What follows each instruction of this name in the last stage of the Containerfile."""
+    stage = (DEPLOY / "Containerfile").read_text().rpartition("\nFROM ")[2]
+    return re.findall(rf"^{name} (.*)", stage.replace("\\\n", ""), re.MULTILINE)
+
+
+def of_image(name: str) -> list[str]:
+    """ENTRYPOINT or CMD."""
+    return json.loads(instructions(name)[0])
+
+
+def objects(folder: str) -> dict[str, Any]:
+    """What a folder of kubernetes/ has before it is customised, by kind."""
+    text = (DEPLOY / "kubernetes" / folder / "trilith.yaml").read_text()
+    return {one["kind"]: one for one in yaml.safe_load_all(text)}
+
+
+def ray_groups(cluster: dict[str, Any]) -> list[dict[str, Any]]:
+    """The head first."""
+    return [cluster["spec"]["headGroupSpec"], *cluster["spec"]["workerGroupSpecs"]]
+
+
+def of_pod(pod: dict[str, Any]) -> Recipe:
+    [container], user = pod["containers"], pod["securityContext"]
+    kinds = {"persistentVolumeClaim": "state", "secret": "tokens", "emptyDir": "tmp"}
+    volumes = {one["name"]: kinds[kind] for one in pod["volumes"] for kind in one if kind in kinds}
+    return Recipe(
+        command=container.get("command", of_image("ENTRYPOINT")) + container.get("args", []),
+        mounts={one["mountPath"]: volumes[one["name"]] for one in container["volumeMounts"]},
+        grace_s=pod.get("terminationGracePeriodSeconds", 30),
+        environment={
+            one["name"]: one.get("value") or TOKENS[one["valueFrom"]["secretKeyRef"]["key"]]
+            for one in container.get("env", ())
+        },
+        user=f"{user['runAsUser']}:{user['runAsGroup']}",
+    )
+
+
+def compose() -> dict[str, Any]:
+    return yaml.safe_load((DEPLOY / "compose.yaml").read_text())
+
+
+def of_compose() -> Recipe:
+    service, secrets = compose()["services"]["shop"], compose()["secrets"]
+    mounts = {path: name for name, path in (one.split(":") for one in service["volumes"])}
+    mounts |= dict.fromkeys(service["tmpfs"], "tmp")
+    mounts |= {
+        one["target"]: Path(secrets[one["source"]]["file"]).name for one in service["secrets"]
+    }
+    grace_s = float(service["stop_grace_period"].removesuffix("s"))
+    return Recipe(of_image("ENTRYPOINT") + of_image("CMD"), mounts, grace_s)
+
+
+def unit(instance: str) -> dict[str, str]:
+    return dict(re.findall(r"^(\w+)=(.*)", UNIT.read_text().replace("%i", instance), re.MULTILINE))
+
+
+def of_unit(instance: str) -> Recipe:
+    """The release and the tokens are where docs/deploy.md puts them."""
+    said = unit(instance)
+    mounts = {
+        f"/var/lib/{said['StateDirectory']}": "state",
+        f"/opt/trilith/{instance}": "release",
+        "/etc/trilith/secrets": "tokens",
+        **({"/tmp": "tmp"} if said["PrivateTmp"] == "yes" else {}),  # noqa: S108  # its own
+    }
+    environment = dict(one.split("=") for one in shlex.split(said["Environment"]))
+    grace_s = float(said["TimeoutStopSec"])
+    return Recipe(shlex.split(said["ExecStart"]), mounts, grace_s, environment, said["User"])

@@ -1,0 +1,110 @@
+"""The recipes agree with their job, and with the command: ports, probes, paths, options, and the time to stop."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import pytest
+import typer
+
+from tests.deploy import recipes
+from tests.deploy.recipes import DEPLOY, TOKENS, instructions, objects, of_pod
+from trilith.cluster.cli.app import app
+from trilith.cluster.job import parse_job, resolve
+from trilith.cluster.job.open_source import NoSource
+from trilith.cluster.job.resolve_runtime import Spread
+
+# So long a stop waits for a store that is slow (docs/operations.md).
+SAVING_S = 60
+JOB = Path("/etc/trilith/job.yaml")
+ONE, RAY = objects("one"), objects("ray")
+POD = ONE["Deployment"]["spec"]["template"]
+HEAD, NODES = recipes.ray_groups(RAY["RayCluster"])
+RECIPES = {
+    "compose": recipes.of_compose(),
+    "kubernetes": of_pod(POD["spec"]),
+    "systemd": recipes.of_unit("a"),
+    "head": of_pod(HEAD["template"]["spec"]),
+    "node": of_pod(NODES["template"]["spec"]),
+}
+
+
+def plan_of(recipe=RECIPES["compose"], spread: Spread | None = None):
+    text = (DEPLOY / "job" / JOB.name).read_text()
+    job = parse_job(text, folder=JOB.parent, environment=recipe.environment)
+    return resolve(job, source=NoSource(), spread=spread, follow=True)
+
+
+def ports_of(plan) -> dict[str, int]:
+    """By the names that the manifests give them."""
+    found, events = plan.serve.ports, plan.events.listen.rpartition(":")
+    named = {"http": found["http"], "grpc": found["listen"], "metrics": found["metrics"]}
+    named["grpc-events"] = events[0], int(events[2])
+    assert {host for host, _ in named.values()} == {"0.0.0.0"}  # noqa: S104  # compared, not bound
+    return {name: port for name, (_, port) in named.items()}
+
+
+def mounted(recipe, path) -> str | None:
+    return next((what for at, what in recipe.mounts.items() if Path(path).is_relative_to(at)), None)
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_what_the_job_writes_stays_and_its_tokens_are_there(name: str) -> None:
+    recipe, plan = RECIPES[name], plan_of(RECIPES[name])
+    assert {mounted(recipe, path) for path in (plan.store.url, plan.streams)} == {"state"}
+    assert "tmp" in recipe.mounts.values()
+    for token in (*plan.serve.tokens, *plan.events.tokens):
+        assert token.file.name in TOKENS
+        assert mounted(recipe, token.file) in ("tokens", token.file.name)
+
+
+@pytest.mark.parametrize("name", [name for name in RECIPES if name != "node"])
+def test_the_command_is_one_of_ours_and_has_time_to_stop(name: str) -> None:
+    recipe, serve = RECIPES[name], plan_of().serve
+    words = shlex.split(recipe.command[-1].rpartition("exec ")[2]) if name == "head" else None
+    program, verb, *rest = words or recipe.command
+    command = typer.main.get_command(app).commands[verb]
+    given, _, _ = command.make_parser(command.context_class(command)).parse_args(rest)
+    assert (Path(program).name, given["job_file"]) == ("trilith", str(JOB))
+    assert ("cluster" if name == "head" else "wait") in given
+    assert recipe.grace_s > serve.notice_s + serve.grace_s + SAVING_S
+
+
+def test_the_image_has_the_ports_the_store_and_the_user_of_the_others() -> None:
+    plan = plan_of()
+    assert set(map(int, instructions("EXPOSE")[0].split())) == set(ports_of(plan).values())
+    assert f"TRILITH_TARGET={plan.store.url}" in instructions("ENV")[0].split()
+    assert {RECIPES[name].user for name in ("kubernetes", "head", "node")} == {
+        *instructions("USER")
+    }
+
+
+def test_compose_publishes_and_checks_ports_of_the_job() -> None:
+    service, ports = recipes.compose()["services"]["shop"], ports_of(plan_of())
+    published = {int(one.rpartition(":")[2]) for one in service["ports"]}
+    assert published == {port for name, port in ports.items() if name != "metrics"}
+    assert f":{ports['http']}/readyz" in service["healthcheck"]["test"][-1]
+    assert service["read_only"]
+
+
+def test_a_deployment_is_probed_and_reached_where_the_job_listens() -> None:
+    [container], service = POD["spec"]["containers"], ONE["Service"]["spec"]
+    ports = ports_of(plan_of())
+    assert {one["name"]: one["containerPort"] for one in container["ports"]} == ports
+    assert all(ports[one["targetPort"]] == one["port"] for one in service["ports"])
+    assert service["selector"].items() <= POD["metadata"]["labels"].items()
+    for kind, path in (("startup", "/healthz"), ("readiness", "/readyz"), ("liveness", "/healthz")):
+        assert container[f"{kind}Probe"]["httpGet"] == {"path": path, "port": "http"}
+    assert container["securityContext"]["readOnlyRootFilesystem"]
+    assert ONE["Deployment"]["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
+
+
+def test_the_service_of_the_ray_cluster_has_every_replica_in_any_pod() -> None:
+    plan, service = plan_of(spread=Spread()), RAY["Service"]["spec"]
+    wanted = {"grpc-events": ports_of(plan)["grpc-events"]}
+    for number, server in enumerate(plan.serve.servers):
+        wanted |= {f"http-{number}": server.http_port, f"grpc-{number}": server.port}
+    assert {one["name"]: one["port"] for one in service["ports"]} == wanted
+    for group in (HEAD, NODES):
+        assert service["selector"].items() <= group["template"]["metadata"]["labels"].items()
