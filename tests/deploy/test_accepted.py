@@ -1,0 +1,98 @@
+"""Kubernetes, Compose and systemd accept their recipes. With TRILITH_FAULTS=1."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.deploy import api_server
+from tests.deploy.image import output
+from tests.deploy.needs import needs
+from tests.deploy.recipes import DEPLOY, ROOT, UNIT, objects, ray_groups
+
+pytestmark = pytest.mark.more
+
+
+@pytest.fixture(scope="module")
+def kubectl(tmp_path_factory):
+    needs(*api_server.PROGRAMS, root=True)
+    with api_server.api_server(tmp_path_factory.mktemp("kubernetes")) as call:
+        yield call
+
+
+def customised(kubectl, folder: str) -> dict[str, dict]:
+    text = kubectl("kustomize", DEPLOY / "kubernetes" / folder)
+    return {one["kind"]: one for one in yaml.safe_load_all(text)}
+
+
+def accepted(kubectl, one: dict) -> dict:
+    """As the server would keep it."""
+    words = "create", "--dry-run=server", "--validate=strict", "--output=json", "--filename=-"
+    return json.loads(kubectl(*words, input=json.dumps(one)))
+
+
+def pod_of(template: dict) -> dict:
+    metadata = {**template["metadata"], "name": "pod"}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]}
+
+
+@pytest.mark.parametrize(
+    ("folder", "pods", "access"), [("one", 1, "ReadWriteOnce"), ("beside", 3, "ReadWriteMany")]
+)
+def test_the_api_server_accepts_a_deployment_and_its_pods(kubectl, folder, pods, access) -> None:
+    found = {kind: accepted(kubectl, one) for kind, one in customised(kubectl, folder).items()}
+    spec = found["Deployment"]["spec"]
+    pod = accepted(kubectl, pod_of(spec["template"]))["spec"]
+    assert pod["containers"][0]["image"] == "registry.example/trilith-shop:1"
+    assert (spec["replicas"], "affinity" in pod) == (pods, access == "ReadWriteOnce")
+    assert found["PersistentVolumeClaim"]["spec"]["accessModes"] == [access]
+
+
+def test_the_api_server_accepts_the_pods_of_a_ray_cluster(kubectl) -> None:
+    found = customised(kubectl, "ray")
+    for group in ray_groups(found.pop("RayCluster")):
+        pod = accepted(kubectl, pod_of(group["template"]))["spec"]
+        assert pod["containers"][0]["image"] == "registry.example/trilith-shop:1"
+    for one in found.values():
+        accepted(kubectl, one)
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [({"livenesProbe": {}}, "unknown field"), ({"securityContext": {}}, "violates PodSecurity")],
+)
+def test_the_api_server_refuses_a_slip(kubectl, change: dict, why: str) -> None:
+    template = objects("one")["Deployment"]["spec"]["template"]
+    template["spec"]["containers"][0].update(change)
+    with pytest.raises(AssertionError, match=why):
+        accepted(kubectl, pod_of(template))
+
+
+def test_compose_accepts_its_file() -> None:
+    needs("docker-compose")
+    told = output("docker-compose", "--file", DEPLOY / "compose.yaml", "config", "--format=json")
+    build = json.loads(told)["services"]["shop"]["build"]
+    assert Path(build["context"], build["dockerfile"]).is_file()
+    assert Path(build["additional_contexts"]["wheel"]) == ROOT / "dist"
+
+
+def test_systemd_has_nothing_to_say_of_the_unit(tmp_path: Path) -> None:
+    needs("systemd-analyze")
+    program = tmp_path / "a" / "bin" / "trilith"
+    program.parent.mkdir(parents=True)
+    program.symlink_to(shutil.which("true"))
+    (tmp_path / UNIT.name).write_text(UNIT.read_text().replace("/opt/trilith", str(tmp_path)))
+    done = subprocess.run(
+        ["systemd-analyze", "verify", "trilith@a.service"],
+        env={**os.environ, "SYSTEMD_UNIT_PATH": f"{tmp_path}:"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, done.stderr) == (0, "")

@@ -1,0 +1,224 @@
+"""What each recipe says is run in the image, from nothing to a model that has learned. With TRILITH_FAULTS=1, as root."""
+
+from __future__ import annotations
+
+import http.client
+import re
+import shlex
+import socket
+import threading
+from contextlib import contextmanager
+from dataclasses import replace
+
+import pytest
+
+from tests.deploy import containers, image, recipes
+from tests.deploy.needs import needs
+from tests.deploy.recipes import ROOT, TOKENS, objects, of_pod
+from trilith.serving.client import PredictClient
+
+# The first test builds the image.
+pytestmark = [pytest.mark.more, pytest.mark.timeout(1800)]
+
+POD = objects("one")["Deployment"]["spec"]["template"]["spec"]
+ASKED = {"context": {"user": "u7"}, "candidates": [{"item": "lamp"}, {"item": "chair"}]}
+
+
+@pytest.fixture(scope="module")
+def built():
+    needs("buildah", "debootstrap", *containers.PROGRAMS, root=True)
+    return image.built()
+
+
+@pytest.fixture
+def site(built, tmp_path):
+    with containers.site_of(built, tmp_path) as found:
+        yield found
+
+
+def ask(machine, port: int = 8080) -> dict:
+    answer = machine.web("predict", port).unchecked("/v1/predict", ASKED)
+    assert answer.status == 200, answer.body
+    return answer.body
+
+
+def teach(container, item: str, machine=None, port: int = 8080) -> None:
+    """Click on an item there until it is ranked first there."""
+    machine = machine or container.machine
+
+    def is_first() -> bool:
+        answer = ask(machine, port)
+        click = {"request_id": answer["request_id"], "item": item}
+        assert machine.web("events", port).unchecked("/v1/feedback", click).status == 200
+        return best(answer) == item
+
+    container.until(is_first)
+
+
+def best(answer: dict) -> str | None:
+    """None: neither is far ahead, as no model that has learned nothing has it."""
+    lamp, chair = answer["probabilities"]
+    return "lamp" if lamp > chair + 0.1 else "chair" if chair > lamp + 0.1 else None
+
+
+def assert_kernels_were_within(container) -> None:
+    """The log names the variable where a kernel is not in its folder."""
+    assert "TRILITH_KERNELS" not in container.said, container.said
+
+
+def test_compose_goes_from_nothing_to_a_model_that_outlives_the_container(site, tmp_path) -> None:
+    first = site.start(recipes.of_compose())
+    first.answers("/readyz")
+    assert first.process.uids().real == 10001
+    assert "Read-only file system" in first.run("touch", "/new").stderr
+    assert first.machine.web().unchecked("/v1/predict", ASKED).status == 401
+    assert best(ask(first.machine)) is None
+    check = recipes.compose()["services"]["shop"]["healthcheck"]["test"]
+    assert first.run(*check[1:]).returncode == 0
+    page = (ROOT / "docs" / "deploy.md").read_text()
+    curl = re.search(r"^curl .*?[^\\]$", page, re.DOTALL | re.MULTILINE)[0]
+    (tmp_path / "secrets").symlink_to("tokens")
+    there = "nsenter", f"--net={first.machine.network}", "bash", "-c"
+    assert "probabilities" in image.output(*there, curl, cwd=tmp_path)
+    teach(first, "lamp")
+    assert "shop" in first.run("ps-admin", "status").stdout
+    assert first.stop() == 0, first.said
+
+    second = site.start(recipes.of_compose())
+    second.answers("/readyz")
+    assert best(ask(second.machine)) == "lamp"
+    for one in (first, second):
+        assert_kernels_were_within(one)
+
+
+def test_a_start_finds_the_bytecode_of_every_module(site) -> None:
+    container = site.start(replace(recipes.of_compose(), environment={"PYTHONVERBOSE": "1"}))
+    container.answers("/readyz")
+    assert "/trilith/__init__.py\n" in container.said
+    assert re.findall(r"# code object from (/.*\.py)\n", container.said) == []
+
+
+def test_a_user_whom_the_image_does_not_know_runs_it(site) -> None:
+    container = site.start(replace(of_pod(POD), user="1000650000:0"))
+    container.answers("/readyz")
+    teach(container, "lamp")
+    assert_kernels_were_within(container)
+
+
+def test_a_pod_beside_passes_clicks_on_and_learns_once_the_other_has_ended(site) -> None:
+    [said] = POD["containers"]
+    ports = {one["name"]: one["containerPort"] for one in said["ports"]}
+
+    def pod():
+        started = site.start(of_pod(POD))
+        for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
+            started.answers(said[probe]["httpGet"]["path"], ports[said[probe]["httpGet"]["port"]])
+        return started
+
+    old = pod()
+    teach(old, "chair")
+    new = pod()
+    new.says("this process waits for its turn")
+    teach(new, "lamp")
+    target = f"{new.machine.address}:{ports['grpc']}"
+    with PredictClient(target, token=TOKENS["predict.token"], timeout_s=60) as client:
+        lamp, chair = client.predict(ASKED["context"], ASKED["candidates"]).probabilities
+    assert lamp > chair
+    with asking(new.machine, retries=0):
+        assert old.stop() == 0, old.said
+        teach(new, "chair")
+    assert_kernels_were_within(new)
+
+
+def test_a_pod_learns_where_the_one_beside_it_is_killed(site) -> None:
+    old = site.start(of_pod(POD))
+    old.answers("/readyz")
+    teach(old, "chair")
+    new = site.start(of_pod(POD))
+    new.answers("/readyz")
+    new.says("this process waits for its turn")
+    old.kill()
+    teach(new, "lamp")
+
+
+def test_instances_of_the_unit_follow_each_other_on_the_same_ports(site) -> None:
+    host = site.machine()
+    line = re.search(r"grep -q '(.*?)'", (ROOT / "docs" / "deploy.md").read_text())[1]
+    old = site.start(recipes.of_unit("a"), host)
+    old.says(line)
+    old.answers("/readyz")
+    teach(old, "lamp")
+    with asking(host, retries=1):
+        new = site.start(recipes.of_unit("b"), host)
+        new.says(line)
+        assert old.stop() == 0, old.said
+        teach(new, "chair")
+        reload = recipes.unit("b")["ExecReload"].replace("$MAINPID", str(new.process.pid))
+        image.output(*shlex.split(reload))
+        new.says("tokens and certificates are read again")
+    assert_kernels_were_within(new)
+
+
+def test_the_pods_of_the_ray_cluster_learn_and_answer(site) -> None:
+    head_group, group = recipes.ray_groups(objects("ray")["RayCluster"])
+    head = site.start(of_pod(head_group["template"]["spec"]))
+    head.until(lambda: is_probed(head, head_group))
+    # As the operator makes it of the group, which runs it in a login shell.
+    options = " ".join(f"--{name}={value}" for name, value in group["rayStartParams"].items())
+    command = f"ray start --block --address={head.machine.address}:6379 {options}"
+    worker = replace(of_pod(group["template"]["spec"]), command=["/bin/bash", "-lc", "--", command])
+    pods = [head, *(site.start(worker) for _ in range(group["replicas"]))]
+    for pod in pods[1:]:
+        pod.until(lambda pod=pod: is_probed(pod, group))
+    head.says("serving shop on")
+    # The name of a pod does not come back, so what stays on one machine has to be on the head.
+    assert f"taking events on {head.machine.address}:" in head.said
+    for port in objects("ray")["Service"]["spec"]["ports"]:
+        [there] = [pod.machine for pod in pods if is_open(pod.machine, port["port"])]
+        if port["name"].startswith("http"):
+            web = there.web(port=port["port"])
+            head.until(lambda web=web: web.status("/readyz") == 200)
+            teach(head, "lamp", there, port["port"])
+    assert "shop" in head.run("ps-admin", "status").stdout
+    for pod in pods:
+        missed = pod.run("sh", "-c", "grep -rh TRILITH_KERNELS= /tmp/ray/session_latest/logs/")
+        assert (missed.returncode, missed.stdout) == (1, "")
+    assert head.stop() == 0, head.said
+
+
+def is_probed(pod, group: dict) -> bool:
+    [said] = group["template"]["spec"]["containers"]
+    probes = (said[f"{kind}Probe"] for kind in ("startup", "readiness", "liveness"))
+    return all(is_open(pod.machine, probe["tcpSocket"]["port"]) for probe in probes)
+
+
+def is_open(machine, port: int) -> bool:
+    with socket.socket() as connection:
+        return connection.connect_ex((machine.address, port)) == 0
+
+
+@contextmanager
+def asking(machine, retries: int):
+    """Meanwhile no call fails. Each is for a candidate of its own, so that it teaches nothing about the others."""
+    outcomes, over = [], threading.Event()
+
+    def call() -> object:
+        try:
+            body = {"context": {"user": "u8"}, "candidates": [{"item": "rug"}]}
+            return machine.web("predict").unchecked("/v1/predict", body).status
+        except (OSError, http.client.HTTPException) as error:
+            return error
+
+    def run() -> None:
+        while not over.wait(0.05):
+            tries = (call() for _ in range(retries))
+            outcomes.append(200 if 200 in tries else call())
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+    assert set(outcomes) == {200}
