@@ -17,7 +17,7 @@ TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
 # Tests start hundreds of processes. Where nothing keeps their bytecode, each spends 1.5 s on compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test kernels faults check format stubs reference bench wheel smoke clean
+.PHONY: help demo test kernels faults check format stubs reference bench wheel recipes smoke clean
 
 help:
 	@echo "make demo     a model that learns from a stream and answers over gRPC, in about a minute"
@@ -29,6 +29,7 @@ help:
 	@echo "make stubs    compile proto/ into the committed stubs"
 	@echo "make reference  docs/job-file.md from the schema of job files, and the dashboard for Grafana"
 	@echo "make wheel    dist/*.whl, which is all that a machine of a cluster needs"
+	@echo "make recipes  cluster/deploy/ tried for real, as root: the image is built and run, an API server takes the manifests"
 	@echo "make smoke    that wheel with the lowest and the newest libraries that it allows, in place of the last release's"
 	@echo "make clean    remove .venv, caches and runs"
 
@@ -71,7 +72,7 @@ kernels: $(INSTALLED_DEV)
 faults: $(INSTALLED_DEV) $(INSTALLED_TORCH)
 	TRILITH_FAULTS=1 $(BIN)/python -m pytest tests/faults tests/properties tests/e2e/test_guard.py tests/e2e/test_ray_up.py \
 		tests/cluster/coordinator/test_crash_points.py tests/cluster/coordinator/test_everything_at_once.py
-	TRILITH_FAULTS=1 $(BIN)/python -m pytest -m "hypothesis or more" --ignore=tests/faults --ignore=tests/properties
+	TRILITH_FAULTS=1 $(BIN)/python -m pytest -m "hypothesis or more" --ignore=tests/faults --ignore=tests/properties --ignore=tests/deploy
 
 check: $(INSTALLED_DEV)
 	$(BIN)/ruff check .
@@ -114,6 +115,9 @@ wheel: $(INSTALLED)
 	$(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .
 	rm -rf build
 	@ls dist
+
+recipes: $(INSTALLED_DEV)
+	TRILITH_FAULTS=1 $(BIN)/python -m pytest tests/deploy -rs
 
 smoke: $(INSTALLED)
 	scripts/smoke.sh $(BIN)/python

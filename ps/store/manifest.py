@@ -85,10 +85,14 @@ class Manifest:
     worker: bytes = b""
 
     @property
+    def holds_all_shards(self) -> bool:
+        """Whether every shard has saved a block, if only an empty one."""
+        return bool(self.shards) and all(chain.cursor.epoch for chain in self.shards)
+
+    @property
     def holds_model(self) -> bool:
         """Whether anything had been learned. A job that waits for its first example makes checkpoints as well."""
-        is_whole = bool(self.shards) and all(chain.cursor.epoch for chain in self.shards)
-        return is_whole and (any(self.positions.values()) or any(self.rows.values()))
+        return self.holds_all_shards and (any(self.positions.values()) or any(self.rows.values()))
 
     def check_aligned(self) -> None:
         """Raise SpecError if the shards are at different positions: then they cannot be mixed."""

@@ -65,7 +65,7 @@ def waiting(start, job):
     """A process that serves the checkpoints of another, and its HTTP."""
     process = start("serve", job, "--wait", "--http", "127.0.0.1:0", "--plain")
     web = Web(process.wait_for(r"answering HTTP at (\S+)")[1])
-    process.wait_for("learns; this process waits")
+    process.wait_for("from its checkpoints")
     return process, web
 
 
@@ -144,12 +144,10 @@ def test_who_waits_follows_the_store_passes_events_on_and_takes_over_from_the_de
 ) -> None:
     job = write_job(tmp_path, **LIVE)
     first = start("serve", job, "--plain")
-    with EventsClient(first.wait_for(r"taking events on (\S+:\d+)")[1]) as events:
-        events.append("clicks", CLICKS)
-    until(lambda: sum(saved(tmp_path).positions.values()) == 50)
-    second, web = waiting(start, job)
+    first.wait_for("serving small on")
+    second, web = waiting(start, job)  # though nothing was learned yet
     third, other = waiting(start, job)
-    for learned_from, ended in ((100, None), (150, first)):
+    for learned_from, ended in ((50, None), (100, first)):
         if ended is not None:
             ended.end(signal.SIGKILL)
         before = web.ask("/v1/predict", ASKED).body["probabilities"]

@@ -70,7 +70,7 @@ _NO_LEADERS = RoutingTable((0, 0), ())
 class WaitingProcess:
     """The replicas of a job in this process, from before it learns. One thread's, but for heartbeats.
 
-    replicas: none until the store has a model.
+    replicas: none until the store has a checkpoint.
     """
 
     def __init__(
@@ -170,7 +170,7 @@ class WaitingProcess:
         """Serve what the job's own servers do, as far as the store tells."""
         if not self.replicas:
             newest = Catalog(self._location).newest_whole()
-            if newest is not None and newest.holds_model and self._begin(newest, stop):
+            if newest is not None and newest.holds_all_shards and self._begin(newest, stop):
                 on_serving()
             return
         try:
