@@ -249,6 +249,14 @@ class ServingConfig:
         return {name: (host, port) for name, (host, port) in found.items() if port is not None}
 
     @property
+    def on_any_ports(self) -> Self:
+        """The same servers, on any free ports."""
+        http_port, metrics_port = (one and 0 for one in (self.http_port, self.metrics_port))
+        return replace(
+            self, port=0, http_port=http_port, metrics_port=metrics_port, shares_port=False
+        )
+
+    @property
     def servers(self) -> tuple[Self, ...]:
         """The settings of each replica, on consecutive ports."""
         return tuple(

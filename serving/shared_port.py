@@ -7,10 +7,11 @@ replica is that of use: another replica on the same port would get calls that we
 from __future__ import annotations
 
 import socket
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 from trilith.ps.addresses import joined
 from trilith.ps.listening import PortUnavailableError, why_unavailable
+from trilith.serving.port_claims import claim_first
 from trilith.serving.process_channel import maker_of
 
 # Processes that may look for a successor before any of them is counted.
@@ -27,6 +28,7 @@ class SharedPort:
     def __init__(self, host: str, port: int) -> None:
         """port: 0: any free one. Raises PortUnavailableError."""
         self._sockets: list[socket.socket] = []
+        self._claims = ExitStack()
         name = host.strip("[]")
         try:
             found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -44,7 +46,8 @@ class SharedPort:
         self._sockets.append(self._name)
         try:
             self._name.bind(_name_of(host, self.port))
-        except OSError as error:
+            claim_first(host, self.port, self._claims)
+        except (OSError, PortUnavailableError) as error:
             self.release()
             raise PortUnavailableError(
                 f"{joined(host, self.port)} cannot be listened on: another replica answers there"
@@ -56,6 +59,7 @@ class SharedPort:
 
     def release(self) -> None:
         """Let others have the port. May be called again."""
+        self._claims.close()
         while self._sockets:
             self._sockets.pop().close()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.ps.addresses import joined
@@ -71,6 +70,4 @@ def start_near(
         if not any(port for _, port in config.ports.values()):
             raise
         logger.warning("%s; taking any free port instead", error)
-        http_port, metrics_port = (one and 0 for one in (config.http_port, config.metrics_port))
-        anywhere = replace(config, port=0, http_port=http_port, metrics_port=metrics_port)
-        return start_server(predictor, clock, anywhere, impressions)
+        return start_server(predictor, clock, config.on_any_ports, impressions)
