@@ -30,7 +30,8 @@ class ReplicaCounts:
 @dataclass(frozen=True, slots=True)
 class ReplicaHeartbeat:
     """State of a replica. shards: how many it follows. part: of the rows, which it holds and hands out at rows_address;
-    None: it holds all, and nobody asks. models: how it stands with the models that it is to serve.
+    None: it holds all, and nobody asks. models: how it stands with the models that it is to serve. http_url: where it answers
+    HTTP; empty: it does not.
     """
 
     replica: int
@@ -43,6 +44,7 @@ class ReplicaHeartbeat:
     rows_address: str = ""
     models: ModelsReport = field(default_factory=ModelsReport)
     counts: ReplicaCounts = field(default_factory=ReplicaCounts)
+    http_url: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -140,7 +140,11 @@ class ReplicaProcess:
         self.server: AnyServer | None = None
         # None: the server has one model, as several processes do.
         self._models: ModelSet | None = None
-        self._is_listening = False
+        self._is_listening = self._is_withdrawn = False
+        self._opening = threading.Lock()
+        # Why it will never listen.
+        self._fault: str | None = None
+        self.is_behind = False
         self._is_reached = True
         self._changed = threading.Condition()
         self._due = False
@@ -167,6 +171,16 @@ class ReplicaProcess:
         """See ModelSet."""
         return self._models is not None and self._models.awaits_live
 
+    @property
+    def is_answering(self) -> bool:
+        """Whether users may depend on it."""
+        return self._is_listening and self.replica.ready and not self._is_withdrawn
+
+    @property
+    def stop_s(self) -> float:
+        """How long stop() takes at most."""
+        return self._notice_s + self._config.grace_s + _STOP_S
+
     def start(self) -> None:
         """Start to listen, to send heartbeats and to follow. Raises serving.errors.ServerStartError."""
         start = start_near if self._any_port else start_server
@@ -178,15 +192,29 @@ class ReplicaProcess:
         """As start(), but take no connection until listen(): others on its port get them all meanwhile."""
         self._begin(server_of(self._predictor, self._clock, self._config, self._impressions))
 
+    def start_when_ready(self) -> None:
+        """As start_unheard(), and listen once it can answer. Where it never can, its heartbeats say why."""
+        self.start_unheard()
+        thread = threading.Thread(target=self._listen_ready, name="replica-open", daemon=True)
+        self.replica.when_ready(thread.start)
+
     def listen(self) -> None:
-        """After start_unheard(); again: no effect. Raises serving.errors.ServerStartError."""
-        if self.server is not None and not self._is_listening:
-            self.server.start()
-            self._is_listening = True
-            self.nudge()
+        """After start_unheard(); again, or once withdrawn: no effect. Raises serving.errors.ServerStartError."""
+        with self._opening:
+            if self.server is not None and not self._is_listening and not self._is_withdrawn:
+                self.server.start()
+                self._is_listening = True
+        self.nudge()
+
+    def stay_behind(self) -> None:
+        """Its run has ended: report to nobody any more, and answer with the weights it has until stop()."""
+        self.is_behind = True
+        self.replication.stop()
 
     def withdraw(self) -> None:
         """Say NOT_SERVING from now on, and go on answering."""
+        with self._opening:
+            self._is_withdrawn = True
         if self._exchange is not None:
             self._exchange.withdraw()
         if self.server is not None:
@@ -203,11 +231,11 @@ class ReplicaProcess:
             self._changed.notify_all()
         if not self._thread.is_alive() and not self._ended.is_set():
             self._end()
-        return self._ended.wait(self._notice_s + self._config.grace_s + _STOP_S)
+        return self._ended.wait(self.stop_s)
 
     def hello(self) -> ReplicaHeartbeat:
         # That the coordinator does not answer is over once it reads this.
-        fault = self.replication.fault
+        fault = self._fault or self.replication.fault
         exchange = self._exchange
         return ReplicaHeartbeat(
             replica=self._number,
@@ -218,6 +246,7 @@ class ReplicaProcess:
             status=replica_status(self.address, self.replica, self.replication.follower, fault),
             part=None if exchange is None else exchange.part,
             rows_address="" if exchange is None else exchange.address,
+            http_url=self.http_url,
             models=ModelsReport(models=(status_of(self._predictor, 0),))
             if self._models is None
             else self._models.report(),
@@ -240,9 +269,21 @@ class ReplicaProcess:
         self.replica.when_ready(self.nudge)
         self._thread.start()
 
+    def _listen_ready(self) -> None:
+        server = self.server
+        try:
+            if isinstance(server, PredictServer):
+                server.get_ready()
+            self.listen()
+        except Exception as error:
+            logger.exception("replica %d cannot answer, and does not listen", self._number)
+            self._fault = f"it cannot answer: {error}"
+            if server is not None:
+                server.stop(0)  # it may have some of its ports
+
     def _run(self) -> None:
         while not self._stopping:
-            desired = self._beat()
+            desired = None if self.is_behind else self._beat()
             if desired is not None:
                 if desired.stop:
                     break

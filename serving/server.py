@@ -119,6 +119,12 @@ class PredictServer(ModelServer):
         if self._http is not None:
             self._http.withdraw()
 
+    def get_ready(self) -> None:
+        """Before start(), so that the first caller is answered at once, whatever it asks. Raises as prepare() does."""
+        self._own.rehearse()
+        self._own.open(wait=True)
+        self._is_rehearsed = True
+
     def prepare(self, predictor: Predictor) -> ModelAnswers:
         """Try another model out, so that no user waits for the compiler, and make what serve() takes.
 
