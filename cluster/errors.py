@@ -129,8 +129,26 @@ class JobRunningError(ClusterError):
         self.difference = difference
         super().__init__(
             f"a job {job} runs on this cluster already, and {difference}; stop it first (trilith stop "
-            "JOB.yaml --cluster ADDRESS), or give this one another name"
+            "JOB.yaml --cluster ADDRESS), or give this one another name; trilith serve --replace takes its place "
+            "while its replicas go on answering"
         )
+
+
+class NotReplacedError(ClusterError):
+    """A new run cannot take over from the job on the cluster, which goes on as it was."""
+
+    def __init__(self, job: str, why: str) -> None:
+        self.job = job
+        self.why = why
+        super().__init__(f"{job} cannot be replaced: {why}")
+
+
+class ReplacedError(RunError):
+    """The run that a command followed has made way for another one, which is not that command's to end."""
+
+    def __init__(self, job: str) -> None:
+        self.job = job
+        super().__init__(f"this run of {job} has ended, and another command has taken the job over")
 
 
 class JobNotRunningError(ClusterError):

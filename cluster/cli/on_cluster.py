@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.cluster.cli.report_file import ReportFile
     from trilith.cluster.cli.reporter import Reporter
     from trilith.cluster.cli.signals import StopOnSignal
-    from trilith.cluster.fleet.ray.launch import ClusterRun
+    from trilith.cluster.fleet.ray.cluster_run import ClusterRun
     from trilith.cluster.fleet.ray.report import JobResult
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.cluster.plan import Plan
@@ -75,6 +76,14 @@ ShowLogs = Annotated[
     bool,
     typer.Option(
         "--show-logs", help="Print what the job's processes print.", rich_help_panel=_PANEL
+    ),
+]
+Replace = Annotated[
+    bool,
+    typer.Option(
+        "--replace",
+        help="Where the job runs there already, take its place: its replicas answer until the new ones do.",
+        rich_help_panel=_PANEL,
     ),
 ]
 
@@ -164,29 +173,66 @@ def train_there(
 
 
 def serve_there(
-    job: JobText, address: str, wanted: ResumeSpec, *, plain: bool, quiet: bool, show_logs: bool
+    job: JobText,
+    address: str,
+    wanted: ResumeSpec,
+    *,
+    replace: bool,
+    plain: bool,
+    quiet: bool,
+    show_logs: bool,
 ) -> None:
-    """Learn and serve until a signal. Raises what running() does."""
-    plan = job.plan(source=False)
-    with _running(job, address, wanted, plain=plain, quiet=quiet, show_logs=show_logs) as (
-        run,
-        reporter,
-        signals,
+    """Learn and serve until a signal, or until another command takes the job over. Raises what running() does."""
+    from trilith.cluster.errors import ReplacedError
+
+    plan, shown = job.plan(source=False), {"plain": plain, "quiet": quiet, "show_logs": show_logs}
+    with (
+        _outlasting_hangups(),
+        _running(job, address, wanted, serves=True, replace=replace, **shown) as (
+            run,
+            reporter,
+            signals,
+        ),
     ):
         _say_reach(plan, reporter)
-        glance = run.follow(signals.stop, reporter.progress, hold=True)
-        if not run.has_begun:
-            reporter.say(Routine(f"stopped by {signals.cause}, before it learned anything"))
+        try:
+            glance = run.follow(signals.stop, reporter.progress, hold=True)
+            if not run.has_begun:
+                reporter.say(Routine(f"stopped by {signals.cause}, before it learned anything"))
+                return
+            if glance is None or glance.result is None or not glance.result.is_handed_over:
+                cause = f" by {signals.cause}" if signals.cause else ""
+                reporter.say(Routine(f"stopped{cause}: finishing the calls under way, and saving"))
+            outcome = run.finish()
+        except ReplacedError as error:
+            reporter.say(str(error))
             return
-        cause = f" by {signals.cause}" if signals.cause else ""
-        reporter.say(Routine(f"stopped{cause}: finishing the calls under way, and saving"))
-        outcome = run.finish()
     _raise(None if glance is None else glance.failure, outcome)
 
 
 @contextmanager
+def _outlasting_hangups() -> Iterator[None]:
+    """SIGHUP does nothing while the job starts, before StopOnSignal hears it."""
+    before = signal.getsignal(signal.SIGHUP)
+    if before == signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, lambda *_: None)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGHUP, before)
+
+
+@contextmanager
 def _running(
-    job: JobText, address: str, wanted: ResumeSpec, *, plain: bool, quiet: bool, show_logs: bool
+    job: JobText,
+    address: str,
+    wanted: ResumeSpec,
+    *,
+    plain: bool,
+    quiet: bool,
+    show_logs: bool,
+    serves: bool = False,
+    replace: bool = False,
 ) -> Iterator[tuple[ClusterRun, Reporter, StopOnSignal]]:
     """The job on its cluster, who tells of it, and who hears signals."""
     from trilith.cluster.cli.reporter import reporting
@@ -202,9 +248,10 @@ def _running(
             say=reporter.say,
             step=reporter.step,
             show_logs=show_logs,
+            replace=replace,
         ) as run,
         # Ray sets a handler of its own when it connects.
-        StopOnSignal() as signals,
+        StopOnSignal(reloads=serves) as signals,
     ):
         yield run, reporter, signals
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import dataclasses
 from typing import Annotated
 
 import typer
@@ -11,6 +11,7 @@ from trilith.cluster.cli.exit_codes import exit_codes
 from trilith.cluster.cli.frozen import FrozenOptions, HeldPart, Listen, PartAddresses, serve_frozen
 from trilith.cluster.cli.on_cluster import (
     Address,
+    Replace,
     Replicas,
     Shards,
     ShowLogs,
@@ -68,6 +69,7 @@ def serve(
     part: HeldPart = None,
     parts: PartAddresses = None,
     cluster: Address = None,
+    replace: Replace = False,
     shards: Shards = None,
     standbys: Standbys = None,
     workers: Workers = None,
@@ -83,7 +85,7 @@ def serve(
     ends with exit code 3. Where too many records cannot be used, a new model ends at once with 5; one
     that was learned before goes on being served. Stopping is orderly: calls under way are finished, what
     was learned is saved where the job has a store, then it ends with 0. With --cluster it runs on a Ray
-    cluster.
+    cluster, and with --replace in place of the job that runs there: no call fails.
 
     With --wait any number of processes serve one job: one learns, the others answer from its checkpoints and pass
     events on to it. Start the new one, wait until it is ready, send the old one SIGTERM: no call fails. SIGHUP
@@ -97,6 +99,7 @@ def serve(
     Examples:
       trilith serve examples/movielens-fm.yaml
       trilith serve my-job.yaml --http 127.0.0.1:8080 --wait
+      trilith serve my-job.yaml --cluster auto --replace
       trilith serve my-job.yaml --frozen
       trilith serve my-job.yaml --frozen --snapshot before-launch --listen 127.0.0.1:8600
       trilith serve my-job.yaml --frozen --part 1/2 --listen 127.0.0.1:8601
@@ -109,11 +112,15 @@ def serve(
             "--epoch, --snapshot, --listen, --part and --parts go with --frozen"
         )
     numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
+    if cluster is None and replace:
+        raise typer.BadParameter(
+            "--replace is for a cluster; add --cluster auto, or have one process take over with --wait"
+        )
     if cluster is None:
         refuse_numbers(**numbers, show_logs=show_logs)
     elif http is not None or wait:
         raise typer.BadParameter(
-            "--http and --wait are for one process; on a cluster set serve.http in the job file"
+            "--http and --wait are for one process; on a cluster set serve.http in the job file, and deploy with --replace"
         )
     if wait and (from_epoch is not None or reset):
         raise typer.BadParameter(
@@ -129,7 +136,9 @@ def serve(
         }
         _refuse_with_frozen(**training, **{"--cluster": cluster})
         with exit_codes(str(job_file)):
-            serve_frozen(job_file, store, replace(options, http=http), plain=plain, quiet=quiet)
+            serve_frozen(
+                job_file, store, dataclasses.replace(options, http=http), plain=plain, quiet=quiet
+            )
         if not quiet:
             typer.echo(f"{job_file}: stopped", err=True)
         return
@@ -148,6 +157,7 @@ def serve(
                 ),
                 cluster,
                 ResumeSpec(from_epoch, tuple(reset or ())),
+                replace=replace,
                 plain=plain,
                 quiet=quiet,
                 show_logs=show_logs,

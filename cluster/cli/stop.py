@@ -24,7 +24,8 @@ def stop(
 ) -> None:
     """End a job that runs on a cluster, and save what it learned.
 
-    Workers come to rest, replicas finish their calls, then every process of the job ends. Where its coordinator does not answer,
+    Workers come to rest, replicas finish their calls, then every process of the job ends, also replicas that a failed
+    serve --replace has left. Where its coordinator does not answer,
     the processes are ended all the same, the store keeps its newest checkpoint, and this ends with
     exit code 4.
 

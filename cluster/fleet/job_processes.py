@@ -103,12 +103,14 @@ def make_replica(
     access: DataAccess | None = None,
     checkpoints: Location | None = None,
     events_at: str | None = None,
+    config: ServingConfig | None = None,
 ) -> ReplicaProcess:
     """Replica `number`, not started. store: where bases come from first; None: from the leaders. access: what the
     job's processes show each other; needed where replicas hold parts.
 
     checkpoints: where they come from while publishing is held; None: there is no store. any_port: see
     ReplicaProcess. impressions: appends to the stream of impressions, if the job has one. events_at: see with_events.
+    config: of its server, in place of the plan's.
     """
     settings, parts = plan.serve.impressions, plan.serve.parts
     return ReplicaProcess(
@@ -117,7 +119,7 @@ def make_replica(
         specs=plan.shard_specs,
         features=plan.examples.features,
         make_model=plan.make_model,
-        config=with_events(plan.serve.servers[number], plan, events_at),
+        config=with_events(config or plan.serve.servers[number], plan, events_at),
         coordination=coordination,
         connect=connect,
         store=store,

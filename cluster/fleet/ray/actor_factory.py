@@ -6,9 +6,12 @@ Each is made in the process of its actor, with its kernels compiled before it sa
 from __future__ import annotations
 
 import socket
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
+
+import ray
 
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.cluster.fleet.ray.actors import make_events
@@ -23,6 +26,7 @@ from trilith.ps.net.remote import RemoteShard
 from trilith.ps.net.tracing import start_tracing
 from trilith.ps.store.opening import open_location
 from trilith.serving.actor import ReplicaActor
+from trilith.serving.port_claims import shared_within
 from trilith.worker.actor import WorkerActor
 from trilith.worker.events_service.client import EventsClient
 
@@ -37,6 +41,7 @@ if TYPE_CHECKING:
     from trilith.ps.clock import Clock
     from trilith.ps.net.access import DataAccess
     from trilith.ps.routing_table import Leader
+    from trilith.serving.config import ServingConfig
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.loop import WorkerLoop
 
@@ -48,7 +53,7 @@ _FLUSH_S = 200.0
 class JobActorFactory:
     """See cluster.fleet.ray.ray_fleet.Crew. access: to the job's data services. store: its URL.
 
-    events: where events are taken and joined; None: nowhere. learned: the coordinator's model, by which everybody
+    events: where events are taken and joined; None: nowhere. run: see names.replica_name. learned: the coordinator's model, by which everybody
     has the same features in the same slots. It is set before the first of the others is made.
     """
 
@@ -56,6 +61,7 @@ class JobActorFactory:
     store: str = field(repr=False)
     access: DataAccess
     events: EventsPlace | None = None
+    run: int = 0
     learned: Learned | None = None
 
     def shard(self, seat: str) -> tuple[type, tuple[Any, ...]]:
@@ -73,7 +79,14 @@ class JobActorFactory:
         return WorkingWorker, (self.job, self._known(), self.access, self._events_at, number)
 
     def replica(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        return ServingReplica, (self.job, self._known(), self.access, self._events_at, number)
+        return ServingReplica, (
+            self.job,
+            self._known(),
+            self.access,
+            self._events_at,
+            number,
+            self.run,
+        )
 
     def make_events(self, place: EventsPlace) -> ActorHandle:
         needs = self.job.plan(source=False).cluster.resources.events
@@ -102,21 +115,49 @@ class WorkingWorker(WorkerActor):
 
 
 class ServingReplica(ReplicaActor):
-    """A replica that listens and reports from the start."""
+    """A replica that reports from the start. Where one of another run may answer on its ports, it listens once it is ready."""
 
     def __init__(
-        self, job: Shipped, learned: Learned, access: DataAccess, events_at: str | None, number: int
+        self,
+        job: Shipped,
+        learned: Learned,
+        access: DataAccess,
+        events_at: str | None,
+        number: int,
+        run: int,
     ) -> None:
         """Raises what resolving the job does, and ServerStartError."""
         settle(self)
-        super().__init__(partial(_make_replica, job, learned, access, events_at, number))
-        self.run()
+        self._plan = plan = job.plan(source=False).fitted(learned)
+        self._claims = ExitStack()
+        start_tracing(plan.tracing, plan.name)
+        warm_up(plan, duty="replica")
+        context, config = ray.get_runtime_context(), plan.serve.servers[number]
+        if config.processes == config.parts == 1:
+            config = shared_within(f"{plan.name} at {context.gcs_address}", config, self._claims)
+        super().__init__(partial(_make_replica, plan, config, access, events_at, number, run))
+        if run or (config.shares_port and context.was_current_actor_reconstructed):
+            self._process.start_when_ready()
+        else:
+            self.run()
+
+    def standing(self) -> dict[str, Any]:
+        """What a later run has to know, in plain values: it may be of another release."""
+        process, serve = self._process, self._plan.serve
+        return {
+            "is_answering": process.is_answering,
+            "is_behind": process.is_behind,
+            "stop_s": process.stop_s,
+            "parts": serve.parts,
+            "processes": serve.processes,
+        }
+
+    def stay_behind(self) -> None:
+        self._process.stay_behind()
 
 
 def node() -> tuple[str, str]:
     """This machine as people know it, and the address by which the cluster does."""
-    import ray
-
     address: str = ray.util.get_node_ip_address()
     return f"{socket.gethostname()} ({address})", address
 
@@ -140,18 +181,21 @@ def _make_worker(
 
 
 def _make_replica(
-    job: Shipped, learned: Learned, access: DataAccess, events_at: str | None, number: int
+    plan: Plan,
+    config: ServingConfig,
+    access: DataAccess,
+    events_at: str | None,
+    number: int,
+    run: int,
 ) -> ReplicaProcess:
-    plan, clock = job.plan(source=False).fitted(learned), SystemClock()
-    start_tracing(plan.tracing, plan.name)
-    warm_up(plan, duty="replica")
-    name, address = node()
+    clock, (name, address) = SystemClock(), node()
     store = None if plan.store is None else open_location(plan.store.url)
     return make_replica(
         plan,
         number,
         connect=partial(_connect, access, clock),
-        coordination=ActorCoordination(job.name, clock),
+        config=config,
+        coordination=ActorCoordination(plan.name, clock, run),
         store=store,
         checkpoints=store,
         clock=clock,

@@ -19,7 +19,6 @@ from trilith.cluster.fleet.ray.names import (
     belongs_to,
     coordinator_name,
     events_name,
-    member_name,
 )
 from trilith.cluster.fleet.ray.placement import find_room
 
@@ -41,8 +40,7 @@ _WATCHFUL = {"RAY_timeout_ms_task_wait_for_death_info": "20"}
 
 
 def make_member(
-    job: str,
-    member: str,
+    name: str,
     actor: type,
     args: tuple[Any, ...],
     needs: NeedsSection,
@@ -56,7 +54,7 @@ def make_member(
     strategy = PlacementGroupSchedulingStrategy(
         placement_group=find_room(room), placement_group_bundle_index=bundle
     )
-    return _make(actor, args, needs, member_name(job, member), _THREADS, strategy)
+    return _make(actor, args, needs, name, _THREADS, strategy)
 
 
 def make_coordinator(
@@ -81,10 +79,20 @@ def make_events(
 
 def find_coordinator(job: str) -> ActorHandle | None:
     """The coordinator's actor; None where there is none."""
+    return find_actor(coordinator_name(job))
+
+
+def find_actor(name: str) -> ActorHandle | None:
+    """None where there is none of that name."""
     try:
-        return ray.get_actor(coordinator_name(job), namespace=NAMESPACE)
+        return ray.get_actor(name, namespace=NAMESPACE)
     except ValueError:
         return None
+
+
+def held_here(needs: NeedsSection) -> tuple[str, dict[str, float]]:
+    """What an actor of such needs holds, and the id of this machine: in plain values, which any release reads."""
+    return ray.get_runtime_context().get_node_id(), needs.bundle()
 
 
 def names_of(job: str) -> list[str]:

@@ -10,6 +10,7 @@ from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 from trilith.ps.errors import PortableError, ShardUnavailableError
 
 if TYPE_CHECKING:
+    from ray import ObjectRef
     from ray.actor import ActorHandle
 
 
@@ -24,9 +25,18 @@ def call(
     if handle is None:
         raise ShardUnavailableError(where, "its process has not been started yet")
     try:
-        return ray.get(getattr(handle, method).remote(*args, **named), timeout=deadline_s)
+        asked = getattr(handle, method).remote(*args, **named)
+    except RayError as error:
+        raise ShardUnavailableError(where, said(error)) from error
+    return answer_of(where, method, asked, deadline_s)
+
+
+def answer_of(where: str, what: str, asked: ObjectRef, deadline_s: float) -> Any:
+    """Wait for what a call or a task returns. what: was asked for, for messages. Raises as call() does."""
+    try:
+        return ray.get(asked, timeout=deadline_s)
     except GetTimeoutError as error:
-        raise ShardUnavailableError(where, f"no answer to {method} in {deadline_s:g} s") from error
+        raise ShardUnavailableError(where, f"no answer to {what} in {deadline_s:g} s") from error
     except RayTaskError as error:
         raise raised(error) from error
     except RayError as error:

@@ -34,8 +34,10 @@ _REPORT_S = 2.5
 class ActorCoordination:
     """See cluster.coordinator.orders.Coordination. One thread's."""
 
-    def __init__(self, job: str, clock: Clock) -> None:
+    def __init__(self, job: str, clock: Clock, run: int = 0) -> None:
+        """run: of a replica, which the coordinator of no other run answers."""
         self._job = job
+        self._run = run
         self._clock = clock
         self._handle: ActorHandle | None = None
         # Which process has answered; None: this one has not yet. One that is starting is waited for.
@@ -47,14 +49,14 @@ class ActorCoordination:
         return desired
 
     def replica_heartbeat(self, report: ReplicaHeartbeat) -> DesiredReplicaState:
-        desired: DesiredReplicaState = self._call("replica_heartbeat", report)
+        desired: DesiredReplicaState = self._call("replica_heartbeat", report, self._run)
         return desired
 
-    def _call(self, method: str, report: object) -> Any:
+    def _call(self, method: str, *report: object) -> Any:
         if self._handle is None:
             self._handle = find_coordinator(self._job)
         try:
-            answer = call("the coordinator", self._handle, method, _REPORT_S, report)
+            answer = call("the coordinator", self._handle, method, _REPORT_S, *report)
         except JobBusyError:  # it answers, but is starting or has been replaced
             self._note_answer()
             raise

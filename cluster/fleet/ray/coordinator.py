@@ -6,7 +6,7 @@ import logging
 import threading
 import uuid
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import ray
 
@@ -14,7 +14,9 @@ from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
+from trilith.cluster.fleet.ray.actors import held_here
 from trilith.cluster.fleet.ray.followers import Followers
+from trilith.cluster.fleet.ray.old_replicas import TakeOver
 from trilith.cluster.fleet.ray.ray_fleet import RayFleet
 from trilith.cluster.fleet.ray.report import JobGlance, JobResult, stages_of
 from trilith.cluster.fleet.ray.shard_actor import settle
@@ -65,10 +67,15 @@ class CoordinatorActor:
     """
 
     def __init__(
-        self, job: Shipped, access: DataAccess, wanted: ResumeSpec, events: EventsPlace | None
+        self,
+        job: Shipped,
+        access: DataAccess,
+        wanted: ResumeSpec,
+        events: EventsPlace | None,
+        run: int,
     ) -> None:
         """access: to the job's data services. wanted: what a fresh start goes on from. events: where events are
-        taken and joined; None: nowhere. Raises what resolving the job does.
+        taken and joined; None: nowhere. run: see names.replica_name. Raises what resolving the job does.
         """
         settle(self)
         return_freed_memory()  # a compaction takes a base's worth of it
@@ -85,7 +92,9 @@ class CoordinatorActor:
         self._wanted = wanted
         self._said: list[str] = []
         self._incidents = Incidents(self._clock)
-        self._factory = JobActorFactory(job, self._store_url, access, events)
+        self._factory = JobActorFactory(job, self._store_url, access, events, run)
+        self._take_over = TakeOver(job.name, run, self._clock, self._say)
+        self._is_handed_over = False
         self._fleet = RayFleet(job.name, self._plan.cluster, self._factory, self._clock, self._say)
         self._running: RunningJob | None = None
         self._step: str | None = "starting"
@@ -99,6 +108,22 @@ class CoordinatorActor:
     def job(self) -> Shipped:
         return self._job
 
+    def run(self) -> int:
+        return self._factory.run
+
+    def phase(self) -> str:
+        """starting, running, failed (to start), ended, or handed over."""
+        if self._is_handed_over:
+            return "handed over"
+        if self._result is not None or self._finishing.locked():
+            return "ended"
+        if self._step is None:
+            return "running"
+        return "starting" if self._failure is None else "failed"
+
+    def held(self) -> tuple[str, dict[str, float]]:
+        return held_here(self._plan.cluster.resources.coordinator)
+
     def pulse(self) -> None:
         """A sign of life."""
 
@@ -109,8 +134,14 @@ class CoordinatorActor:
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
         return self._in_charge().coordinator.worker_heartbeat(heartbeat)
 
-    def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
-        return self._in_charge().coordinator.replica_heartbeat(heartbeat)
+    def replica_heartbeat(self, heartbeat: ReplicaHeartbeat, run: int) -> DesiredReplicaState:
+        """Raises JobBusyError for a replica that is to go on as it is: of an earlier run, or of one that has handed over."""
+        if run == self._factory.run:
+            desired = self._in_charge().coordinator.replica_heartbeat(heartbeat)
+            # Not before: the answer may say stop by now.
+            if not self._is_handed_over:
+                return desired
+        raise JobBusyError("the run of this replica has made way for another one")
 
     def look(self, process: str | None, seen: int, follower: str) -> JobGlance:
         """How the job stands, with what was said since so many messages of this process, or all.
@@ -132,6 +163,7 @@ class CoordinatorActor:
             ended=ended,
             failure=self._failure or _failure_of(coordinator),
             serving=_addresses(coordinator),
+            http=tuple(one.http_url for one in coordinator.job.members.replicas() if one.http_url),
             admin=running.admin_address,
             page=running.page_url,
             events=self._events_at,
@@ -140,7 +172,26 @@ class CoordinatorActor:
         )
 
     def finish(self, follower: str, *, digest: bool = False) -> JobResult:
-        """End the job in order, and say what it came to; again: the same.
+        """End the job in order, and say what it came to; again: the same."""
+        return self._finish(follower, digest=digest, hands_over=False)
+
+    def hand_over(self) -> dict[str, Any] | None:
+        """As finish(), but replicas go on. In plain values, for any release: examples and unsaved; none of them where it
+        has never run. None: it was ended with its replicas.
+        """
+        if self._running is None and self._failure is not None:
+            self._is_handed_over = True
+            return {}
+        result = self._finish("", digest=False, hands_over=True)
+        told = {"examples": result.progress.examples, "unsaved": result.unsaved}
+        return told if result.is_handed_over else None
+
+    def stay(self) -> None:
+        """Return once the job has ended in order."""
+        self._ended.wait()
+
+    def _finish(self, follower: str, *, digest: bool, hands_over: bool) -> JobResult:
+        """End the job:
 
         1. bring workers to a standstill, save, and tell workers and replicas to end
         2. look at the shards as they stand now
@@ -150,6 +201,8 @@ class CoordinatorActor:
         with self._finishing:
             if self._result is None:
                 running = self._in_charge()
+                self._take_over.close()
+                self._is_handed_over = hands_over
                 self._fleet.let_go()
                 unsaved = None
                 try:
@@ -161,8 +214,9 @@ class CoordinatorActor:
                     metrics=running.metrics().to_dict(),
                     digest=running.digest() if digest else None,
                     unsaved=unsaved,
+                    is_handed_over=hands_over,
                 )
-                self._fleet.wait_ended(_END_S)  # 3
+                self._fleet.wait_ended(_END_S, but_replicas=hands_over)  # 3
                 self._fleet.end_events(_END_S)
                 running.stop_admin()
                 self._fleet.close()
@@ -170,10 +224,6 @@ class CoordinatorActor:
             result = self._result
         self._followers.wait_told(but=follower)  # 4
         return result
-
-    def stay(self) -> None:
-        """Return once the job has ended in order."""
-        self._ended.wait()
 
     def _in_charge(self) -> RunningJob:
         if self._running is None:
@@ -203,7 +253,8 @@ class CoordinatorActor:
         2. have the processes started, or find those that run; the events service first, by which the source
            may be read
         3. command them; wait until every shard is led
-        4. let operators in
+        4. let operators in, and callers that ask where replicas are
+        5. have the replicas of earlier runs end, once those of this one answer
         """
         ports = JobPorts(self._plan, "admin")  # 1
         try:
@@ -254,6 +305,7 @@ class CoordinatorActor:
         running.start_admin()  # 4
         running.begin()
         threading.Thread(target=self._look_at_tables, args=(running,), daemon=True).start()
+        self._take_over.start(coordinator.job)  # 5
         self._step = None
 
     def _wait_up(self, coordinator: Coordinator, limit_s: float) -> None:

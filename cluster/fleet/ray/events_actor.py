@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.cluster.fleet.closed_loop import ClosedLoop
-from trilith.cluster.fleet.ray.actors import find_coordinator
+from trilith.cluster.fleet.ray.actors import find_coordinator, held_here
 from trilith.cluster.fleet.ray.shard_actor import settle
 from trilith.ps.clock import SystemClock
 from trilith.worker.errors import EventsStartError
@@ -40,7 +40,9 @@ class EventsActor:
         self._hello = EventsHello(uuid.uuid4().hex, os.getpid())
         self._ended = threading.Event()
         self._error: EventsStartError | None = None
-        self._loop = ClosedLoop(job.plan(source=False), SystemClock(), partial(_say, job.name))
+        plan = job.plan(source=False)
+        self._needs = plan.cluster.resources.events
+        self._loop = ClosedLoop(plan, SystemClock(), partial(_say, job.name))
         try:
             self._loop.start()
         except EventsStartError as error:
@@ -51,6 +53,13 @@ class EventsActor:
         if self._error is not None:
             raise self._error
         return self._hello
+
+    def is_open(self) -> bool:
+        """Whether it has started, and not been stopped."""
+        return self._error is None and not self._ended.is_set()
+
+    def held(self) -> tuple[str, dict[str, float]]:
+        return held_here(self._needs)
 
     def joining(self) -> JoinStanding | None:
         """How the joiner stands; None: nobody joins here."""

@@ -72,6 +72,16 @@ def begun_actors() -> Mapping[str, ActorProcess]:
     }
 
 
+def actor_id(handle: object) -> object:
+    """What tells an actor from a later one of its name; it stays when Ray starts its process again."""
+    found = getattr(handle, "_actor_id", None)
+    if found is None:
+        _tell(
+            "ActorHandle._actor_id", "a command that missed the end of its run may follow the next"
+        )
+    return found
+
+
 def is_autoscaler_v2() -> bool:
     """Whether machines are started and ended by the newer autoscaler, or may be."""
     without = "more machines are waited for, whether they may come or not"

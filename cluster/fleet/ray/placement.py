@@ -17,7 +17,13 @@ from ray.util.placement_group import (
 
 from trilith.cluster.errors import ClusterTooSmallError
 from trilith.cluster.fleet.ray.internals import free_by_node
-from trilith.cluster.fleet.ray.names import belongs_to, member_name, shard_group_name
+from trilith.cluster.fleet.ray.names import (
+    belongs_to,
+    first_replica_in,
+    member_name,
+    replica_group_name,
+    shard_group_name,
+)
 from trilith.cluster.fleet.ray.probe import node_name
 from trilith.ps.clock import SystemClock
 
@@ -71,20 +77,46 @@ def shard_room(job: str, plan: ClusterSection, shard: int) -> Room:
     )
 
 
-def rooms_of(job: str, plan: ClusterSection) -> list[Room]:
-    """All that a job begins with, but for the coordinator's. plan.replicas: not None."""
+def rooms_of(job: str, plan: ClusterSection, kept: Mapping[str, range] | None = None) -> list[Room]:
+    """All that a job begins with, but for the coordinator's. plan.replicas: not None.
+
+    kept: see replica_rooms(); replicas of these numbers need none.
+    """
     rooms = [shard_room(job, plan, shard) for shard in range(plan.shards)]
     rooms.append(
         Room(
             member_name(job, "workers"), "workers", plan.resources.worker, plan.workers, "preferred"
         )
     )
-    if plan.replicas:
-        name = member_name(job, "replicas")
-        rooms.append(
-            Room(name, "replicas", plan.resources.replica, plan.replicas, plan.replicas_apart)
-        )
+    first = max((numbers.stop for numbers in (kept or {}).values()), default=0)
+    if (more := (plan.replicas or 0) - first) > 0:
+        name, what = replica_group_name(job, first), "more replicas" if first else "replicas"
+        rooms.append(Room(name, what, plan.resources.replica, more, plan.replicas_apart))
     return rooms
+
+
+def replica_rooms(job: str) -> dict[str, range]:
+    """The rooms that a job holds for replicas: by name, the numbers of those in its bundles."""
+    return {
+        group["name"]: range(first, first + len(group["bundles"]))
+        for group in placement_group_table().values()
+        if group["state"] != "REMOVED"
+        if (first := first_replica_in(job, group["name"])) is not None
+    }
+
+
+def is_as_wanted(room: Room) -> bool:
+    """Whether the placement group of that name, if there is one, has such bundles, as far apart; however many."""
+    return all(
+        (group["bundles"][0], group["strategy"]) == (room.bundles[0], _STRATEGY[room.apart])
+        for group in placement_group_table().values()
+        if group["name"] == room.name and group["state"] != "REMOVED"
+    )
+
+
+def has_room(name: str) -> bool:
+    """Whether there is a placement group of that name, granted or not."""
+    return name in _names()
 
 
 def reserve(
@@ -164,11 +196,10 @@ def release(job: str, names: Sequence[str] | None = None) -> None:
                 remove_placement_group(get_placement_group(name))
 
 
-def wait_released(job: str, clock: Clock | None = None) -> bool:
-    """Wait until no room of a job is left; whether that came in time."""
-    clock = clock or SystemClock()
+def wait_released(names: Sequence[str], clock: Clock) -> bool:
+    """Wait until none of these rooms is left; whether that came in time."""
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
-    while any(belongs_to(job, name) for name in _names()):
+    while _names().intersection(names):
         if clock.monotonic_s() >= until_s:
             return False
         pause.wait(_LOOK_S)  # Ray has no event for this

@@ -14,11 +14,24 @@ from trilith.cluster.errors import ClusterTooSmallError
 from trilith.cluster.fleet.ray.actors import end, make_member
 from trilith.cluster.fleet.ray.calls import call
 from trilith.cluster.fleet.ray.events_place import MachineGoneError
-from trilith.cluster.fleet.ray.names import member_name, seat_name, shard_group_name
-from trilith.cluster.fleet.ray.placement import release, reserve, rooms_held, shard_room
+from trilith.cluster.fleet.ray.names import (
+    member_name,
+    replica_group_name,
+    replica_name,
+    seat_name,
+    shard_group_name,
+)
+from trilith.cluster.fleet.ray.placement import (
+    release,
+    replica_rooms,
+    reserve,
+    rooms_held,
+    shard_room,
+)
 from trilith.cluster.fleet.ray.ports import ActorPort
 from trilith.cluster.fleet.ray.room import awaited_for, free_text, room_text, wanted_text
 from trilith.cluster.fleet.ray.watch import Member, Watch
+from trilith.cluster.operation import NeedsSection
 from trilith.ps.errors import JobBusyError, PsError
 
 if TYPE_CHECKING:
@@ -29,7 +42,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.placement import Room
-    from trilith.cluster.operation import ClusterSection, NeedsSection
+    from trilith.cluster.operation import ClusterSection
     from trilith.ps.clock import Clock
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.joiner.standing import JoinStanding
@@ -56,6 +69,11 @@ class ActorFactory(Protocol):
 
     def replica(self, number: int) -> tuple[type, tuple[Any, ...]]:
         """A replica."""
+        ...
+
+    @property
+    def run(self) -> int:
+        """See names.replica_name."""
         ...
 
     @property
@@ -117,22 +135,13 @@ class RayFleet:
                 crew.worker,
                 number,
                 plan.resources.worker,
-                "workers",
+                member_name(job, "workers"),
                 number,
             )
             for number in range(plan.workers)
         ]
-        self._replicas = [
-            self._member(
-                f"replica-{number}",
-                crew.replica,
-                number,
-                plan.resources.replica,
-                "replicas",
-                number,
-            )
-            for number in range(plan.replicas or 0)
-        ]
+        rooms = replica_rooms(job)
+        self._replicas = [self._replica(number, rooms) for number in range(plan.replicas or 0)]
         self._events = self._events_member()
 
     def start_events(self) -> None:
@@ -172,9 +181,10 @@ class RayFleet:
         """The job ends: whoever ends from now on is not missed."""
         self._watch.let_go()
 
-    def wait_ended(self, timeout_s: float) -> bool:
+    def wait_ended(self, timeout_s: float, *, but_replicas: bool = False) -> bool:
         """Wait until workers and replicas have ended; False: not all have in time."""
-        return self._watch.wait_down([*self._workers, *self._replicas], timeout_s)
+        replicas = [] if but_replicas else self._replicas
+        return self._watch.wait_down([*self._workers, *replicas], timeout_s)
 
     @property
     def members(self) -> list[Member]:
@@ -305,7 +315,7 @@ class RayFleet:
 
     def _add_shards(self, shards: int) -> None:
         for shard in range(len(self._seats), shards):
-            room = f"shard-{shard}"
+            room = shard_group_name(self._job, shard)
             seats = tuple(
                 ActorSeat(
                     self._member(
@@ -322,6 +332,17 @@ class RayFleet:
             self._seats.append(seats)
             self._watch.add([seat.member for seat in seats])
 
+    def _replica(self, number: int, rooms: Mapping[str, range]) -> Member:
+        """In a later run it shares the bundle, and so the machine, of the one before it, which may hold all that is there."""
+        job, run = self._job, self._crew.run
+        places = (
+            (room, numbers.index(number)) for room, numbers in rooms.items() if number in numbers
+        )
+        room, bundle = next(places, (replica_group_name(job, 0), number))
+        needs = NeedsSection(num_cpus=0) if run else self._plan.resources.replica
+        name, actor = f"replica-{number}", replica_name(job, number, run)
+        return self._member(name, self._crew.replica, number, needs, room, bundle, actor)
+
     def _member(
         self,
         name: str,
@@ -330,14 +351,10 @@ class RayFleet:
         needs: NeedsSection,
         room: str,
         bundle: int,
+        actor: str | None = None,
     ) -> Member:
-        def make() -> Any:
-            actor, args = crew(who)
-            return make_member(
-                self._job, name, actor, args, needs, member_name(self._job, room), bundle
-            )
-
-        return Member(name, member_name(self._job, name), make)
+        called = actor or member_name(self._job, name)
+        return Member(name, called, lambda: make_member(called, *crew(who), needs, room, bundle))
 
 
 def _shards_held(job: str) -> int:

@@ -17,7 +17,7 @@ class JobGlance:
     """The job now. process: of the coordinator. step: what is being done before it learns; None: it
     learns. said: what a person should know, from the number that was asked for. progress: None before
     it learns. ended: the end of the stream. failure: why it goes no further. serving: addresses of
-    replicas that are there; admin, events: of those services. page: URL of the status page. stages: seconds that workers have spent, by what on (worker.stages).
+    replicas that are there; http: their URLs; admin, events: of those services. page: URL of the status page. stages: seconds that workers have spent, by what on (worker.stages).
     result: what the job came to, once somebody has ended it in order.
     """
 
@@ -28,6 +28,7 @@ class JobGlance:
     ended: bool = False
     failure: Exception | None = None
     serving: tuple[str, ...] = ()
+    http: tuple[str, ...] = ()
     admin: str | None = None
     page: str | None = None
     events: str | None = None
@@ -38,13 +39,15 @@ class JobGlance:
 @dataclass(frozen=True, slots=True)
 class JobResult:
     """What the job came to. metrics: ProgressiveMetrics.to_dict(). digest: as RunningJob.digest(), None
-    where it was not asked for. unsaved: why the store does not have it all; None: it has.
+    where it was not asked for. unsaved: why the store does not have it all; None: it has. is_handed_over: to a new run, for which its
+    replicas go on answering.
     """
 
     progress: RunProgress
     metrics: Mapping[str, Any] = field(repr=False)
     digest: str | None = None
     unsaved: str | None = None
+    is_handed_over: bool = False
 
 
 def stages_of(workers: Iterable[WorkerHeartbeat]) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Whether more shards find room on the cluster: now, once somebody else gives it back, or never."""
+"""Whether more shards, or a new run, find room on the cluster: now, once somebody else gives it back, or never."""
 
 from __future__ import annotations
 
@@ -12,13 +12,12 @@ from ray.util.placement_group import placement_group_table
 
 from trilith.cluster.fleet.ray.internals import autoscaler_report, free_by_node, is_autoscaler_v2
 from trilith.cluster.fleet.ray.names import belongs_to
-from trilith.cluster.fleet.ray.placement import free_resources
+from trilith.cluster.fleet.ray.placement import Room, free_resources
 from trilith.ps.errors import JobBusyError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
-    from trilith.cluster.fleet.ray.placement import Room
     from trilith.cluster.operation import NeedsSection
 
 # Ray counts in ten thousandths.
@@ -66,19 +65,69 @@ def find(rooms: Sequence[Room], machines: Sequence[Machine], *, may_grow: bool) 
 
 def machines_for(job: str, beside: Sequence[tuple[str, NeedsSection]]) -> list[Machine]:
     """The cluster as it is. beside: see room_text()."""
-    free, held = free_by_node(), defaultdict[str, Counter[str]](Counter)
-    for node_id, needs in beside:
-        held[node_id].update(needs.bundle())
-    for group in placement_group_table().values():
-        if group["state"] == "REMOVED" or not belongs_to(job, group["name"]):
-            continue
-        for number, bundle in group["bundles"].items():
-            held[group["bundles_to_node_id"].get(number, "")].update(bundle)
+    free = free_by_node()
+    held = _held(job, [(node_id, needs.bundle()) for node_id, needs in beside])
     return [
         Machine(node["Resources"], free.get(node["NodeID"], {}), held[node["NodeID"]])
         for node in ray.nodes()
         if node["Alive"]
     ]
+
+
+def free_once_ended(
+    job: str, beside: Sequence[tuple[str, Mapping[str, float]]], but: Collection[str]
+) -> dict[str, dict[str, float]]:
+    """What each machine, by its id, has free once a job has ended. beside: what that holds outside of its rooms. but: rooms that stay."""
+    free, held = free_by_node(), _held(job, beside, but)
+    found: dict[str, dict[str, float]] = {}
+    for node in ray.nodes():
+        if node["Alive"]:
+            now, given = free.get(node["NodeID"], {}), held[node["NodeID"]]
+            found[node["NodeID"]] = {
+                name: min(total, now.get(name, 0.0) + given[name])
+                for name, total in node["Resources"].items()
+            }
+    return found
+
+
+def lacking(
+    rooms: Sequence[Room],
+    beside: Sequence[tuple[str | None, str, NeedsSection]],
+    free: Mapping[str, Mapping[str, float]],
+) -> list[Room]:
+    """Who finds no room, where the largest choose first, and each the machine with most to spare.
+
+    beside: single processes: the machine that each must be on (None: any), who it is, and its needs. free: by machine.
+    """
+    left = {node: dict(amounts) for node, amounts in free.items()}
+    wishes = [(node, Room("", what, needs, 1, "preferred")) for node, what, needs in beside]
+    wishes += [(None, room) for room in rooms]
+
+    def choosiness(wish: tuple[str | None, Room]) -> tuple[float, ...]:
+        node, needs = wish[0], wish[1].needs
+        is_apart = wish[1].apart == "required"
+        return (
+            node is not None,
+            len(needs.custom),
+            is_apart,
+            needs.memory_bytes or 0,
+            needs.num_cpus,
+        )
+
+    missing = []
+    for only, room in sorted(wishes, key=choosiness, reverse=True):
+        allowed = [node for node in left if only in (None, node)]
+        for bundle in room.bundles:
+            times, node = max(
+                ((_times(left[one], bundle), one) for one in allowed), default=(0, "")
+            )
+            if times < 1:
+                missing.append(room)
+                break
+            left[node] |= {name: left[node][name] - amount for name, amount in bundle.items()}
+            if room.apart == "required":
+                allowed.remove(node)
+    return missing
 
 
 def may_grow() -> bool:
@@ -135,6 +184,25 @@ def free_text() -> str:
     lines = free_resources()
     more = f"; {len(lines) - _LISTED} more" if len(lines) > _LISTED else ""
     return "free: " + "; ".join(lines[:_LISTED]) + more
+
+
+def _held(
+    job: str, beside: Sequence[tuple[str, Mapping[str, float]]], but: Collection[str] = ()
+) -> defaultdict[str, Counter[str]]:
+    """What a job holds, by machine."""
+    held = defaultdict[str, Counter[str]](Counter)
+    for node_id, bundle in beside:
+        held[node_id].update(bundle)
+    for group in placement_group_table().values():
+        if (
+            group["state"] == "REMOVED"
+            or group["name"] in but
+            or not belongs_to(job, group["name"])
+        ):
+            continue
+        for number, bundle in group["bundles"].items():
+            held[group["bundles_to_node_id"].get(number, "")].update(bundle)
+    return held
 
 
 def _times(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:

@@ -1,13 +1,15 @@
 """The closed loop on a cluster, all of it behind tokens and TLS: what replicas show is joined, and learned once, though
-the events actor is killed, and hangs; and no secret gets out.
+the events actor is killed, and hangs, and a new run takes the job over; and no secret gets out.
 """
 
 from __future__ import annotations
 
 import random
+import signal
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,9 +19,12 @@ import pytest
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
 from tests.cluster.fleet.running import PATIENCE_S
 from tests.cluster.guarded import GuardedJob, line_of
+from tests.cluster.processes import start
+from tests.conditions import until
 from tests.faults.closed_loop import joined, records, wait_ready
 from tests.faults.cluster.machines import hang, kill, pid_of
 from tests.ports import free_port
+from trilith.cluster.errors import ReplacedError
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.cluster.job.resolve_runtime import Spread
@@ -35,6 +40,8 @@ if TYPE_CHECKING:
 
     from trilith.cluster.progress import RunProgress
     from trilith.ps.clock import Clock
+
+__all__ = ["start"]
 
 REQUESTS, TOP = 150, 3
 # What the events actor suffers, by the number of the request before it.
@@ -65,7 +72,11 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> list[DataAccess]:
 
 
 def test_every_impression_is_learned_once(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, drawn: list[DataAccess]
+    cluster: Cluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    drawn: list[DataAccess],
+    start,
 ) -> None:
     guarded = GuardedJob(tmp_path)
     for name, token in guarded.environment.items():
@@ -96,29 +107,47 @@ def test_every_impression_is_learned_once(
         with (
             PredictClient(serve, timeout_s=30, **to_serve) as predict,
             EventsClient(events, **to_events) as client,
+            ThreadPoolExecutor(1) as reader,
         ):
-            for request in range(REQUESTS):
-                if request in BLOWS:
-                    BLOWS[request](pid_of(job.name, "events"))
+            shown: list[str] = []
+
+            def visit(pause_s: float) -> None:
                 items = rng.sample(range(1, 7), 4)
                 answer = predict.predict({"user_id": 7}, [{"item_id": item} for item in items])
                 action = {"request_id": answer.request_id, "item": 1, "action": "click"}
                 client.append("actions", {**action, "event_ts_us": time.time_ns() // 1_000})
-                time.sleep(0.01)
-        has_learned = threading.Event()
+                shown.append(answer.request_id)
+                time.sleep(pause_s)
 
-        def look(progress: RunProgress) -> None:
-            if progress.examples >= REQUESTS * TOP:
-                has_learned.set()
+            for request in range(REQUESTS):
+                if request in BLOWS:
+                    BLOWS[request](pid_of(job.name, "events"))
+                visit(0.01)
+            has_learned = threading.Event()
 
-        with time_limit(has_learned):
-            run.follow(has_learned, look, hold=True)
-        assert "events is up again" in said
-        assert any(line.startswith("events hangs") for line in said)
-        outcome = run.finish()
-    assert outcome.progress.examples == REQUESTS * TOP
-    assert outcome.progress.stopped
-    assert outcome.progress.saved_epoch is not None
+            def look(progress: RunProgress) -> None:
+                if progress.examples >= REQUESTS * TOP:
+                    has_learned.set()
+
+            with time_limit(has_learned):
+                run.follow(has_learned, look, hold=True)
+            assert "events is up again" in said
+            assert any(line.startswith("events hangs") for line in said)
+            new = start("serve", file, "--cluster", cluster.address, "--replace", "--plain")
+            taken_over = reader.submit(new.wait_for, "the new replicas have taken over")
+            while not taken_over.done():
+                visit(0.1)
+            taken_over.result()
+            visit(0.0)
+        # This driver has missed the end of its run, and leaves the new one alone.
+        with pytest.raises(ReplacedError):
+            run.follow(threading.Event(), look, hold=True)
+    until(lambda: sum(newest(tmp_path).positions.values()) >= len(shown) * TOP, "all is learned")
+    code, _, rest = new.end(signal.SIGTERM)
+    assert code == 0, rest
+    assert Counter(one["request_id"] for one in records(file, "examples")) == dict.fromkeys(
+        shown, TOP
+    )
     examples = [(one["request_id"], one["item"]) for one in records(file, "examples")]
     assert Counter(examples) == Counter(list(joined(file)))
     # Of the folder itself; the workers read it through the service, under the same names.
@@ -131,4 +160,4 @@ def test_every_impression_is_learned_once(
     guarded.hidden += [own.token, line_of(own.tls.key)]
     logs = Path(cluster.head_node.get_logs_dir_path())
     assert list(logs.glob("worker-*"))
-    assert guarded.found_in(tmp_path, logs, *said) == []
+    assert guarded.found_in(tmp_path, logs, rest, *said) == []

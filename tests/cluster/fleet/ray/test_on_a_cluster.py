@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
     from ray.cluster_utils import Cluster
 
-    from trilith.cluster.fleet.ray.launch import ClusterRun
+    from trilith.cluster.fleet.ray.cluster_run import ClusterRun
     from trilith.cluster.progress import RunProgress
 
 REPOSITORY = Path(__file__).resolve().parents[4]
@@ -390,6 +390,7 @@ def test_what_cannot_run_on_a_cluster_is_refused_before_anything(tmp_path: Path)
 
 
 def test_numbers_of_processes_need_a_cluster(tmp_path: Path) -> None:
-    result = CliRunner().invoke(app, ["train", str(write_job(tmp_path)), "--shards", "2"])
-    assert result.exit_code == 2
-    assert "add --cluster auto" in result.output
+    for command, *options in (("train", "--shards", "2"), ("serve", "--replace")):
+        result = CliRunner().invoke(app, [command, str(write_job(tmp_path)), *options])
+        assert result.exit_code == 2
+        assert "add --cluster auto" in result.output

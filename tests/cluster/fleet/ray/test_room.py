@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from trilith.cluster.fleet.ray.placement import Room
-from trilith.cluster.fleet.ray.room import Machine, find, fits, scales
+from trilith.cluster.fleet.ray.room import Machine, find, fits, lacking, scales
 from trilith.cluster.operation import Apart, NeedsSection
 
 
@@ -65,3 +65,21 @@ def test_machines_that_somebody_started_do_not_grow() -> None:
     assert scales(
         {"autoscaler_report": {**by_hand, "pending_nodes": [["10.0.0.1", "worker", "x"]]}}
     )
+
+
+@pytest.mark.parametrize(
+    ("cpus", "apart", "missing"),
+    [
+        ({"a": 4.0, "b": 1.0}, "preferred", []),
+        ({"a": 3.0, "b": 1.5}, "preferred", ["shard 0"]),
+        ({"a": 1.0, "b": 4.0}, "preferred", []),
+        ({"a": 0.5, "b": 9.0}, "preferred", ["events"]),
+        ({"a": 1.0, "b": 4.0}, "required", ["shard 0"]),
+        ({"a": 2.0, "b": 3.0}, "required", []),
+    ],
+)
+def test_a_new_run_lacks_what_no_machine_has_left(cpus, apart: Apart, missing: list[str]) -> None:
+    wanted = [*rooms(1, apart=apart), Room("w", "workers", NeedsSection(2.0), 1, "preferred")]
+    free = {node: {"CPU": amount} for node, amount in cpus.items()}
+    found = lacking(wanted, [("a", "events", NeedsSection(1.0))], free)
+    assert [room.what for room in found] == missing

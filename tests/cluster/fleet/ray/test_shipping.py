@@ -11,7 +11,12 @@ from tests.cluster.jobs import write_job
 from trilith.cluster.fleet.ray.names import (
     belongs_to,
     coordinator_name,
+    first_replica_in,
     member_name,
+    replacing_name,
+    replica_group_name,
+    replica_name,
+    replica_named,
     shard_group_name,
 )
 from trilith.cluster.fleet.ray.shipping import JobText
@@ -90,3 +95,16 @@ def test_names_say_whose_they_are() -> None:
         assert not belongs_to("b", name)
     assert not belongs_to("a", coordinator_name("a.b"))
     assert not belongs_to("a.b", coordinator_name("a"))
+
+
+@pytest.mark.parametrize("later", [0, 12])
+def test_names_of_replicas_and_their_rooms_are_read_as_written(later: int) -> None:
+    actor, room = replica_name("a", 3, later), replica_group_name("a", later)
+    assert (replica_named("a", actor), first_replica_in("a", room)) == ((3, later), later)
+    assert (replica_named("a", room), first_replica_in("a", actor)) == (None, None)
+    assert [belongs_to("a", name) for name in (actor, room, replacing_name("a"))] == [
+        True,
+        True,
+        False,
+    ]
+    assert later or (actor, room) == ("a.replica-3", "a.replicas")

@@ -1,0 +1,303 @@
+"""One run after another takes a job over on a cluster while it is asked: no call fails, however the deploy goes.
+
+For `make faults`; `make test` has one deploy, in tests/cluster/fleet/ray/test_closed_loop.py.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack
+from functools import partialmethod
+from itertools import pairwise
+
+import pytest
+
+from tests.cluster import processes
+from tests.cluster.fleet.counting import ITEM_SLOT, counts, newest, write_job
+from tests.cluster.processes import start
+from tests.cluster.test_http_loop import records_of
+from tests.conditions import until
+from tests.faults import test_rolling_deploy
+from tests.faults.cluster.machines import kill
+from tests.faults.test_rolling_deploy import CONTEXT, SHOWN, Callers
+from tests.ports import free_port
+from tests.web import DEADLINE_S, Web
+from trilith.cluster.admin.client import AdminClient, from_admin
+from trilith.cluster.fleet.ray.connect import connected
+from trilith.cluster.fleet.ray.internals import begun_actors
+from trilith.cluster.job import load_job, resolve
+from trilith.serving.client import PredictClient
+
+__all__ = ["start"]
+
+pytestmark = [pytest.mark.more, pytest.mark.timeout(1_800)]
+
+TAKEN_OVER = "the new replicas have taken over"
+# No machine has room for two replicas.
+NEEDS = {role: {"num_cpus": 0.5} for role in ("shard", "worker", "events")}
+NEEDS["replica"] = {"num_cpus": 2.1}
+# What runs leaves the processor to what starts.
+STORE, SYNC = {"url": "kept", "checkpoint_every": "5s"}, {"sync_interval": "1s"}
+
+
+class Finders(Callers):
+    """As Callers, and our client where the admin service says that replicas are. gives_feedback False: that one, and HTTP."""
+
+    def __init__(self, ports: dict[str, str], *, gives_feedback: bool = True) -> None:
+        super().__init__(ports)
+        self._gives_feedback = gives_feedback
+        if not gives_feedback:
+            self._threads = [threading.Thread(target=self._run, args=(self._by_new_connections,))]
+        self._threads.append(threading.Thread(target=self._run, args=(self._by_admin,)))
+
+    def wait_answered(self) -> None:
+        before = len(self.answered)
+        until(lambda: len(self.answered) > before + 50 or self.failures, "calls are answered")
+        assert self.failures == []
+
+    def wait_learning(self) -> None:
+        before = len(self.learned_s)
+        until(lambda: len(self.learned_s) > before + 2 or self.failures, "it learns")
+        assert self.failures == []
+
+    def _by_admin(self, stack: ExitStack):
+        replicas = from_admin(self._ports["admin"])
+        client = stack.enter_context(PredictClient(replicas, timeout_s=DEADLINE_S))
+        return lambda request_id: (
+            client.predict(CONTEXT, SHOWN, request_id=request_id).version.newest_event_ts_us
+        )
+
+    def _by_new_connections(self, _: ExitStack):
+        """Each may reach any process that listens on the port."""
+
+        def visit(request_id: str) -> int:
+            with ExitStack() as stack:
+                asked = {"context": CONTEXT, "candidates": SHOWN, "request_id": request_id}
+                return self._poster(stack)("/v1/predict", asked)["newest_event_ts_us"]
+
+        return visit
+
+
+@pytest.fixture
+def ports() -> dict[str, str]:
+    found: list[int] = []
+    while len(found) < 4:
+        port = free_port()
+        if all(abs(port - other) > 3 for other in found):  # replicas take those after the first
+            found.append(port)
+    return {
+        name: f"127.0.0.1:{port}"
+        for name, port in zip(("grpc", "http", "events", "admin"), found, strict=True)
+    }
+
+
+@pytest.fixture
+def serve(cluster, start, tmp_path, monkeypatch):
+    """Starts `trilith serve` on the job file as it is now. The test is connected, and nothing is left after it."""
+    from trilith.cluster.fleet.ray.ending import end_all
+    from trilith.ps.clock import SystemClock
+
+    monkeypatch.setattr(processes, "_DEADLINE_S", 900.0)
+    monkeypatch.setattr(test_rolling_deploy, "REQUESTS_PER_S", 25)  # of each of four callers
+    # Feedback is held for as long as a busy machine takes to start the events service.
+    monkeypatch.setattr(Web, "send", partialmethod(Web.send, Timeout_Ms=f"{DEADLINE_S * 1e3:.0f}"))
+    with connected(cluster.address):
+        yield lambda *more: start(
+            "serve", tmp_path / "job.yaml", "--cluster", cluster.address, "--plain", *more
+        )
+        end_all("counts", SystemClock())
+
+
+def replicas() -> dict[str, str]:
+    """The machine of each, by the name of its actor."""
+    found = begun_actors().items()
+    return {name: process.node_id for name, process in found if ".replica-" in name}
+
+
+def assert_nothing_is_left() -> None:
+    from trilith.cluster.fleet.ray.actors import names_of
+    from trilith.cluster.fleet.ray.placement import rooms_held
+
+    assert (names_of("counts"), rooms_held("counts")) == ([], [])
+
+
+def test_no_call_fails_and_each_event_is_learned_once(tmp_path, serve, ports) -> None:
+    from trilith.cluster.fleet.ray.placement import replica_rooms
+
+    def write(replicas: int, batch_size: int):
+        return write_job(
+            tmp_path,
+            source={"format": "log", "path": "events/examples"},
+            events={"path": "events", "listen": ports["events"]},
+            join={"labels": {"click": {"window": "200ms"}}, "lateness": "3s"},
+            label={"column": "click"},
+            train={"batch_size": batch_size},
+            serve={
+                "listen": ports["grpc"],
+                "http": ports["http"],
+                "impressions": {"item": "item_id"},
+                **SYNC,
+            },
+            store=STORE,
+            admin={"listen": ports["admin"]},
+            cluster={"replicas": replicas, "resources": NEEDS},
+        )
+
+    job, old = write(2, 64), serve("--replace")
+    old.wait_for(f"answering HTTP at http://{ports['http']}, http://")
+    until(lambda: Web(f"http://{ports['http']}").status("/readyz") == 200)
+    machines = replicas()
+    assert sorted(machines) == ["counts.replica-0", "counts.replica-1"]
+    with Finders(ports) as callers:
+        callers.wait_learning()
+        began_s, before = time.monotonic(), len(callers.answered)
+        for run, wanted in enumerate((2, 3, 1), 1):
+            os.kill(old.pid, signal.SIGHUP)
+            old.wait_for("SIGHUP")
+            write(wanted, 64 + run)
+            new = serve("--replace")
+            new.wait_for("the old run has ended after .* all saved")
+            new.wait_for(TAKEN_OVER)
+            code, _, said = old.end()
+            assert (code, "another command" in said, "Traceback" in said) == (0, True, False), said
+            callers.wait_learning()
+            until(lambda: len(replicas()) == wanted, "the old replicas are gone")  # noqa: B023
+            for number in range(min(wanted, 2)):
+                assert (
+                    replicas()[f"counts.replica-{number}.{run}"]
+                    == machines[f"counts.replica-{number}"]
+                )
+            old = new
+        per_s = (len(callers.answered) - before) / (time.monotonic() - began_s)
+    assert callers.failures == []
+    assert list(replica_rooms("counts")) == ["counts.replicas"]
+    once, events = Counter(callers.answered), tmp_path / "events"
+    until(lambda: sum(newest(tmp_path).positions.values()) >= len(once), "all is learned")
+    assert old.end(signal.SIGTERM)[0] == 0
+    assert_nothing_is_left()
+    clicked = Counter({one: 1 for one in once if not one.startswith("_by_admin")})
+    for stream, expected in (("impressions", once), ("actions", clicked), ("examples", once)):
+        assert Counter(one["request_id"] for one in records_of(events / stream)) == expected, stream
+    weights = counts(tmp_path, resolve(load_job(job)), newest(tmp_path))
+    assert [times for fid, times in weights.items() if fid >> 48 == ITEM_SLOT] == [len(once)]
+    still_s = sorted(b - a for a, b in pairwise(callers.learned_s) if a >= began_s)[-3:]
+    labelled = sum(one["click"] for one in records_of(events / "examples"))
+    print(f"{len(once):,} requests, {per_s:.0f}/s, retries {dict(callers.retries)}")
+    print(f"{labelled:,.0f} of {len(clicked):,} clicks came within their window of 200 ms")
+    print(f"answers told of no newer event for {', '.join(f'{one:.1f}' for one in still_s)} s")
+
+
+@pytest.fixture
+def write(tmp_path, ports):
+    """Writes the file of a job that takes no events. sections: in place of its own."""
+    own = {
+        "train": {"batch_size": 64},
+        "serve": {"listen": ports["grpc"], "http": ports["http"], **SYNC},
+        "store": STORE,
+        "admin": {"listen": ports["admin"]},
+        "cluster": {"replicas": 2, "resources": NEEDS},
+    }
+    return lambda **sections: write_job(tmp_path, rest_s=0.05, **own | sections)
+
+
+def begun(driver, ports):
+    driver.wait_for(r"serving counts on \S+, ")
+    until(lambda: len(from_admin(ports["admin"])()) == 2, "both replicas are ready")
+    return driver
+
+
+def fail_to_replace(serve, write) -> None:
+    """With a run whose coordinator cannot have its port."""
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        write(admin={"listen": f"127.0.0.1:{taken.getsockname()[1]}"})
+        code, _, said = serve("--replace").end()
+    assert (code, "change admin.listen" in said) == (1, True), said
+    assert "2 old replica(s) of counts go on answering" in said
+    write()
+
+
+def test_what_cannot_take_over_is_refused_before_anything_is_stopped(serve, write, ports) -> None:
+    from trilith.cluster.fleet.ray.replacing import alone
+
+    def refused(code: int, why: str, *options: str) -> None:
+        found, _, said = serve(*options).end()
+        assert (found, why in said) == (code, True), said
+        assert "--replace" not in options or "nothing of counts was stopped" in said
+        assert {name: begun_actors().get(name) for name in actors} == actors
+
+    write()
+    old = begun(serve(), ports)
+    actors = dict(begun_actors())
+    write(train={"batch_size": 32})
+    refused(1, "trilith serve --replace takes its place")
+    write(source={"format": "csv", "path": "nowhere.csv"}, label={"column": "click"})
+    refused(3, "nowhere.csv", "--replace")
+    write(model={"kind": "fm", "dim": 4})
+    refused(2, "--reset", "--replace")
+    write(cluster={"replicas": 4, "resources": NEEDS})
+    refused(1, "there is none for more replicas: 2 × 2.1 CPU", "--replace")
+    write(serve={"listen": ports["grpc"], "processes": 2})
+    refused(1, "with serve.processes", "--replace")
+    write()
+    refused(1, "the new run has no replicas", "--replace", "--replicas", "0")
+    with alone("counts"):
+        refused(1, "another command is replacing it", "--replace")
+        refused(1, "another command is replacing it")
+    assert old.end(signal.SIGTERM)[0] == 0
+    assert_nothing_is_left()
+
+
+def test_old_replicas_answer_through_failed_runs_and_killed_drivers(serve, write, ports) -> None:
+    from trilith.cluster.fleet.ray.old_replicas import find_replicas
+    from trilith.cluster.fleet.ray.replacing import is_being_replaced
+
+    write()
+    first = begun(serve(), ports)
+    with Finders(ports, gives_feedback=False) as callers:
+        callers.wait_learning()
+        # It wakes up to a job that is not its own any more.
+        os.kill(first.pid, signal.SIGSTOP)
+        fail_to_replace(serve, write)
+        os.kill(first.pid, signal.SIGCONT)
+        code, _, said = first.end()
+        assert (code, "another command has taken the job over" in said) == (0, True), said
+        callers.wait_answered()
+        for moment in ("reserving room", "starting processes"):
+            driver = serve("--replace")
+            driver.wait_for(moment)
+            if moment == "starting processes":
+                # Ray starts it again, and it would follow whoever answers it.
+                kill(begun_actors()["counts.replica-1"].pid)
+            driver.end(signal.SIGKILL)
+            until(lambda: not is_being_replaced("counts"), "Ray knows that the driver is gone")
+            callers.wait_answered()
+        until(lambda: {one.run for one in find_replicas("counts")} == {1}, "they have taken over")
+        callers.wait_learning()
+        with AdminClient(ports["admin"]) as admin:
+            assert [one.ready for one in admin.status().replicas] == [True, True]
+    assert callers.failures == []
+    attached = serve()
+    attached.wait_for("serving counts on")
+    assert attached.end(signal.SIGTERM)[0] == 0
+    assert_nothing_is_left()
+
+
+def test_a_start_and_a_stop_end_what_a_failed_run_has_left(
+    cluster, start, serve, write, ports
+) -> None:
+    write()
+    begun(serve(), ports)
+    fail_to_replace(serve, write)
+    again = serve()
+    again.wait_for("ending 2 old replica")
+    begun(again, ports)
+    assert sorted(replicas()) == ["counts.replica-0", "counts.replica-1"]
+    fail_to_replace(serve, write)
+    code, _, said = start("stop", "counts", "--cluster", cluster.address).end()
+    assert (code, "ended what was left" in said) == (0, True), said
+    assert_nothing_is_left()
