@@ -36,7 +36,7 @@ def shared_within(job: str, config: ServingConfig, held: ExitStack) -> ServingCo
     with ExitStack() as claims:
         try:
             for key, (host, port) in fixed.items():
-                _claim(_name("own", job, key, port), host, port, claims)
+                claim(job, key, (host, port), claims)
         except PortUnavailableError as error:
             logger.warning("%s; taking any free port instead", error)
             return config.on_any_ports
@@ -52,11 +52,19 @@ def claim_first(host: str, port: int, claims: ExitStack) -> None:
         raise _taken(host, port)
 
 
-def _claim(own: str, host: str, port: int, claims: ExitStack) -> None:
-    """Raises PortUnavailableError."""
+def claim(
+    job: str, key: str, address: tuple[str, int], claims: ExitStack, *, has_it: bool = False
+) -> None:
+    """Share a port with those of a job that have it for the same key. has_it: this process listens there already.
+
+    Raises PortUnavailableError where anybody else has it.
+    """
+    host, port = address
+    own = _name("own", job, key, port)
     if not _is_held(own):
         claim_first(host, port, claims)
-        HeldPort(host, port).release()
+        if not has_it:
+            HeldPort(host, port).release()
     elif not _take(_name("any", host, port), _MOST_SHARING, claims):
         raise _taken(host, port)
     if not _take(own, _MOST_SHARING, claims):

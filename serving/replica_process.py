@@ -199,7 +199,12 @@ class ReplicaProcess:
         self.replica.when_ready(thread.start)
 
     def listen(self) -> None:
-        """After start_unheard(); again, or once withdrawn: no effect. Raises serving.errors.ServerStartError."""
+        """After start_unheard(), once it has weights; again, or once withdrawn: it listens as before.
+
+        Raises serving.errors.ServerStartError, and as Predictor.predict does.
+        """
+        if isinstance(self.server, PredictServer):
+            self.server.get_ready()
         with self._opening:
             if self.server is not None and not self._is_listening and not self._is_withdrawn:
                 self.server.start()
@@ -272,8 +277,6 @@ class ReplicaProcess:
     def _listen_ready(self) -> None:
         server = self.server
         try:
-            if isinstance(server, PredictServer):
-                server.get_ready()
             self.listen()
         except Exception as error:
             logger.exception("replica %d cannot answer, and does not listen", self._number)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from trilith.cluster.cli.reporter import reporting
 from trilith.cluster.cli.running import compile_kernels, ending_at_once, local_run, started
 from trilith.cluster.cli.signals import StopOnSignal
-from trilith.cluster.fleet.job_ports import SharedPorts
+from trilith.cluster.fleet.job_ports import share_ports
 from trilith.cluster.fleet.job_processes import stop_together
 from trilith.cluster.fleet.local.waiting import WaitingProcess
 from trilith.ps.clock import SystemClock
@@ -44,7 +44,7 @@ def serve_here(
         if not wait:
             run = local_run(plan, reporter, wanted, serve=True, stop=signals.stop, lobby=lobby)
         else:
-            stack.enter_context(closing(SharedPorts(plan, lobby)))
+            share_ports(plan, lobby, stack)
             plan = replace(plan, serve=replace(plan.serve, shares_port=True))
             start_tracing(plan.tracing, plan.name)
             waiting = WaitingProcess(plan, SystemClock(), reporter.say, lobby.close)

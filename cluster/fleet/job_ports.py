@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import hashlib
-import socket
-from contextlib import ExitStack
 from typing import TYPE_CHECKING, Literal, get_args
 
 from trilith.cluster.admin.errors import AdminStartError
 from trilith.ps.listening import HeldPort, PortUnavailableError
 from trilith.serving.errors import ServerStartError
+from trilith.serving.port_claims import claim
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from contextlib import ExitStack
 
     from trilith.cluster.fleet.lobby import Lobby
     from trilith.cluster.plan import Plan
 
 Service = Literal["admin", "events", "serve"]
 
-_MOST_SHARING = 64
+_ANY_PORT = "or set its port to 0 for any free one"
 
 
 class JobPorts:
@@ -44,9 +43,7 @@ class JobPorts:
                 except PortUnavailableError as error:
                     self.release()
                     also = f" or by {taken[port]} of this job" if port in taken else ""
-                    raise kind(
-                        f"{error}{also}; change {key}, or set its port to 0 for any free one"
-                    ) from error
+                    raise kind(f"{error}{also}; change {key}, {_ANY_PORT}") from error
                 if port:
                     taken[port] = key
 
@@ -73,45 +70,17 @@ def _addresses(plan: Plan, service: Service) -> Iterator[tuple[str, str, int]]:
             yield from ((f"serve.{key}", *address) for key, address in server.ports.items())
 
 
-class SharedPorts:
-    """Says of this process that it shares the ports of its servers with others of the same store, until close().
+def share_ports(plan: Plan, lobby: Lobby, claims: ExitStack) -> None:
+    """Have this process share the ports of its servers with the others of its store, until claims is closed (serving.port_claims).
 
-    Linux lets any two processes listen on a port that both say so, and two jobs would then answer each other's callers. So each takes
-    one of some names that stand for ports and store, which go with their process; and shares only where it finds another taken.
+    Raises ServerStartError where anybody else has one.
     """
-
-    def __init__(self, plan: Plan, lobby: Lobby) -> None:
-        """lobby: this process's. Raises ServerStartError where the ports are those of any other process."""
-        url = "" if plan.store is None else plan.store.url
-        fixed = [address for address in _addresses(plan, "serve") if address[2]]
-        digest = hashlib.blake2b(repr((url, fixed)).encode(), digest_size=12).hexdigest()
-        names = [_claimed(f"\0trilith-ports/{digest}/{n}") for n in range(_MOST_SHARING)]
-        free = [name for name in names if name is not None]
-        for name in free[1:]:
-            name.close()
-        self._name = free[0] if free else None
-        with ExitStack() as failing:
-            failing.callback(self.close)
-            if not fixed or len(free) == len(names):
-                JobPorts(plan, "serve", lobby=lobby).release()
-            elif plan.serve.processes > 1:
-                raise ServerStartError(
-                    "another process of this job answers on its ports, and with serve.processes they cannot be shared; "
-                    "give this one others"
-                )
-            failing.pop_all()
-
-    def close(self) -> None:
-        if self._name is not None:
-            self._name.close()
-
-
-def _claimed(name: str) -> socket.socket | None:
-    """A socket with a name that has no file; None: another process has it."""
-    found = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        found.bind(name)
-    except OSError:
-        found.close()
-        return None
-    return found
+    if plan.store is None or plan.serve.processes > 1:
+        JobPorts(plan, "serve", lobby=lobby).release()  # they are shared with nobody
+        return
+    for key, host, port in _addresses(plan, "serve"):
+        try:
+            if port:
+                claim(plan.store.url, key, (host, port), claims, has_it=(host, port) in lobby.held)
+        except PortUnavailableError as error:
+            raise ServerStartError(f"{error}; change {key}, {_ANY_PORT}") from error
