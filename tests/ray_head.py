@@ -25,6 +25,10 @@ def quiet_head() -> Iterator[None]:
     home = tempfile.mkdtemp(prefix="trilith-head-")
     atexit.register(shutil.rmtree, home, ignore_errors=True)
     Path(home, "ray_bootstrap_config.yaml").write_text("{}\n")
+    # Other machines and drivers look for the head's token in the real home.
+    tokens = Path.home() / ".ray"
+    tokens.mkdir(exist_ok=True)
+    Path(home, ".ray").symlink_to(tokens)
     # Ray tells its makers of every cluster, also that one does not want it to. Here that finds nobody.
     usage = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_USAGE_STATS_REPORT_URL": f"http://{refusing()}"}
     with mock.patch.dict(os.environ, usage, HOME=home):

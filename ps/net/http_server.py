@@ -210,12 +210,12 @@ class HttpServer:
 
 
 class _VerbError(HttpError):
-    def __init__(self, request: web.BaseRequest, allowed: str) -> None:
+    def __init__(self, path: str, verb: str, allowed: str) -> None:
         self.allowed = allowed
-        why = f"{request.path} takes {allowed}, not {request.method}"
+        why = f"{path} takes {allowed}, not {verb}"
         super().__init__("UNIMPLEMENTED", why, status=HTTPStatus.METHOD_NOT_ALLOWED)
 
 
 def _check_verb(request: web.BaseRequest, verb: str) -> None:
     if request.method != verb and (request.method, verb) != ("HEAD", "GET"):
-        raise _VerbError(request, verb)
+        raise _VerbError(request.path, request.method, verb)

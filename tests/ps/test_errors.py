@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import pickle
+from http import HTTPStatus
 from typing import Any
 
 import pytest
@@ -27,6 +28,8 @@ _MODULES = (
 _FACTS: dict[str, Any] = {
     "str": "text",
     "int": 7,
+    "bool": True,
+    "HTTPStatus | None": HTTPStatus.NOT_FOUND,
     "float": 0.5,
     "float | None": 0.5,
     "list[str]": ["one", "two"],

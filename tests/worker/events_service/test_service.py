@@ -124,7 +124,7 @@ WRONG: dict[str, dict[str, Any]] = {
     "msgpack: no array of maps": {"msgpack": b"\xc1"},
     r"msgpack: .*\$\[0\]": {"msgpack": msgpack.packb([{1: 2}])},
     "field 'a' holds binary": {"msgpack": msgpack.packb([{"a": b"\xff"}])},
-    "field 'b' holds what no column can": {"msgpack": msgpack.packb([{"b": b"x"}, {"b": 1}])},
+    "field 'b' holds binary": {"msgpack": msgpack.packb([{"b": b"x"}, {"b": 1}])},
     "arrow: no whole Arrow IPC stream": {"arrow": b"hello"},
     "arrow: no whole": {"arrow": arrow(numbered(0, 100))[:-300]},
     "arrow: .*UTF8": {"arrow": arrow(pa.record_batch({"a": TEXT}))},
