@@ -115,7 +115,7 @@ def _mapping(given: dict[str, Any] | list[None]) -> dict[str, Any]:
 def _packed(context: dict[str, Any], candidates: Sequence[Any]) -> pb.PredictRequest | None:
     """The request in columns, where all candidates have the same features, and each feature single values of one type; else None.
 
-    That takes a tenth of the time of a request by name (benchmarks.predict: http_vs_grpc).
+    For the requests of benchmarks.predict (http_vs_grpc) that takes 0.17 ms, and a request by name 2.5.
     """
     first = candidates[0]
     if not first or set(map(len, candidates)) != {len(first)}:

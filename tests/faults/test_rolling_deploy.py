@@ -32,8 +32,8 @@ __all__ = ["start"]
 
 ALL = "TRILITH_FAULTS" in os.environ
 DEPLOYS = 10 if ALL else 2
-# Of each of three callers.
-REQUESTS_PER_S = 34 if ALL else 10
+# What each of three callers offers. Two of them wait for each click, so about a hundred a second are answered.
+REQUESTS_PER_S = 60 if ALL else 10
 LONGEST_STANDSTILL_S = 10.0
 CONTEXT, SHOWN = {"user_id": 7}, [{"item_id": 1}]
 

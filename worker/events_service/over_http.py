@@ -1,6 +1,8 @@
 """Events over HTTP: JSON becomes an append of the events service, which says what it says to gRPC."""
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
@@ -72,7 +74,7 @@ def events_over_http(
     sources = [replace(one, calls_per_s=None) for one in section.tokens] if section else []
     barred = None if section is None else _why_barred(section, host, tls)
 
-    def append(call: HttpCall, stream: str, lines_of: Any) -> Appended:
+    def append(call: HttpCall, stream: str, lines_of: Callable[[bytes], bytes]) -> Appended:
         if relay is None:
             why = "this job takes no events; add the section events to its job file"
             raise HttpError("NOT_FOUND", why)
@@ -99,7 +101,7 @@ def events_over_http(
             "/v1/feedback",
             "Feedback",
             "Say what users did with what they were shown.",
-            lambda call: append(call, actions, _feedback_lines),
+            lambda call: append(call, actions, partial(_feedback_lines, now_us=clock.now_us())),
             Appended,
             _Feedbacks,
             _ONCE,
@@ -154,9 +156,14 @@ def _request(call: HttpCall, stream: str, lines: bytes) -> pb.AppendRequest:
     return request
 
 
-def _feedback_lines(body: bytes) -> bytes:
+def _feedback_lines(body: bytes, now_us: int) -> bytes:
+    """With the time of their arrival here: one that waits for the events service must not miss its window."""
     said = decoded_json(_FEEDBACKS, body)
-    return msgspec.json.Encoder().encode_lines(said if isinstance(said, list) else [said])
+    several = said if isinstance(said, list) else [said]
+    for one in several:
+        if one.event_ts_us is None:
+            one.event_ts_us = now_us
+    return msgspec.json.Encoder().encode_lines(several)
 
 
 def _record_lines(body: bytes) -> bytes:
