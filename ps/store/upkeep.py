@@ -43,6 +43,8 @@ class StoreUsage:
         self._bytes = 0
         # Added since the last count began; its listing may include them or not.
         self._since: dict[Cursor, int] = {}
+        # Bytes of blocks that the last count found before their checkpoint was added.
+        self._early: dict[Cursor, int] = {}
 
     @property
     def checkpoints(self) -> int:
@@ -58,7 +60,7 @@ class StoreUsage:
         with self._changing:
             if at not in self._checkpoints:
                 self._checkpoints.add(at)
-                self._bytes += size
+                self._bytes += max(size - self._early.pop(at, 0), 0)
             self._since[at] = size
 
     def add_bytes(self, size: int) -> None:
@@ -84,6 +86,7 @@ class StoreUsage:
             self._checkpoints = checkpoints | late.keys()
             # The blocks of a checkpoint are there before its manifest is.
             lacking = sum(max(size - listed[at], 0) for at, size in late.items())
+            self._early = {at: size for at, size in listed.items() if at not in self._checkpoints}
             self._bytes = sum(info.size for info in files) + lacking
 
 

@@ -244,6 +244,14 @@ def test_a_checkpoint_made_while_files_are_counted_counts_once(
     assert (usage.checkpoints, usage.bytes) == (1, max(listed, 1) * 100)
 
 
+def test_blocks_that_were_counted_before_their_checkpoint_count_once(location: Location) -> None:
+    usage, at = StoreUsage(), Cursor(2, 1)
+    location.write(block_name(0, at), [bytes(100)])
+    usage.count(location)
+    usage.add(at, 100)
+    assert (usage.checkpoints, usage.bytes) == (1, 100)
+
+
 def bytes_in(location: Location) -> int:
     return sum(info.size for info in location.list())
 
