@@ -29,13 +29,15 @@ finally:
 
 
 def heavy_imports(*arguments: str, **env: str) -> object:
-    """Run one command that succeeds, and says nothing on standard error: what it imported that takes long."""
+    """Run one command that succeeds, and says nothing on standard error but that it takes a while: what it imported that takes long."""
     command = [sys.executable, "-c", _PRINT_IMPORTS, *arguments]
     done = subprocess.run(
         command, env={**os.environ, **env}, capture_output=True, timeout=DEADLINE_S, check=False
     )
     assert done.returncode == 0, done.stderr
-    return json.loads(done.stderr)
+    *progress, imported = done.stderr.decode().splitlines()
+    assert all(" … " in line for line in progress), progress
+    return json.loads(imported)
 
 
 def run(*arguments: object, says: str | None = None, **env: str) -> Result:
