@@ -127,8 +127,17 @@ class KafkaSink:
         except (self._kafka.KafkaException, SystemError) as error:
             # After a fatal error the client still calls _delivered, and Python makes a SystemError of the two.
             cause: Any = error.__cause__ if isinstance(error, SystemError) else error
-            raise self._failure(cause.args[0].str() if cause else str(error)) from error
+            reason = cause.args[0].str() if cause else self._fatal_reason() or str(error)
+            raise self._failure(reason) from error
         return too_large
+
+    def _fatal_reason(self) -> str | None:
+        """Of a client that has lost its exception: it refuses the next transaction with the same words."""
+        try:
+            self._producer.begin_transaction()
+        except self._kafka.KafkaException as error:
+            return str(error.args[0].str()) if error.args[0].fatal() else None
+        return None
 
     def _failure(self, reason: str) -> SinkError:
         """Give the client up: the next one sees what the topic has."""

@@ -20,7 +20,7 @@ from trilith.worker.kafka.source import KafkaSource, KafkaView
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-pytest.importorskip("confluent_kafka")
+confluent_kafka = pytest.importorskip("confluent_kafka")
 PRODUCE, FIND_COORDINATOR, INIT_PRODUCER_ID = 0, 10, 22
 TOO_LARGE, NOT_COORDINATOR, NOT_AUTHORIZED = 10, 15, 53
 
@@ -42,13 +42,34 @@ def ids(servers: str) -> list[int]:
     return [row["id"] for chunk in chunks for row in chunk.columns.to_pylist()]
 
 
-def test_a_sink_that_was_replaced_can_write_no_more() -> None:
+class Forgetful:
+    """A producer whose errors get lost on their way out of the library, as a fatal one does now and then."""
+
+    def __init__(self, producer) -> None:
+        self._producer = producer
+
+    def __getattr__(self, name: str):
+        found = getattr(self._producer, name)
+
+        def call(*arguments):
+            try:
+                return found(*arguments)
+            except (confluent_kafka.KafkaException, SystemError):
+                raise SystemError("returned NULL without setting an exception") from None
+
+        return call if name in ("flush", "commit_transaction") else found
+
+
+@pytest.mark.parametrize("loses_errors", [False, True])
+def test_a_sink_that_was_replaced_can_write_no_more(loses_errors: bool) -> None:
     with broker() as servers:
         make_topic(servers, "examples", 1)
         topic = KafkaTopic(servers, "examples")
         old = KafkaSink(topic, "joiner")
         old.append(records(0, 3), 1)
         new = KafkaSink(topic, "joiner")
+        if loses_errors:
+            old._producer = Forgetful(old._producer)
         with pytest.raises(SinkError, match="fenced by a newer instance"):
             old.append(records(3, 6), 2)
         new.append(records(3, 6), 2)
