@@ -1,4 +1,4 @@
-"""Ports that the replicas of one job share while one run takes over from another, and that nobody else gets.
+"""Ports that the replicas of one job share while one run or process takes over from another, and that nobody else gets.
 
 Linux lets any two processes listen on a port that both say so, and two jobs would then answer each other's callers. So whoever
 shares a port holds two names of this machine, which go with its process: one says that the port is shared, one by whom.
