@@ -7,7 +7,7 @@ shift
 [ $# -gt 0 ] || set -- lowest-direct highest
 cd "$(dirname "$0")/.."
 root=$PWD
-release=5e68cc3
+release=499ec90
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 uv() { "$python" -m uv --quiet "$@"; }
@@ -26,6 +26,8 @@ tests=(
 
 uv build --wheel --out-dir "$work/new" .
 rm -rf build
+# A wheel is called trilith-VERSION-TAGS.whl, and its version includes the commit.
+version=$(basename "$work"/new/*.whl | cut -d- -f2)
 mkdir "$work/release"
 if git cat-file -e "$release^{commit}" 2>/dev/null; then
     git archive "$release" | tar -x -C "$work/release"
@@ -50,9 +52,9 @@ for resolution; do
     done
     (
         cd "$work/tests"
-        # The release's --version names no commit.
-        "$venv/bin/trilith" --version | grep commit
-        "$venv/bin/ps-admin" --version | grep commit
+        # These fail if pip kept the release's wheel, which has another version.
+        "$venv/bin/trilith" --version | grep -F " $version (commit "
+        "$venv/bin/ps-admin" --version | grep -F " $version (commit "
         "$venv/bin/trilith" warm-up --quiet
         # An older Ray leaves files open.
         "$venv/bin/python" -m pytest -W default::ResourceWarning "${tests[@]}"

@@ -1,129 +1,115 @@
-"""Make the data of a release: PYTHON make.py COMMIT, with the Python of an environment in which it is installed.
+"""Write the archive of a release, using that release's code: python -m tests.released.make COMMIT.
 
-README.md says more. Only what this folder's tests use as well may change: released data is not made again.
+README.md has the full procedure. An archive that has been committed is never made again.
 """
 
 from __future__ import annotations
 
 import csv
+import getpass
 import json
 import shutil
-import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
+
+from tests.released import exchanges, jobs, loops
+from tests.released.jobs import LEARNED, RELEASES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
 
 HERE = Path(__file__).parent
-RECORDS = HERE.parents[1] / "examples" / "data" / "recipes.csv"
-# All, those that the release learned, and those it is asked of.
-RECORDED, LEARNED, ASKED = 240, 160, 12
-
-_FEATURES: list[dict[str, Any]] = [
-    {"name": "reader", "kind": "categorical", "ttl": "90d"},
-    {"name": "recipe", "kind": "categorical", "admission": {"after": 2}},
-    {"name": "diets", "kind": "multi_valued", "separator": ";", "pooling": "mean"},
-    {"name": "quick", "kind": "bucketised", "column": "minutes", "boundaries": [15, 30, 60]},
-    {"name": "minutes", "kind": "numeric"},
-    {"name": "reader_x_diet", "kind": "cross", "of": ["reader", "diets"]},
-]
-_NAMED = {"name": "device", "kind": "categorical", "keep_names": True}
-_JOB: dict[str, Any] = {
-    "source": {"format": "csv", "path": "recipes.csv"},
-    "event_time": {"column": "shown_at", "unit": "iso"},
-    "label": {"column": "cooked"},
-    "features": _FEATURES,
-    "train": {"batch_size": 16, "metrics": {"window": "1d", "group_by": ["device"]}},
-    "serve": {"listen": "127.0.0.1:8599"},
-}
-_JOBS: dict[str, dict[str, Any]] = {
-    "fm": {"model": {"kind": "fm", "dim": 4}},
-    "logistic": {"model": {"kind": "logistic"}, "features": [*_FEATURES, _NAMED], "train": {}},
-    "deepfm": {
-        "model": {"kind": "deepfm", "dim": 4, "hidden": [8]},
-        "train": {"batch_size": 16, "shards": 2},
-    },
-}
-RELEASES = {"5e68cc3": tuple(_JOBS), "146bcbb": ("fm",)}
-_MINUTE_US = 60_000_000
-_FIRST_US = 1_700_000_000_000_000
-
-_LOOP: dict[str, Any] = {
-    "job": "loop",
-    "events": {"path": "events"},
-    "join": {"labels": {"click": {"window": "10m"}}},
-    "source": {"format": "log", "path": "events/examples"},
-    "label": {"column": "click"},
-    "features": [
-        {"name": "user", "kind": "categorical"},
-        {"name": "item", "kind": "categorical"},
-    ],
-    "model": {"kind": "logistic"},
-    "store": {"url": "stores/loop"},
-}
+# The first run of a command compiles kernels, which takes minutes.
+_TIMEOUT_S = 900.0
+# Leases record the host name, so every process of the release gets this one.
+_HOST = "release-host"
+_LAUNCHER = f"""
+import socket, sys
+from importlib.metadata import entry_points
+socket.gethostname = lambda: {_HOST!r}
+del sys.argv[0]
+sys.exit(entry_points(group="console_scripts")[sys.argv[0]].load()())
+"""
 
 
-def happened(begin: int, end: int) -> dict[str, list[dict[str, Any]]]:
-    """Impressions and actions between two minutes: something is shown every minute, and every third is clicked after 5."""
-    shown = [
-        {"request_id": f"r{n}", "item": n % 7, "user": n % 5, "event_ts_us": n} for n in range(end)
-    ]
-    clicked = [
-        {**one, "action": "click", "value": 1.0, "event_ts_us": one["event_ts_us"] + 5}
-        for one in shown[::3]
-    ]
-    return {
-        stream: [
-            {**one, "event_ts_us": _FIRST_US + one["event_ts_us"] * _MINUTE_US}
-            for one in each
-            if begin <= one["event_ts_us"] < end
-        ]
-        for stream, each in (("impressions", shown), ("actions", clicked))
-    }
+def run(folder: Path, *command: object) -> str:
+    """Run a command of the release, which must succeed, and return its output."""
+    given = [sys.executable, "-c", _LAUNCHER, *map(str, command)]
+    return subprocess.check_output(given, cwd=folder, text=True, timeout=_TIMEOUT_S)
 
 
-def run(folder: Path, command: str, *arguments: object) -> str:
-    """A command of the release, which must succeed; what it prints."""
-    given = [Path(sys.executable).with_name(command), *map(str, arguments)]
-    return subprocess.run(given, cwd=folder, check=True, stdout=subprocess.PIPE, text=True).stdout
+def free_address() -> str:
+    """Return a loopback address that is not in use."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
-def while_served(folder: Path, job: str, command: str, *arguments: object) -> str:
-    """What a command prints, once it succeeds, while that job is served."""
-    program = Path(sys.executable).with_name("trilith")
-    with subprocess.Popen([program, "serve", job, "--quiet"], cwd=folder) as server:
+@contextmanager
+def served(folder: Path, job: str, *options: str) -> Iterator[Callable[[Callable[[], Any]], Any]]:
+    """Serve a job. Yield a function that retries a call until it returns a true value, and returns that value."""
+    command = [sys.executable, "-c", _LAUNCHER, "trilith", "serve", job, "--quiet", *options]
+    deadline_s = time.monotonic() + _TIMEOUT_S
+
+    def retry(call: Callable[[], Any]) -> Any:
+        while server.poll() is None and time.monotonic() < deadline_s:
+            with suppress(subprocess.CalledProcessError, ConnectionError):
+                if result := call():
+                    return result
+            time.sleep(0.5)
+        raise ChildProcessError(f"the server of {job} exited, or did not respond in time")
+
+    with subprocess.Popen(command, cwd=folder) as server:
         try:
-            while server.poll() is None:
-                try:
-                    return run(folder, command, *arguments)
-                except subprocess.CalledProcessError:
-                    time.sleep(0.5)
-            raise ChildProcessError(job)
+            yield retry
         finally:
-            server.send_signal(signal.SIGTERM)
+            server.terminate()
+            try:
+                server.wait(_TIMEOUT_S)
+            finally:
+                server.kill()
 
 
-def make_job(folder: Path, name: str) -> dict[str, Any]:
-    """A job that has learned the first records, and its store; what it says."""
-    header, *records = RECORDS.read_text().splitlines()
-    job, out = f"{name}.yaml", folder / "out.json"
-    store = {"url": f"stores/{name}", "compact_after": {"blocks": 2}}
-    (folder / job).write_text(json.dumps({"job": name, **_JOB, "store": store, **_JOBS[name]}))
-    for upto in (LEARNED // 4, LEARNED // 2, LEARNED):  # a checkpoint each
-        (folder / "recipes.csv").write_text("\n".join([header, *records[:upto]]) + "\n")
-        run(folder, "trilith", "train", job, "--quiet", "--digest", "--json", out)
-    found = json.loads(out.read_text())
-    said = {key: found[key] for key in ("examples", "rows", "digest", "auc", "log_loss")}
-    asked = ("-c", "ask.jsonl", "-t", "127.0.0.1:8599", "--json")
-    answer = json.loads(while_served(folder, job, "trilith", "predict", *asked))
-    return {**said, "probabilities": answer["probabilities"]}
+def train(folder: Path, job: str, *options: str) -> dict[str, Any]:
+    """Train a job to the end of its source, and return the JSON report."""
+    out = folder / "out.json"
+    run(folder, "trilith", "train", job, "--quiet", "--json", out, *options)
+    report: dict[str, Any] = json.loads(out.read_text())
+    out.unlink()
+    return report
+
+
+def make_store(folder: Path, name: str) -> dict[str, Any]:
+    """Train a job on the first records, and return its metrics and its scores for ask.jsonl."""
+    address, file = free_address(), f"{name}.yaml"
+    job = jobs.store_job(name, address)
+    (folder / file).write_text(json.dumps(job))
+    if name == "torch":
+        (folder / "released_ranker.py").write_text(jobs.RANKER)
+    source = folder / job["source"]["path"]
+    lines = [f"{line}\n" for line in jobs.source_lines(source.name)]
+    for upto in (LEARNED // 4, LEARNED // 2, LEARNED):  # Each run writes a checkpoint.
+        source.write_text("".join(lines[: 1 + upto]))
+        report = train(folder, file, "--digest")
+    said = {key: report[key] for key in ("examples", "rows", "digest", "auc", "log_loss")}
+    with served(folder, file) as retry:
+        predict = ("trilith", "predict", "-c", "ask.jsonl", "-t", address, "--json")
+        response = json.loads(retry(lambda: run(folder, *predict)))
+        if name == "logistic":
+            run(folder, "ps-admin", "snapshot", "create", "launch", "-t", job["store"]["url"])
+    source.write_text("".join(lines))
+    return {**said, "probabilities": response["probabilities"]}
 
 
 def make_loop(folder: Path) -> dict[str, Any]:
-    """An hour of events in a log, joined and learned as far as they can be; the latest impressions wait for their clicks."""
+    """Append an hour of events to a log, join them and train. The latest impressions still wait for clicks."""
     import pyarrow as pa
 
     from trilith.cluster.job import load_job
@@ -132,46 +118,86 @@ def make_loop(folder: Path) -> dict[str, Any]:
     from trilith.worker.joiner.process import JoinerProcess
     from trilith.worker.log.streams import LogStreams
 
-    (folder / "loop.yaml").write_text(json.dumps(_LOOP))
+    (folder / "loop.yaml").write_text(json.dumps(loops.LOOP))
     with LogStreams(folder / "events", SystemClock()) as streams:
-        for name, records in happened(0, 60).items():
+        for name, records in loops.happened(0, 60).items():
             streams.stream(name).append(pa.RecordBatch.from_pylist(records))
     stop = threading.Event()
     with open_join(load_job(folder / "loop.yaml")) as plan, JoinerProcess(plan) as joiner:
         joiner.run(stop, lambda: joiner.waiting in range(1, 15) and stop.set())
         waiting = joiner.waiting
-    out = folder / "out.json"
-    run(folder, "trilith", "train", "loop.yaml", "--quiet", "--json", out)
-    return {"examples": json.loads(out.read_text())["examples"], "waiting": waiting}
+    return {"examples": train(folder, "loop.yaml")["examples"], "waiting": waiting}
+
+
+def make_stateful_loop(folder: Path) -> dict[str, Any]:
+    """Serve an hour of traffic in a closed loop with statistics and a history, and stop with windows still open."""
+    import trilith
+
+    (folder / "loop.yaml").write_text(json.dumps(loops.STATEFUL_LOOP))
+    with trilith.Job(folder / "loop.yaml").serve() as loop:
+        loops.send_traffic(loop, 0, 30)
+        loop.wait_for(examples=19, timeout_s=_TIMEOUT_S)
+        # Let the server sync, so that the later impressions are logged with counts and histories.
+        time.sleep(5)
+        loops.send_traffic(loop, 30, 60)
+        # The last event is at minute 59, so the 10-minute windows of minutes 0 to 48 have closed.
+        examples = loop.wait_for(examples=49, timeout_s=_TIMEOUT_S).examples
+    requests = [{"user": n % loops.USERS, "item": n} for n in range(loops.ITEMS)]
+    (folder / "ask-loop.jsonl").write_text("".join(json.dumps(one) + "\n" for one in requests))
+    run(folder, "trilith", "score", "loop.yaml", "ask-loop.jsonl", "--out", "scores.csv")
+    scores = csv.DictReader((folder / "scores.csv").read_text().splitlines())
+    (folder / "scores.csv").unlink()
+    return {"examples": examples, "probabilities": [float(one["probability"]) for one in scores]}
+
+
+def record_http(folder: Path) -> None:
+    """Write the OpenAPI document and the HTTP exchanges. The server runs on a copy, so the store stays unchanged."""
+    (folder / "http.yaml").write_text(json.dumps(jobs.http_job()))
+    address = free_address()
+    with tempfile.TemporaryDirectory() as name:
+        copy = shutil.copytree(folder, Path(name) / "copy")
+        with served(copy, "http.yaml", "--http", address) as retry:
+            retry(lambda: exchanges.is_ready(address))
+            document = exchanges.exchange(address, "GET", "/openapi.json")["response"]
+            recorded = [exchanges.exchange(address, *one) for one in exchanges.REQUESTS]
+    (folder / "openapi.json").write_text(json.dumps(document, indent=1))
+    (folder / "exchanges.json").write_text(json.dumps(recorded, indent=1))
+
+
+def check_anonymous(folder: Path) -> None:
+    """Raise ValueError if a file contains a local path, the user name or the host name."""
+    names = [str(folder), str(HERE.parents[1]), sys.prefix, getpass.getuser(), socket.gethostname()]
+    # A shorter name would occur in binary data by chance.
+    private = [name.encode() for name in names if len(name) >= 4]
+    for file in filter(Path.is_file, folder.rglob("*")):
+        content = file.read_bytes()
+        if found := [name for name in private if name in content]:
+            raise ValueError(f"{file.relative_to(folder)} contains {found}; leave it out")
 
 
 def main(release: str) -> None:
     """Write RELEASE.zip beside this file."""
+    stores = RELEASES[release]
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        records = list(csv.DictReader(RECORDS.open()))[-ASKED:]
-        asked = [
-            {
-                "reader": one["reader"],
-                "recipe": one["recipe"],
-                "diets": one["diets"].split(";"),
-                "minutes": int(one["minutes"]),
-                "device": None,
-            }
-            for one in records
-        ]
-        (folder / "ask.jsonl").write_text("".join(json.dumps(one) + "\n" for one in asked))
-        said = {job: make_job(folder, job) for job in RELEASES[release]}
-        if "logistic" in said:
-            store = ("--target", "stores/logistic")
-            while_served(
-                folder, "logistic.yaml", "ps-admin", "snapshot", "create", "launch", *store
-            )
-            said["loop"] = make_loop(folder)
-        shutil.copy(RECORDS, folder)
-        (folder / "out.json").unlink()
-        shutil.rmtree(folder / "runs", ignore_errors=True)  # reports for people
+        version = run(folder, "trilith", "--version").strip()
+        # The earliest releases print no commit.
+        if "commit" in version and (release not in version or "changed" in version):
+            sys.exit(f"this Python runs {version}; install an unchanged checkout of {release}")
+        (folder / "ask.jsonl").write_text(jobs.scored_requests())
+        said = {store: make_store(folder, store) for store in stores}
+        with patch("socket.gethostname", return_value=_HOST):
+            if "stateful" in stores:
+                said["loop"] = make_stateful_loop(folder)
+                record_http(folder)
+            elif "logistic" in stores:
+                said["loop"] = make_loop(folder)
+        for unneeded in ("runs", "__pycache__"):
+            shutil.rmtree(folder / unneeded, ignore_errors=True)
+        # This file holds the address of the stopped events service, which tests must not contact.
+        (folder / "events" / ".service").unlink(missing_ok=True)
         (folder / "said.json").write_text(json.dumps(said, indent=1))
+        check_anonymous(folder)
         shutil.make_archive(str(HERE / release), "zip", folder)
 
 

@@ -1,38 +1,84 @@
-"""Files that a release wrote: stores are served and learned from as written, streams are joined and read on."""
+"""Today's code serves the stores that a release wrote, resumes training from them, and continues its closed loop."""
 
 from __future__ import annotations
 
 import json
-import shutil
 from collections import Counter
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
+import trilith
 from tests.cluster.admin.commands import run as admin
 from tests.cluster.recipes import rows, run
-from tests.released.make import LEARNED, RECORDED, RELEASES, happened
+from tests.conditions import until
+from tests.released.archives import records_of, unpacked
+from tests.released.jobs import LEARNED, RECORDED, RELEASES, REPEATED
+from tests.released.loops import ITEMS, USERS, happened, send_traffic
 from trilith.ps.clock import SystemClock
 from trilith.worker.log.streams import LogStreams
-from trilith.worker.sources.log_source import LogSource
 
+if TYPE_CHECKING:
+    from pathlib import Path
 
-def unpacked(release: str, folder: Path) -> dict[str, Any]:
-    """What the release said of its files, which are in the folder now."""
-    shutil.unpack_archive(Path(__file__).with_name(f"{release}.zip"), folder)
-    said: dict[str, Any] = json.loads((folder / "said.json").read_text())
-    return said
+# The impressions of the first 90 minutes whose click also falls within them.
+CLICKED = range(0, 85, 3)
+# The item is the second feature of the loop.
+ITEM_SLOT = 2
 
 
 def learned(folder: Path, name: str, *arguments: object) -> dict[str, Any]:
-    """What trilith train says of a job."""
+    """Run trilith train on a job, and return its JSON report."""
     out = folder / "out.json"
     result = run("train", folder / f"{name}.yaml", "--quiet", "--json", out, *arguments)
     assert result.exit_code == 0, result.output
     found: dict[str, Any] = json.loads(out.read_text())
     return found
+
+
+def scores(folder: Path, name: str, requests: str) -> list[float]:
+    """Run trilith score on a file of requests, and return the probabilities."""
+    out = folder / "scores.csv"
+    result = run("score", folder / f"{name}.yaml", folder / requests, "--out", out)
+    assert result.exit_code == 0, result.output
+    return [float(row["probability"]) for row in rows(out)]
+
+
+def item_counts(store: Path, out: Path) -> dict[int, tuple[int, int]]:
+    """Export the newest checkpoint to `out`, and return the views and clicks of each item."""
+    listed = json.loads(admin("snapshot", "list", "--target", store, "--json").stdout)
+    epoch = listed["checkpoints"][-1]["epoch"]
+    result = admin("snapshot", "export", epoch, out, "--format", "parquet", "--target", store)
+    assert result.exit_code == 0, result.output
+    return {
+        one["id"]: (one["views_1d"], one["click_1d"])
+        for one in pq.read_table(out / "statistics.parquet").to_pylist()
+        if one["slot"] == ITEM_SLOT
+    }
+
+
+def verify(store: Path) -> None:
+    """Check every file of every checkpoint in a store."""
+    result = admin("verify", "--target", store)
+    assert result.exit_code == 0, result.output
+
+
+def finish_loop(folder: Path, examples_before: int) -> None:
+    """Close all windows and train. Check that each impression of the 90 minutes gave one correctly labelled example."""
+    result = run("join", folder / "loop.yaml", "--to-end")
+    assert result.exit_code == 0, result.output
+    examples = [
+        one
+        for one in records_of(folder / "events" / "examples")
+        if one.get("tally", "not") == "not"
+    ]
+    found = Counter((one["request_id"], one["click"]) for one in examples)
+    assert found == Counter((f"r{n}", int(n in CLICKED)) for n in range(90))
+    resumed = learned(folder, "loop")
+    assert (resumed["examples_before"], resumed["examples"]) == (examples_before, 90)
+    verify(folder / "stores" / "loop")
 
 
 @pytest.mark.parametrize(
@@ -41,12 +87,11 @@ def learned(folder: Path, name: str, *arguments: object) -> dict[str, Any]:
 def test_a_released_store_is_served_as_it_was_and_goes_on(
     release: str, name: str, tmp_path: Path
 ) -> None:
+    if name == "torch":
+        pytest.importorskip("torch", reason="the extra torch is not installed")
     said = unpacked(release, tmp_path)[name]
-    out = tmp_path / "scores.csv"
-    result = run("score", tmp_path / f"{name}.yaml", tmp_path / "ask.jsonl", "--out", out)
-    assert result.exit_code == 0, result.output
-    found = [float(row["probability"]) for row in rows(out)]
-    assert found == pytest.approx(said["probabilities"], abs=1e-6)
+    verify(tmp_path / "stores" / name)
+    assert scores(tmp_path, name, "ask.jsonl") == pytest.approx(said["probabilities"], abs=1e-6)
     as_written = learned(tmp_path, name, "--max-examples", LEARNED, "--digest")
     compared = {"examples", "rows", "auc", "log_loss"}
     if release != "146bcbb":  # whose digest was another function of the same rows
@@ -55,10 +100,14 @@ def test_a_released_store_is_served_as_it_was_and_goes_on(
     gone_on = learned(tmp_path, name)
     assert (gone_on["examples_before"], gone_on["examples"]) == (LEARNED, RECORDED)
     assert gone_on["quarantined"] == 0
+    # Only the stored event IDs can identify these repeats.
+    assert gone_on["repeated"] == (REPEATED if name == "stateful" else 0)
+    verify(tmp_path / "stores" / name)
 
 
-def test_a_released_snapshot_can_be_read(tmp_path: Path) -> None:
-    unpacked("5e68cc3", tmp_path)
+@pytest.mark.parametrize("release", [one for one, names in RELEASES.items() if "logistic" in names])
+def test_a_released_snapshot_can_be_read(release: str, tmp_path: Path) -> None:
+    unpacked(release, tmp_path)
     found = admin("snapshot", "verify", "launch", "--target", tmp_path / "stores" / "logistic")
     assert (found.exit_code, "1 of 1 checkpoints" in found.output) == (0, True), found.output
 
@@ -72,12 +121,38 @@ def test_released_events_are_joined_and_learned_from_where_the_release_stopped(
     with LogStreams(tmp_path / "events", SystemClock()) as streams:
         for name, records in happened(60, 90).items():
             streams.stream(name).append(pa.RecordBatch.from_pylist(records))
-    result = run("join", tmp_path / "loop.yaml", "--to-end")
-    assert result.exit_code == 0, result.output
-    source = LogSource(tmp_path / "events" / "examples", follow=False)
-    chunks = [chunk.columns for part in source.partitions() for chunk in source.read(part, 0)]
-    found = [(one["request_id"], one["click"]) for chunk in chunks for one in chunk.to_pylist()]
-    clicked = range(0, 85, 3)
-    assert Counter(found) == Counter((f"r{n}", int(n in clicked)) for n in range(90))
-    gone_on = learned(tmp_path, "loop")
-    assert (gone_on["examples_before"], gone_on["examples"]) == (said["examples"], 90)
+    finish_loop(tmp_path, said["examples"])
+
+
+def test_the_store_of_a_released_loop_is_served_as_it_was_and_resumes(tmp_path: Path) -> None:
+    said = unpacked("499ec90", tmp_path)["loop"]
+    verify(tmp_path / "stores" / "loop")
+    found = scores(tmp_path, "loop", "ask-loop.jsonl")
+    assert found == pytest.approx(said["probabilities"], abs=1e-6)
+    resumed = learned(tmp_path, "loop")
+    assert resumed["examples_before"] == resumed["examples"] == said["examples"]
+
+
+def test_a_released_loop_with_statistics_and_histories_counts_each_event_once(
+    tmp_path: Path,
+) -> None:
+    """The release has already counted the views and clicks of the impressions that still wait in its joiner."""
+    unpacked("499ec90", tmp_path)
+    job, impressions = trilith.Job(tmp_path / "loop.yaml"), tmp_path / "events" / "impressions"
+    with job.serve() as loop:
+        send_traffic(loop, 60, 90)
+        until(lambda: len(records_of(impressions)) >= 90, "all impressions are logged")
+    finish_loop(tmp_path, loop.progress.examples)
+
+    views, clicks = (Counter(n % ITEMS for n in minutes) for minutes in (range(90), CLICKED))
+    counts = item_counts(tmp_path / "stores" / "loop", tmp_path / "export")
+    assert counts == {item: (views[item], clicks[item]) for item in range(ITEMS)}
+
+    # One more request for each user logs that user's history.
+    with job.serve() as loop:
+        send_traffic(loop, 90, 90 + USERS)
+        until(lambda: len(records_of(impressions)) >= 90 + USERS, "all impressions are logged")
+    histories = {one["user"]: one["clicked as served"] for one in records_of(impressions)[90:]}
+    assert histories == {
+        user: [n % ITEMS for n in reversed(CLICKED) if n % USERS == user] for user in range(USERS)
+    }
