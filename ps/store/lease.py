@@ -37,6 +37,7 @@ from trilith.ps.store.lease_record import (
     encode_lease,
     fencing_tokens,
     newest_lease,
+    read_lease,
 )
 from trilith.ps.store.local import LocalLocation
 from trilith.ps.store.names import LOCK, lease_name
@@ -155,6 +156,8 @@ class Lease:
         self._record = record
         self._clock = clock
         self._lock = lock
+        # The last token that advance() tried to take. Its record may exist although the store reported an error.
+        self._attempted_token = record.fencing_token
 
     def __enter__(self) -> Self:
         return self
@@ -175,7 +178,12 @@ class Lease:
         own = self.fencing_token
         newest = max(fencing_tokens(self._location), default=0)
         if newest > own:
-            raise FencedError(self._location.url, own, newest)
+            is_attempted = newest == self._attempted_token
+            record = read_lease(self._location, newest) if is_attempted else None
+            if record is None or record.holder.nonce != self._record.holder.nonce:
+                raise FencedError(self._location.url, own, newest)
+            self._record = record
+            return
         name = lease_name(own)
         try:
             found = decode_lease(self._location.read(name), name)
@@ -223,22 +231,28 @@ class Lease:
             if self._lock is not None:
                 self._lock.release()
 
-    def next(self, holder: LeaseHolder) -> Lease:
-        """The same process's lease under the next fencing token; this one must not be used again.
+    def advance(self) -> int:
+        """Take the very next fencing token, so that no other holder can have come in between, and return it.
 
-        Raises FencedError if another process has taken the lease, StoreUnavailableError; then this
-        one is still good.
+        Raises FencedError if another process has taken the lease. After StoreUnavailableError the lease is still held,
+        under the old token or the new one.
         """
         self.check()
-        lease_s = self._record.lease_us / _MICROSECONDS
-        following = _next_lease(
-            self._location, holder, self._clock, lease_s, False, 0, self._lock, "unknown"
-        )
-        self._lock = None
-        return following
+        now_us, token = self._clock.now_us(), self.fencing_token + 1
+        record = replace(self._record, fencing_token=token, taken_us=now_us, renewed_us=now_us)
+        self._attempted_token = token
+        if self._location.create(lease_name(token), encode_lease(record)):
+            self._record = record
+        self.check()
+        if self.fencing_token != token:
+            raise StoreUnavailableError(
+                f"store {self._location.url} rejected lease {token} but does not list it; try again"
+            )
+        return token
 
     def _write(self, record: LeaseRecord) -> None:
         self.check()
+        record = replace(record, fencing_token=self.fencing_token)  # check() may have advanced it
         self._location.write(lease_name(record.fencing_token), [encode_lease(record)])
         self._record = record
 
@@ -263,7 +277,6 @@ class StoreLease(Lease):
 
         Raises StoreInUseError, StoreUnavailableError, ForeignFileError.
         """
-        self._holder = holder
         self._renewing = threading.Lock()
         takeover = successor and _is_held_by_the_same_job(location, holder)
         self._newest = acquire_lease(
@@ -287,9 +300,7 @@ class StoreLease(Lease):
         Raises FencedError if another process has taken it, StoreUnavailableError.
         """
         with self._renewing:
-            # A process that looks for the job by its store reads the newest lease.
-            self._newest = self._newest.next(self._holder)
-            return self._newest.fencing_token
+            return self._newest.advance()
 
     def check(self) -> None:
         with self._renewing:
@@ -297,8 +308,6 @@ class StoreLease(Lease):
 
     def renew(self, admin: str | None = None) -> None:
         with self._renewing:
-            if admin is not None:
-                self._holder = replace(self._holder, admin=admin)
             self._newest.renew(admin)
 
     def release(self) -> None:

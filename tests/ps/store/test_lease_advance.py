@@ -1,0 +1,52 @@
+"""A holder takes the next fencing token, whatever the store does meanwhile."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.ps.store.leases import elsewhere, take
+from trilith.ps.clock import ManualClock
+from trilith.ps.errors import FencedError, StoreUnavailableError
+from trilith.ps.store.lease_record import read_leases
+from trilith.ps.store.opening import open_location
+
+
+@pytest.fixture
+def store(tmp_path):
+    return open_location(str(tmp_path))
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_store_error_does_not_cost_the_lease(store, monkeypatch, is_written):
+    clock, create = ManualClock(), store.create
+
+    def time_out(name, data):
+        if is_written:
+            create(name, data)
+        raise StoreUnavailableError("timed out")
+
+    with take(store, clock) as lease:
+        with monkeypatch.context() as patch, pytest.raises(StoreUnavailableError):  # noqa: PT012
+            patch.setattr(store, "create", time_out)
+            lease.advance()
+        clock.advance_s(20.0)
+        lease.renew()
+        newest = read_leases(store)[-1]
+        assert (newest.fencing_token, newest.renewed_us) == (1 + is_written, clock.now_us())
+        assert lease.advance() == 2 + is_written
+
+
+def test_a_holder_cannot_advance_past_a_successor_that_has_come_and_gone(store, monkeypatch):
+    clock, create = ManualClock(), store.create
+
+    def be_overtaken(name, data):
+        monkeypatch.undo()
+        take(store, clock, elsewhere(), takeover=True).release()
+        return create(name, data)
+
+    with take(store, clock) as lease:
+        monkeypatch.setattr(store, "create", be_overtaken)
+        with pytest.raises(FencedError):
+            lease.advance()
+        with pytest.raises(FencedError):
+            lease.check()
