@@ -1,0 +1,13 @@
+#!/usr/bin/env bash
+# constraints.sh PYTHON: writes constraints.txt, with the newest versions that pyproject.toml allows. PYTHON has uv.
+set -euo pipefail
+python=$1
+cd "$(dirname "$0")/.."
+# The Makefile installs PyTorch's CPU build first and by itself. Its GPU packages are left out here, and so is its version.
+pins=$(
+    printf '%s\n' uv setuptools pandas |
+        "$python" -m uv pip compile --quiet --no-header --no-annotate --python "$python" \
+            --extra dev --extra torch --no-emit-package torch pyproject.toml - |
+        grep -Ev '^(nvidia-|cuda-|triton==)'
+)
+printf '%s\n' "# The versions of the development environment. Do not edit: make constraints writes this file." "$pins" >constraints.txt
