@@ -91,6 +91,10 @@ class Shard:
         """Per partition, the first offset not applied yet."""
         return dict(self._progress.positions)
 
+    def owners(self) -> dict[str, int]:
+        """Return the generation of each partition's owner."""
+        return dict(self._progress.owners)
+
     def push(self, push: Push) -> PushReceipt:
         """Apply one batch's gradients, unless their position was applied before.
 

@@ -35,6 +35,8 @@ _ROW_BYTES, _FLOAT_BYTES = 76, 4
 _ALL_ROWS = 1 << 62
 # While a longer call has the shard, glance() returns how it stood before.
 _GLANCE_S = 0.02
+# Among the owners of partitions, the generation of the latest rollback. So it reaches standbys with the rollback's block.
+_ROLLBACK = "@rollback"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +46,7 @@ class ShardGlance:
     cursor: Cursor
     positions: Positions
     status: ShardStatus
+    rolled_back_at: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +85,8 @@ class ConcurrentShard:
         self._is_leading = False
         # What it learned since its last block is in no other copy.
         self._has_led = False
+        # The highest epoch number that the current coordinator has used. The shard's own can be higher.
+        self._requested_epoch = 0
         # Of the epoch that was cut last: the rows alive then, and its block until it is handed on.
         self._cut_rows: dict[str, int] = {}
         self._gathered: Block | None = None
@@ -200,11 +205,14 @@ class ConcurrentShard:
             self._finish()
             with self._lock:
                 self._must_lead("an epoch")
-                if epoch is None or epoch > self._shard.cursor.epoch:
-                    self._cut_rows = _rows(self._shard)
-                    self._shard.begin_seal(sealed_us, epoch)  # 1
-                    if gather_rows:
-                        self._gathered = self._shard.gather(gather_rows)
+                if epoch is not None and epoch <= self._requested_epoch:
+                    return
+                self._cut_rows = _rows(self._shard)
+                number = max(epoch or 0, self._shard.cursor.epoch + 1)
+                self._shard.begin_seal(sealed_us, number)  # 1
+                self._requested_epoch = epoch or self._requested_epoch
+                if gather_rows:
+                    self._gathered = self._shard.gather(gather_rows)
 
     def seal(self, epoch: int | None, sealed_us: int) -> Cursor:
         """End the current epoch as this one (None: the next), with turns of others between:
@@ -214,8 +222,9 @@ class ConcurrentShard:
         3. hold it for the store
         4. hand it to readers: whatever they have can be saved
 
-        Where it was sealed already, or a later one: no effect. An epoch that an error left behind is
-        finished first. The newest cursor sealed. Raises NotLeadingError.
+        A repeated or late request has no effect. If the shard has used the number by itself (ps.server.unattended), it takes
+        the next one, because the caller needs all that was pushed until now. An epoch that an error left behind is
+        finished first. Returns the newest sealed cursor. Raises NotLeadingError.
         """
         self.cut(epoch, sealed_us, self._first_turn_rows)
         with self._sealing:
@@ -241,6 +250,7 @@ class ConcurrentShard:
             self._finish()
             with self._lock:
                 at = self._shard.cursor
+                self._requested_epoch = epoch
                 if self._is_leading and at.generation == generation:
                     return
                 self._must_rise_to(generation)
@@ -287,7 +297,8 @@ class ConcurrentShard:
                 self._must_rise_to(generation)
                 restored.mark_changed(changed, present=present)
                 # Who owns the stream is nothing that was learned, and stays as it is.
-                restored.fence(present.standing().owners)
+                restored.fence({**present.owners(), _ROLLBACK: generation})
+                self._requested_epoch = epoch
                 epoch = max(epoch, present.cursor.epoch)
                 restored.promote(generation, epoch=epoch, follows=self.uncommitted.end)
                 self._shard = restored
@@ -379,4 +390,5 @@ def _glance(shard: Shard) -> ShardGlance:
             pushes_applied=stats.pushes_applied,
             pushes_repeated=stats.pushes_repeated,
         ),
+        shard.owners().get(_ROLLBACK, 0),
     )

@@ -26,7 +26,8 @@ class ShardServerStatus:
     process: drawn anew whenever the process starts. address: of its data service. shard, shards: what
     it holds, of how many; None while it holds nothing. cursor: its newest epoch; where it has just begun
     to lead, that from which it numbers on, at its own generation. status: as an operator sees it.
-    fingerprint: of its code. last_error: why a standby cannot follow just now.
+    fingerprint: of its code. last_error: why a standby cannot follow just now. rolled_back_at: the generation of the
+    latest rollback that its state has been through; 0: none.
     """
 
     process: str
@@ -41,6 +42,7 @@ class ShardServerStatus:
     positions: Positions = field(default_factory=dict)
     status: ShardStatus | None = None
     last_error: str | None = None
+    rolled_back_at: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,8 +123,8 @@ class ShardPort(Protocol):
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
         """End the current epoch as this one, and hand its block to all who follow.
 
-        Where this epoch has been sealed already, or a later one: no effect. Returns the newest cursor
-        sealed. Pushes go on while rows are gathered. Raises NotLeadingError.
+        If this coordinator has requested this epoch or a later one before: no effect. If the shard has used the
+        number by itself, the epoch gets the next one. Returns the newest sealed cursor. Pushes go on while rows are gathered. Raises NotLeadingError.
         """
         ...
 

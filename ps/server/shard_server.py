@@ -104,6 +104,7 @@ class ShardServer(ShardAccess):
             positions={} if glance is None else glance.positions,
             status=None if glance is None else glance.status,
             last_error=None if following is None else following.last_error,
+            rolled_back_at=0 if glance is None else glance.rolled_back_at,
         )
 
     def restore(

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.ps.server.servers import World, caught_up, push
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+pytestmark = pytest.mark.system
 
 AFTER_S = 2.0
 
@@ -28,10 +32,9 @@ def test_epochs_go_on_while_nobody_asks_for_them(tmp_path: Path) -> None:
         assert (alone.epoch, alone.generation) == (at.epoch + 1, at.generation)
         at = alone
     caught_up(standby, at)
-    # Numbers below are none of the shard's any more; the answer says where it stands.
-    assert world.seal(leader) == at
-    world.epoch = at.epoch
+    # The coordinator requests a number that the shard has used. The last push must be sealed nevertheless.
     push(leader, 1, 2)
+    assert world.epoch + 1 < at.epoch
     assert world.seal(leader).epoch == at.epoch + 1
     world.save(leader)
     assert world.restored().digest() == leader.digest()
