@@ -98,7 +98,8 @@ class AssignedStream:
         self._left_behind: Learner | None = None
         if before is not None:
             doubts, self._left_behind = before._doubts, before._left_behind  # noqa: SLF001
-            names = set(self._names())
+            # With other ranges to skip, the same spans hold other examples.
+            names = set(self._names() if before.assignment.skips == assignment.skips else ())
             self._doubts = {
                 spans: outcome
                 for spans, outcome in doubts.items()

@@ -76,6 +76,8 @@ class CheckpointStore:
         self._newest: Manifest | None = None
         self._error: str | None = None
         self._failures_in_a_row = 0
+        # Whether the last commit failed. Its manifest may be the newest in the store nevertheless.
+        self.is_in_doubt = False
         # Since when it is waited for, by each who does.
         self._waits: list[float] = []
         self._lease = StoreLease(
@@ -149,7 +151,7 @@ class CheckpointStore:
             clock=self._clock,
             restored=manifest,
         )
-        # A leader that is adopted writes at its own generation, which is not below where the store
+        # An adopted leader may save blocks of its earlier generation, which is not below where the store
         # has its shard.
         since = [self.term, *(chain.cursor.generation for chain in chains)]
         self._upkeep = Upkeep(
@@ -189,8 +191,9 @@ class CheckpointStore:
             manifest = self._writer.commit(written)
         except StoreError as error:
             self.note_failure(str(error))
+            self.is_in_doubt = True
             raise
-        self._failures_in_a_row, self._error = 0, None
+        self._failures_in_a_row, self._error, self.is_in_doubt = 0, None, False
         self._newest = manifest
         self._upkeep.note(manifest)
         return manifest

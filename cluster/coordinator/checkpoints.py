@@ -133,12 +133,12 @@ class Checkpoints:
         """
         with self.alone(asked), self._store.attempt():
             saved = self._saved(whole=whole, asked=asked)
-            heads = saved.heads()
-            if not heads:
+            if not saved.heads() and not self._store.is_in_doubt:
                 return None
             counted = self._counted_in(saved)
             if not is_wanted():
                 return None
+            self._drop_replaced(saved, whole=whole)
             return self._commit(saved, counted, self._job.ownership.skips)  # 4
 
     def commit_all(
@@ -156,6 +156,7 @@ class Checkpoints:
         with self.alone(asked):
             saved, job = self._saved(whole=True, asked=asked), self._job
             worker = self._counted_in(saved) if worker is None else worker
+            self._drop_replaced(saved, whole=True)
             return self._commit(saved, worker, job.ownership.skips if skips is None else skips)
 
     def commit_chains(self) -> Manifest:
@@ -288,13 +289,20 @@ class Checkpoints:
         self._handle(answers.errors)
         if whole:
             answers.raise_first()
-        for shard, block in answers.results.items():
-            # Whoever has been replaced meanwhile may have learned what its successor has not.
-            if job.leaders.of(shard) is saved.led[shard]:
-                saved.blocks[shard] = block
-                self._rows[shard] = block.rows
-            elif whole:
-                raise ShardUnavailableError(f"shard {shard}", "it is being replaced")
+        saved.blocks = dict(answers.results)
+        self._drop_replaced(saved, whole=whole)
+        self._rows |= {shard: block.rows for shard, block in saved.blocks.items()}
+
+    def _drop_replaced(self, saved: _Saved, *, whole: bool) -> None:
+        """Leave out the blocks of leaders that were replaced: their successors could not continue from them.
+
+        A leader can still be replaced while the manifest is written. Its successor is then restored from the store.
+        """
+        for shard in list(saved.blocks):
+            if self._job.leaders.of(shard) is not saved.led[shard]:
+                if whole:
+                    raise ShardUnavailableError(f"shard {shard}", "it is being replaced")
+                del saved.blocks[shard]
 
     def _handle(self, errors: Mapping[int, PsError]) -> None:
         """Restore, suspect or report the shards whose leaders failed. Raises StaleTermError."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.barrier import standstill
 from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
 from trilith.cluster.coordinator.checkpoints import Checkpoints
 from trilith.cluster.coordinator.compatibility import Compatibility
@@ -13,6 +12,7 @@ from trilith.cluster.coordinator.fanout import Fanout
 from trilith.cluster.coordinator.heartbeats import Heartbeats
 from trilith.cluster.coordinator.history import HistorySwitch
 from trilith.cluster.coordinator.job import Barrier, EpochSequence, Job
+from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.leaders import Leaders
 from trilith.cluster.coordinator.leadership import Leadership
 from trilith.cluster.coordinator.members import Members
@@ -26,13 +26,7 @@ from trilith.cluster.coordinator.stream_state import begun_afresh, state_in, une
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.cluster.coordinator.under_way import Operations
-from trilith.ps.errors import (
-    BlockGapError,
-    JobBusyError,
-    NotLeadingError,
-    PsError,
-    ShardUnavailableError,
-)
+from trilith.ps.errors import JobBusyError, StoreError
 from trilith.ps.fingerprint import code_fingerprint
 from trilith.ps.priority import run_behind_training
 from trilith.ps.store.resume import ResumeSpec
@@ -53,11 +47,6 @@ if TYPE_CHECKING:
 
 # Barriers are numbered on from here by each coordinator: terms only rise.
 _BARRIERS_PER_TERM = 1 << 32
-# What the end of a job waits for workers to come to rest, and for threads to end.
-_STANDSTILL_S = 20.0
-# A shard that is lost while the job ends is waited for, so often; then it stays where the store has it.
-_LAST_ATTEMPTS = 20
-_LAST_PAUSE_S = 0.2
 _JOIN_S = 5.0
 # A resharding before may have left more shards than the job was begun with.
 _ROOM_S = 600.0
@@ -134,7 +123,7 @@ class Coordinator:
                 fleet,
                 members,
                 self._partitions,
-                store.draw,
+                store,
                 clock,
                 compatibility.allows_worker,
             ),
@@ -145,6 +134,8 @@ class Coordinator:
             clock=clock,
             say=say,
             specs=recovery.specs,
+            stopped=threading.Event(),
+            woken=threading.Event(),
         )
         self.models = ModelChoice(self.job)
         self.leadership = Leadership(self.job)
@@ -158,7 +149,6 @@ class Coordinator:
         self.operations = Operations(clock, say)
         self._is_new, self._is_successor = recovery.is_new, successor
         self._heartbeats = Heartbeats(self.job, self.supervisor, self.checkpoints, self.models)
-        self._ended_finished = False
         self._threads: list[threading.Thread] = []
         self._closing = threading.Lock()
         store.begin(recovery.specs, recovery.chains, recovery.manifest)
@@ -179,6 +169,9 @@ class Coordinator:
             self._close()
             raise
         self._training = TrainingState(self.job)
+        self._last = LastCheckpoint(
+            self.job, self.checkpoints, self._training, self._heartbeats.end
+        )
         self.schedule = Schedule(self.job, self.checkpoints, self._training.is_worth_saving)
         self._switch = (
             None
@@ -254,8 +247,8 @@ class Coordinator:
 
     @property
     def is_finished(self) -> bool:
-        """Whether every partition has been read to its end, by those who own them now."""
-        return self._ended_finished if self.job.stopped.is_set() else self._training.is_finished
+        """Whether the shards hold the whole stream. Once the job has stopped: whether its last checkpoint does."""
+        return self._last.holds_all if self.job.stopped.is_set() else self._training.is_finished
 
     @property
     def history(self) -> HistoryProgress | None:
@@ -273,44 +266,37 @@ class Coordinator:
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
         return self._heartbeats.of_replica(heartbeat)
 
-    def stop(self) -> Manifest | None:
-        """End the job in order; the checkpoint it leaves. Again: no effect.
+    def stop(self, *, to_end: bool = False) -> Manifest | None:
+        """End the job in order, and return its last checkpoint. A second call has no effect.
 
-        1. bring the workers to a standstill, so that all shards stand at one position
-        2. seal, save and commit
-        3. tell workers and replicas to end
-        4. stop, and give up the store
+        1. commit the last checkpoint (see LastCheckpoint)
+        2. tell workers and replicas to end
+        3. stop, and release the store
 
-        A shard that is lost meanwhile is waited for, and 1 and 2 are done again. Where workers do not
-        come to rest in time, or it does not come back, what there is is saved. Raises StoreError where
-        it could not be saved; it is stopped nevertheless. Where too much of the stream was of no use,
-        nothing more is saved: once that is mended, the records are read again.
+        If too much of the stream was unusable, nothing more is saved, so that the records are read again after the fix.
+
+        to_end: the job stops because it was seen to be finished, so the checkpoint must hold the whole stream.
+        Raises StoreError if it does not, or if the checkpoint cannot be saved. The job stops nevertheless.
         """
         job = self.job
         if self._heartbeats.ending or job.stopped.is_set():
             self._close()
             return job.store.newest
-        self._ended_finished = self.is_finished
         try:
             if self._training.is_in_vain:
                 return job.store.newest
-            try:
-                with self.operations.last("stop") as asked:
-                    for _ in range(_LAST_ATTEMPTS):
-                        with standstill(job, "stopping", _STANDSTILL_S, asked):  # 1
-                            if self._commit_last(whole=True):
-                                # Before they are let go: nothing is learned any more.
-                                self._heartbeats.ending = True
-                                break
-                    else:
-                        self._commit_last(whole=False)
-            except JobBusyError as error:
-                job.say(f"{error}; saving what there is")
-                self._commit_last(whole=False)
+            with self.operations.last("stop") as asked:
+                self._last.commit(asked, to_end=to_end)  # 1
         finally:
-            self._heartbeats.ending = True  # 3
+            self._heartbeats.end()  # 2
             job.fleet.nudge()
-            self._close()  # 4
+            self._close()  # 3
+        if to_end and not self._last.holds_all:
+            why = job.replaced or "a shard or a worker failed while the job was ending"
+            raise StoreError(
+                f"the last checkpoint may lack the end of the stream: {why}. Run the same command again "
+                "to train on the rest"
+            )
         return job.store.newest
 
     def abandon(self, join_s: float = _JOIN_S) -> None:
@@ -360,24 +346,6 @@ class Coordinator:
         for shard in range(job.shards):
             self.leadership.ensure(shard, may_keep=False)
         self.leadership.look_again()
-
-    def _commit_last(self, *, whole: bool) -> bool:
-        """Make the last checkpoint; False where (whole) a shard that was just lost had no part in it."""
-        try:
-            if self.plan.store is None:
-                self.checkpoints.seal()
-            elif self.checkpoints.commit(whole=whole) is None:  # 2
-                self.checkpoints.commit_counted()
-        except (ShardUnavailableError, NotLeadingError, BlockGapError):
-            if not whole:
-                raise
-            self.job.woken.set()
-            self.job.stopped.wait(_LAST_PAUSE_S)
-            return False
-        except PsError as error:
-            if not self.job.stop_if_replaced(error):
-                raise
-        return True
 
     def _end_threads(self, join_s: float = _JOIN_S) -> None:
         self.job.stopped.set()

@@ -67,7 +67,13 @@ def _stands(one: Candidate, shard: int, shards: int, saved: Cursor) -> bool:
         (status.shard, status.shards) == (shard, shards)
         and status.cursor is not None
         and _age(status.cursor) >= _age(saved)
+        and not has_uncommitted_rollback(status, saved)
     )
+
+
+def has_uncommitted_rollback(status: ShardServerStatus, saved: Cursor) -> bool:
+    """Return whether a process holds the result of a rollback that the store does not have."""
+    return status.rolled_back_at > saved.generation
 
 
 def _age(cursor: Cursor | None) -> tuple[int, int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
@@ -133,7 +134,8 @@ class Fanout:
 
     def submit(self, do: Callable[[], object]) -> None:
         """Have something done that says itself how it went."""
-        self._pool.submit(do)
+        with suppress(RuntimeError):  # the pool is closed, because the coordinator has stopped
+            self._pool.submit(do)
 
     def close(self) -> None:
         """Begin nothing more; does not wait for what hangs."""

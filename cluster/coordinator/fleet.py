@@ -68,6 +68,10 @@ class Fleet(Protocol):
         """End the processes of seats beyond so many shards."""
         ...
 
+    def let_go(self) -> None:
+        """Stop restarting processes, because the job ends."""
+        ...
+
     def worker_process(self, worker: int) -> str | None:
         """WorkerHeartbeat.process of the worker that is up; None while it is down or starting."""
         ...

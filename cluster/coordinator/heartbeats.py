@@ -35,11 +35,18 @@ class Heartbeats:
         self._checkpoints = checkpoints
         self._models = models
 
+    def end(self) -> None:
+        """Tell all workers and replicas to end, in the response to their next heartbeat."""
+        self._job.fleet.let_go()
+        self.ending = True
+
     def of_worker(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
         """Raises JobBusyError once another coordinator has taken over."""
         job = self._job
         self._check_in_charge()
-        if not job.compatibility.admits(f"worker {heartbeat.worker}", heartbeat):
+        # A process that was replaced may still run. Its heartbeat must not hide that of its successor.
+        is_current = job.fleet.worker_process(heartbeat.worker) in (None, heartbeat.process)
+        if not is_current or not job.compatibility.admits(f"worker {heartbeat.worker}", heartbeat):
             return DesiredWorkerState(job.leaders.routing_table, stop=self.ending)
         before = job.members.worker(heartbeat.worker)
         job.members.note(heartbeat)
@@ -47,12 +54,15 @@ class Heartbeats:
             self._supervisor.suspect(s for s in heartbeat.suspects if job.leaders.of(s) is not None)
         if before is None or before.process != heartbeat.process:
             job.woken.set()
+        # The order matters: a rollback revokes assignments before it publishes its leaders. Otherwise a worker could get
+        # the new leaders with its old assignment, which lacks the ranges to skip.
+        routing_table = job.leaders.routing_table
         assignment = job.ownership.of(heartbeat.worker, heartbeat.process)
         if assignment is not None and assignment.generation == heartbeat.generation:
             # It has taken the state up, which may be large.
             assignment = replace(assignment, state=None)
         return DesiredWorkerState(
-            job.leaders.routing_table,
+            routing_table,
             assignment=assignment,
             barrier=job.barrier.number,
             state_request=self._checkpoints.state_request,

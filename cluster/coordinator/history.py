@@ -110,8 +110,7 @@ class HistorySwitch:
                 return False
             if not self._is_saved():
                 return False
-            generation, state = job.store.draw(), job.members.merged()
-            job.ownership.renew(generation, job.ownership.skips, state, stage="live")  # 5
+            job.ownership.revoke(job.ownership.skips, job.members.merged(), stage="live")  # 5
         except (PsError, SourceError) as error:
             is_replaced = isinstance(error, PsError) and job.stop_if_replaced(error)
             if not is_replaced and str(error) != self._told:
@@ -120,7 +119,7 @@ class HistorySwitch:
             return False
         finally:
             self._operating.release()
-        job.fleet.nudge()
+        job.woken.set()
         job.say("history has been learned; going on with the live stream")
         return True
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.ps.errors import FencedError, PsError, StaleTermError
@@ -123,10 +123,10 @@ class Job:
     clock: Clock
     say: Callable[[str], None]
     specs: tuple[ShardSpec, ...]
+    stopped: threading.Event
+    woken: threading.Event
     is_publishing_paused: bool = False
     hold: Hold | None = None
-    stopped: threading.Event = field(default_factory=threading.Event)
-    woken: threading.Event = field(default_factory=threading.Event)
     replaced: PsError | None = None
 
     @property

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.election import Candidate, elect
+from trilith.cluster.coordinator.election import Candidate, elect, has_uncommitted_rollback
 from trilith.cluster.coordinator.job import without_worker_state
 from trilith.cluster.coordinator.leaders import ShardLeader, occupants
 from trilith.cluster.coordinator.under_way import NOBODY
@@ -69,7 +69,8 @@ class Leadership:
                 self._wanted[shard] = self._wanted[shard] and may_keep
                 return
             self._wanted[shard] = may_keep
-        self._pool.submit(self._until_led, shard, avoid)
+        with suppress(RuntimeError):  # the pool is closed, because the coordinator has stopped
+            self._pool.submit(self._until_led, shard, avoid)
 
     def is_at(self, shard: int) -> bool:
         """Whether a leader is being looked for."""
@@ -163,7 +164,7 @@ class Leadership:
     def _until_led(self, shard: int, avoid: str | None) -> None:
         job, retry_s = self._job, _FIRST_RETRY_S
         try:
-            while not job.stopped.is_set() and shard < job.shards:
+            while not job.stopped.is_set():
                 seen = self._changes
                 if self._attempt(shard, avoid):
                     return
@@ -182,7 +183,7 @@ class Leadership:
         job = self._job
         with self._changed:
             self._changed.wait_for(lambda: not self._suspended or job.stopped.is_set())
-            if job.stopped.is_set():
+            if job.stopped.is_set() or shard >= job.shards:  # resharding may have removed it
                 return True
             self._busy += 1
         try:
@@ -210,7 +211,7 @@ class Leadership:
         1. let nobody be sent any more to the one before
         2. choose among the processes that answer
         3. restore the shard there, where what is there will not do
-        4. draw a generation; one that leads already keeps its own
+        4. draw a generation, also for one that leads already: replicas may have followed a later leader since
         5. have it lead, epochs numbered on after any there has been
         6. publish it in the routing table
 
@@ -227,12 +228,11 @@ class Leadership:
         if choice.how == "restore":
             if before is not None and before.is_up:
                 _step_down(before, job.term)
-            status = self.restore(seat, job.specs[shard], job.shards, job.store.latest())  # 3
-        else:
-            status = choice.candidate.status
-        kept = status.cursor.generation if choice.how == "adopt" and status.cursor else None
-        generation = kept or job.store.draw()  # 4
+            self.restore(seat, job.specs[shard], job.shards, job.store.latest())  # 3
+        generation = job.store.draw()  # 4
         status = seat.port.lead(job.term, generation, epoch=job.epochs.newest)  # 5
+        if has_uncommitted_rollback(status, self.saved(shard)):  # a command that arrived late
+            raise SpecError(f"{seat.name} has carried out a rollback that was abandoned")
         leader = Leader(shard, status.address, generation)
         job.leaders.put(shard, ShardLeader(leader, seat, status.process))  # 6
         job.fleet.nudge()

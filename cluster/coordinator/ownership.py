@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.fleet import Fleet
     from trilith.cluster.coordinator.members import Members
+    from trilith.cluster.coordinator.store import JobStore
     from trilith.ps.clock import Clock
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions, Stage
@@ -127,7 +128,7 @@ class Partitions:
 class Ownership:
     """Deals partitions out to the workers that are up. Orders may be read by any thread.
 
-    draw: a generation above any before. is_fit: whether a worker's process may be given any.
+    store: draws the generations. is_fit: whether a worker's process may be given any.
     """
 
     def __init__(
@@ -135,14 +136,14 @@ class Ownership:
         fleet: Fleet,
         members: Members,
         partitions: Partitions,
-        draw: Callable[[], int],
+        store: JobStore,
         clock: Clock,
         is_fit: Callable[[int], bool],
     ) -> None:
         self._fleet = fleet
         self._members = members
         self._partitions = partitions
-        self._draw = draw
+        self._store = store
         self._clock = clock
         self._is_fit = is_fit
         # Taken in this order. Listing what there is to read may take its time.
@@ -202,19 +203,14 @@ class Ownership:
         with self._changing:
             return self._deal(self.live())
 
-    def renew(
-        self,
-        generation: int,
-        skips: Skips,
-        state: WorkerState | None,
-        *,
-        stage: Stage | None = None,
+    def revoke(
+        self, skips: Skips, state: WorkerState | None, *, stage: Stage | None = None
     ) -> None:
-        """Give every partition out again at a new generation, with what is left out from now on.
+        """End all assignments. The next review() assigns every partition again, at a new generation.
 
-        What was counted before has no part in the job's state any more, which is `state`. stage: to go on with, of a
-        job that has stages; None: the present one. Raises SourceError where its partitions cannot be listed; then all
-        is as it was.
+        skips: the ranges to skip from now on. state: replaces all that workers have counted.
+        stage: the stage to continue with, if the job has stages; None: the current one.
+        Raises SourceError if the stage's partitions cannot be listed; then nothing has changed.
         """
         is_other = stage is not None and self._partitions.stage not in (None, stage)
         with self._listing if is_other else nullcontext(), self._changing:
@@ -222,16 +218,8 @@ class Ownership:
                 self._known = tuple(sorted(self._partitions.names_in(stage, self._in_use)))
                 self._looked_s = self._clock.monotonic_s()
             self.skips = dict(skips)
-            self._members.reset(state, generation)
-            before = {w: owner.assignment.partitions for w, owner in self._owners.items()}
-            live = self.live()
-            wanted = assign(self._known, live, before)
-            self._owners = {
-                worker: _Owner(
-                    live[worker], self._assignment(generation, own, state, is_fresh=True)
-                )
-                for worker, own in wanted.items()
-            }
+            self._members.reset(state, self._store.generation + 1)
+            self._owners = {}
             if is_other:
                 # Last: those who had finished one stage must never look as if they had finished the other.
                 self._partitions.stage, self._partitions.uneven = stage, frozenset()
@@ -265,7 +253,7 @@ class Ownership:
             return []
         kept = {worker: self._owners[worker] for worker in wanted if worker not in changed}
         if changed:
-            generation, state = self._draw(), self._members.merged()
+            generation, state = self._store.draw(), self._members.merged()
             for worker in changed:
                 given = self._assignment(
                     generation, wanted[worker], state, is_fresh=worker not in before

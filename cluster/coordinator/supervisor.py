@@ -151,7 +151,7 @@ class Supervisor:
             self._leadership.ensure(shard, avoid=led.process)
 
     def _silent(self, suspected: Mapping[int, ShardLeader]) -> list[int]:
-        """The shards whose leaders do not say of themselves that they lead."""
+        """Return the shards whose leaders do not confirm that they lead as the routing table says."""
         if not suspected:
             return []
         has_standbys = all(len(self._job.fleet.seats(shard)) > 1 for shard in suspected)
@@ -167,6 +167,7 @@ class Supervisor:
             if (status := said.results.get(shard)) is None
             or (status.process, status.role) != (led.process, "leading")
             or (status.shard, status.shards) != (shard, self._job.shards)
+            or (status.cursor and status.cursor.generation) != led.leader.generation
         ]
 
     def _review_retiring(self) -> None:

@@ -9,6 +9,7 @@ from trilith.worker.errors import UnusableDataError
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.job import Job
+    from trilith.ps.routing_table import RoutingTable
     from trilith.worker.heartbeat import WorkerHeartbeat
 
 # A stream that begins with records of no use is given that long to prove itself before it is saved.
@@ -25,14 +26,23 @@ class TrainingState:
     @property
     def is_finished(self) -> bool:
         """Whether the stream has ended: after history comes the live stream."""
-        return not self._job.ownership.is_in_history and self.has_read_all
+        return self.finished_version is not None
+
+    @property
+    def finished_version(self) -> tuple[int, int] | None:
+        """The version of the routing table whose leaders hold the whole stream; None if the stream has not ended."""
+        routing = self._job.leaders.routing_table
+        has_ended = not self._job.ownership.is_in_history and self._has_read_into(routing)
+        return routing.version if has_ended else None
 
     @property
     def has_read_all(self) -> bool:
-        """Whether every partition has been read to its end, by those who own them now, into those who lead now."""
+        """Whether the current owners have read every partition to its end, into the current leaders."""
+        return self._has_read_into(self._job.leaders.routing_table)
+
+    def _has_read_into(self, routing: RoutingTable) -> bool:
         job = self._job
         owned, live = job.ownership.owned(), job.ownership.live()
-        routing = job.leaders.routing_table
         if not routing.is_whole or not (owned or job.ownership.is_empty):
             return False
         for worker in set(owned.values()):

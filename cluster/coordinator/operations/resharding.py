@@ -18,7 +18,7 @@ from trilith.cluster.coordinator.reports import ReshardReport
 from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.ps.block.block import Cursor
 from trilith.ps.buckets import MAX_SHARDS
-from trilith.ps.errors import PsError, ShardUnavailableError, SpecError
+from trilith.ps.errors import ShardUnavailableError, SpecError
 from trilith.ps.routing_table import Leader
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.job import Job
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.ps.shard_spec import ShardSpec
-    from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.manifest import Manifest, ShardChain
 
 # Machines may have to be started for the new shards.
 _ROOM_S = 600.0
@@ -55,13 +55,12 @@ def reshard(
     4. write bases of the new shards to the store, under a generation that nothing else is written at
     5. restore each of them: in a process that does not lead, where there is one
     6. have them lead at the next generation
-    7. publish them in one step: from now on the job goes on with them
-    8. commit, from when on the store restores them
+    7. commit their bases: from now on the store restores them
+    8. publish them in one step: from now on the job goes on with them
     9. let the workers go on, and end what nobody needs once replicas have changed over
 
-    A crash or an error before 7 leaves the shards there were; those whose process had to make room are
-    restored from 3. So does a crash before 8, with what was published forgotten; an error at 8 is told,
-    and the next checkpoint makes up for it. It can be cancelled before 4; then its places are given back.
+    The commit in 7 decides. A crash or an error before it leaves the shards there were; those whose process had to make
+    room are restored from 3. It can be cancelled before 4; then its places are given back.
 
     turn: entered for all but 1. Raises SpecError, JobBusyError, StoreError, ShardUnavailableError,
     OperationCancelledError.
@@ -106,32 +105,38 @@ def _reshard(coordinator: Coordinator, shards: int, asked: Waiting) -> ReshardRe
             seats = _restored(coordinator, specs, replace(present, shards=chains), asked)  # 5
             generation = job.store.draw()
             led = _lead(job, seats, generation, asked)  # 6
+            committed = _commit(coordinator, store, chains)  # 7
         except BaseException:
             # Whoever made room for a new shard does not lead an old one any more.
             coordinator.supervisor.suspect(range(before))
             job.fleet.retire(before)
             raise
-        store.begin_chains(chains)
         coordinator.checkpoints.forget_rows()
         job.specs = specs
-        job.leaders.replace(led)  # 7
+        job.leaders.replace(led)  # 8
         job.fleet.nudge()
-        try:
-            rows = coordinator.checkpoints.commit_all().rows  # 8
-        except PsError as error:
-            if job.stop_if_replaced(error):
-                raise
-            job.say(f"resharding: the new shards are not saved yet: {error}")
-            rows = present.rows
     return ReshardReport(
         dry_run=False,
         shards_before=before,
         shards_after=shards,
         epoch=job.epochs.newest,
         generation=generation,
-        rows=sum(rows.values()),
+        rows=sum(committed.rows.values()),
         seconds=job.clock.monotonic_s() - began_s,
     )
+
+
+def _commit(
+    coordinator: Coordinator, store: CheckpointStore, chains: Sequence[ShardChain]
+) -> Manifest:
+    """Make a checkpoint of the new shards. After an error, the store continues with the old ones."""
+    before = store.chains
+    store.begin_chains(chains)
+    try:
+        return coordinator.checkpoints.commit_chains()
+    except BaseException:
+        store.begin_chains(before)
+        raise
 
 
 def plan_reshard(coordinator: Coordinator, shards: int) -> ReshardReport:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.barrier import standstill
 from trilith.cluster.coordinator.job import without_worker_state
-from trilith.cluster.coordinator.leaders import ShardLeader
 from trilith.cluster.coordinator.operations.snapshot import (
     STANDSTILL_S,
     await_checkpoint,
@@ -58,11 +57,11 @@ def roll_back(
     3. draw a generation
     4. every leader goes back; what it leads on with is its next block for all who follow
     5. seal, save and commit, with the workers' state of then, and what is to be left out from now on
-    6. deal the partitions out again at that generation; workers go on
+    6. revoke the workers' assignments, so that they get new ones
+    7. publish the leaders' new generation, under which no worker reads with the old ranges to skip; workers go on
 
-    A crash or an error before 5 is done leaves it not done: shards that went back already learn again
-    all that they lack, the others ignore it, and nothing is left out. Afterwards it is done. It can be cancelled
-    before 3. Raises
+    The commit in 5 decides. After a crash or an error before it, the shards are restored to the present: a shard that
+    went back may have trained on a range that the job still skips. It can be cancelled before 3. Raises
     JobBusyError, NoCheckpointError, StoreError, ShardUnavailableError, IncompatibleModelError where
     numbers meant something else then, and SpecError for `skips` that the checkpoint has learned from.
     """
@@ -78,11 +77,20 @@ def roll_back(
         present = commit_present(coordinator, asked)  # 2
         asked.changes()
         generation = job.store.draw()  # 3
-        gone = _roll_back(job, target, present, generation, asked)  # 4
-        manifest = _commit(coordinator, target, left_out)  # 5
-        job.ownership.renew(  # 6
-            generation, left_out, state_in(target), stage=stage_at(target.positions) or "history"
-        )
+        try:
+            gone = _roll_back(job, target, present, generation, asked)  # 4
+            manifest = _commit(coordinator, target, left_out)  # 5
+        except Exception:
+            # Also shards that did not respond: their command may still arrive.
+            for shard in range(job.shards):
+                job.leaders.vacate(shard)
+                coordinator.leadership.ensure(shard, may_keep=False)
+            raise
+        stage = stage_at(target.positions) or "history"
+        job.ownership.revoke(left_out, state_in(target), stage=stage)  # 6
+        for shard, led in job.leaders.all().items():  # 7
+            job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
+    job.woken.set()
     job.fleet.nudge()
     went = list(gone.results.values())
     return RollbackReport(
@@ -161,18 +169,13 @@ def _roll_back(
         without_worker_state(present),
         job.epochs.newest,
     )
-    led = job.leaders.all()
     answers = job.fanout.each(
         "go back",
-        led,
+        job.leaders.all(),
         lambda _, one: one.seat.port.roll_back(job.term, sent, there, generation, epoch=epoch),
         _GO_BACK_S,
         asked,
     )
-    for shard in answers.results:
-        one = led[shard]
-        leader = replace(one.leader, generation=generation)
-        job.leaders.put(shard, ShardLeader(leader, one.seat, one.process))
     answers.raise_first()
     return answers
 

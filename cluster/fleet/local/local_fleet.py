@@ -155,6 +155,9 @@ class LocalFleet:
             self._servers.pop(seat.name, None)
             seat.port.close()
 
+    def let_go(self) -> None:
+        """Nothing is restarted in one process."""
+
     def worker_process(self, worker: int) -> str | None:
         return self._workers[worker].process if worker < len(self._workers) else None
 

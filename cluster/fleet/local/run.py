@@ -202,7 +202,7 @@ class LocalRun:
         failure = self._follow(stop, hold=hold)
         if failure is not None and hold:
             raise failure
-        progress = self._finish()
+        progress = self._finish(to_end=failure is None and not stop.is_set())
         if failure is not None:
             raise failure
         return progress
@@ -280,12 +280,12 @@ class LocalRun:
             return
         raise error
 
-    def _finish(self) -> RunProgress:
-        """End the job in order; everything is saved. Raises UnsavedError."""
+    def _finish(self, *, to_end: bool = False) -> RunProgress:
+        """End the job in order; everything is saved. to_end: see Coordinator.stop. Raises UnsavedError."""
         self.coordinator.job.woken.set()
         try:
             try:
-                self.coordinator.stop()
+                self.coordinator.stop(to_end=to_end)
             finally:
                 self.fleet.stop_workers()
         except StoreError as error:

@@ -68,7 +68,7 @@ class ClusterRun:
         self._told_http: set[str] = set()
         self._told_admin: str | None = None
         self._told_page: str | None = None
-        self._told_events = self._has_finished = False
+        self._told_events = self._has_finished = self._has_reached_end = False
         self._told_step: str | None = None
         self._name = secrets.token_hex(8)
         self._result: JobResult | None = None
@@ -110,6 +110,7 @@ class ClusterRun:
                 if self._result is not None:
                     return glance
                 if self._tell(glance, on_progress) and not hold:
+                    self._has_reached_end = glance.failure is None
                     return glance
             stop.wait(_LOOK_S)
         return glance
@@ -126,6 +127,8 @@ class ClusterRun:
                 _FINISH_S,
                 self._name,
                 digest=digest,
+                # Left out by default: the job may run an earlier release, which does not know it.
+                **({"to_end": True} if self._has_reached_end else {}),
             )
         except PsError as error:
             self._check_own()

@@ -171,9 +171,9 @@ class CoordinatorActor:
             result=self._result,
         )
 
-    def finish(self, follower: str, *, digest: bool = False) -> JobResult:
-        """End the job in order, and say what it came to; again: the same."""
-        return self._finish(follower, digest=digest, hands_over=False)
+    def finish(self, follower: str, *, digest: bool = False, to_end: bool = False) -> JobResult:
+        """End the job in order, and return its result, also on later calls. to_end: see Coordinator.stop."""
+        return self._finish(follower, digest=digest, hands_over=False, to_end=to_end)
 
     def hand_over(self) -> dict[str, Any] | None:
         """As finish(), but replicas go on. In plain values, for any release: examples and unsaved; none of them where it
@@ -190,7 +190,9 @@ class CoordinatorActor:
         """Return once the job has ended in order."""
         self._ended.wait()
 
-    def _finish(self, follower: str, *, digest: bool, hands_over: bool) -> JobResult:
+    def _finish(
+        self, follower: str, *, digest: bool, hands_over: bool, to_end: bool = False
+    ) -> JobResult:
         """End the job:
 
         1. bring workers to a standstill, save, and tell workers and replicas to end
@@ -203,12 +205,12 @@ class CoordinatorActor:
                 running = self._in_charge()
                 self._take_over.close()
                 self._is_handed_over = hands_over
-                self._fleet.let_go()
                 unsaved = None
                 try:
-                    running.coordinator.stop()  # 1
+                    running.coordinator.stop(to_end=to_end)  # 1
                 except StoreError as error:
                     unsaved = str(error)
+                self._fleet.let_go()  # also if the coordinator had stopped before
                 self._result = JobResult(  # 2
                     progress=running.result(ended=running.coordinator.is_finished),
                     metrics=running.metrics().to_dict(),
@@ -350,8 +352,9 @@ def _addresses(coordinator: Coordinator) -> tuple[str, ...]:
 
 
 def _failure_of(coordinator: Coordinator) -> Exception | None:
-    if coordinator.schedule.state_error is not None:
-        return coordinator.schedule.state_error
+    fatal = coordinator.job.replaced or coordinator.schedule.state_error
+    if fatal is not None:
+        return fatal
     failure = coordinator.failure
     if failure is None:
         return None

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
     from trilith.cluster.plan import Plan
 
+pytestmark = pytest.mark.system
+
 _LONG_S = 60.0
 
 
@@ -121,22 +123,18 @@ def test_bases_of_a_resharding_that_failed_are_nobody_elses(
     assert Operated(job).to_the_end() == whole
 
 
-def test_a_resharding_that_is_not_saved_yet_is_done_all_the_same(
+def test_a_resharding_that_cannot_be_committed_fails_and_keeps_the_old_shards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = Job("counting", shards=2, store=tmp_path / "store")
-    whole = Operated(replace(job, store=None, shards=3)).to_the_end()
-    commit_all, calls = Checkpoints.commit_all, []
+    on_two, on_three = (Operated(replace(job, store=None, shards=n)).to_the_end() for n in (2, 3))
 
-    def not_at_first(self: Checkpoints, **options: Any) -> Any:
-        calls.append(1)
-        if len(calls) == 1:
-            raise StoreUnavailableError("the disk is full; make room")
-        return commit_all(self, **options)
+    def fail(_: Checkpoints) -> Any:
+        raise StoreUnavailableError("the disk is full; make room")
 
-    monkeypatch.setattr(Checkpoints, "commit_all", not_at_first)
-    run = Operated(job, {7: lambda run: run.target.reshard(3, dry_run=False)}, serve=True)
-    assert run.to_the_end() == whole
-    assert not run.errors, run.errors
-    assert any("the new shards are not saved yet: the disk is full" in line for line in run.said)
-    assert Operated(replace(job, shards=3)).to_the_end() == whole
+    with monkeypatch.context() as patch:
+        patch.setattr(Checkpoints, "commit_chains", fail)
+        run = Operated(job, {7: lambda run: run.target.reshard(3, dry_run=False)}, serve=True)
+        assert run.to_the_end() == on_two
+    assert "the disk is full" in str(run.errors[7])
+    assert Operated(replace(job, shards=3)).to_the_end() == on_three

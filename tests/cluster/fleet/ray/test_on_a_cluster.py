@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
 
     from trilith.cluster.fleet.ray.cluster_run import ClusterRun
     from trilith.cluster.progress import RunProgress
+
+pytestmark = pytest.mark.system
 
 REPOSITORY = Path(__file__).resolve().parents[4]
 # One process learns by example where it can; on a cluster steps are of batches.
@@ -140,6 +143,7 @@ def small(folder: Path, spread: Spread, **changes: Any) -> JobText:
     return JobText.read(write_job(folder, **settings), spread=spread)
 
 
+@pytest.mark.quick
 def test_one_worker_and_one_shard_end_where_one_process_does(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -184,6 +188,28 @@ def test_one_worker_and_one_shard_end_where_one_process_does(
         assert getattr(outcome.progress, name) == getattr(expected, name), name
     assert outcome.progress.finished
     assert not outcome.progress.stopped
+
+
+def test_a_shard_that_dies_as_the_job_ends_is_trained_to_the_end_again(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """The job has no checkpoint yet, so the shard comes back empty."""
+    job = small(
+        tmp_path, Spread(shards=1, workers=1), store={"url": "kept", "checkpoint_every": "1h"}
+    )
+    with on(cluster, job) as run:
+        import ray
+
+        from trilith.cluster.fleet.ray.names import member_name, seat_name
+
+        run.follow(threading.Event(), lambda _: None)
+        shard = ray.get_actor(member_name(run.job.name, seat_name(0, 0)))
+        os.kill(ray.get(shard.hello.remote()).pid, signal.SIGKILL)
+        outcome = run.finish()
+    assert (outcome.unsaved, outcome.progress.finished) == (None, True)
+    manifest = Catalog(open_location(str(tmp_path / "kept"))).newest_whole()
+    assert manifest is not None
+    assert sum(manifest.positions.values()) == 10_000
 
 
 @pytest.mark.more

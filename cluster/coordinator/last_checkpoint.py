@@ -1,0 +1,117 @@
+"""The last checkpoint of a job, and whether it holds the whole stream."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.cluster.coordinator.barrier import standstill
+from trilith.ps.errors import (
+    BlockGapError,
+    JobBusyError,
+    NotLeadingError,
+    PsError,
+    ShardUnavailableError,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.cluster.coordinator.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.training_state import TrainingState
+    from trilith.cluster.coordinator.under_way import Waiting
+
+# How long to wait for workers to pause.
+_BARRIER_S = 20.0
+# How often to retry while a shard is being replaced. After that, it stays where the store has it.
+_ATTEMPTS = 20
+_PAUSE_S = 0.2
+# How long a finished job waits for a replaced shard to be trained again. A user who stops the job expects it to end soon.
+# One who waits for the end of the stream does not, but a call to a cluster has a deadline.
+_RETRAIN_S, _RETRAIN_TO_END_S = 10.0, 300.0
+
+
+class LastCheckpoint:
+    """Commits the checkpoint with which a job ends.
+
+    end_workers: tells workers and replicas to end. It is called behind the barrier, so that nothing is trained after the checkpoint.
+    holds_all: whether the checkpoint holds the whole stream in every shard.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        checkpoints: Checkpoints,
+        training: TrainingState,
+        end_workers: Callable[[], None],
+    ) -> None:
+        self.holds_all = False
+        self._end_workers = end_workers
+        self._job = job
+        self._checkpoints = checkpoints
+        self._training = training
+
+    def commit(self, asked: Waiting, *, to_end: bool) -> None:
+        """Save all shards at one position of the stream, or else save what there is.
+
+        1. if the stream has been read to its end, note which leaders hold it
+        2. pause the workers, with all shards at one position
+        3. seal, save and commit
+        4. if a leader was replaced since 1, go back to 1: its successor may lack the end of the stream
+
+        to_end: whether to wait for the end of the stream even if the shards do not hold it now.
+        Raises StoreError, and ShardUnavailableError if not even a part can be saved.
+        """
+        job, finished = self._job, self._training.finished_version
+        retrain_s = _RETRAIN_TO_END_S if to_end else _RETRAIN_S if finished else 0.0
+        by_s = job.clock.monotonic_s() + retrain_s
+        try:
+            for _ in range(_ATTEMPTS):
+                if finished != job.leaders.routing_table.version:  # 1
+                    finished = self._await_finished(by_s, asked)
+                with standstill(job, "stopping", _BARRIER_S, asked):  # 2
+                    if not self._save(whole=True):  # 3
+                        continue
+                    self.holds_all = (  # 4
+                        finished == job.leaders.routing_table.version and job.replaced is None
+                    )
+                    if self.holds_all or self._is_over(by_s):
+                        self._end_workers()
+                        return
+        except JobBusyError as error:
+            job.say(f"{error}; saving what there is")
+        self._save(whole=False)
+
+    def _await_finished(self, by_s: float, asked: Waiting) -> tuple[int, int] | None:
+        while (finished := self._training.finished_version) is None and not self._is_over(by_s):
+            asked.waits_for("workers to train a replaced shard to the end of the stream")
+            self._job.members.wait_for_heartbeat(_PAUSE_S)
+        return finished
+
+    def _is_over(self, by_s: float) -> bool:
+        """Return whether it is pointless to wait for the end of the stream any longer."""
+        job = self._job
+        return (
+            job.clock.monotonic_s() >= by_s
+            or job.stopped.is_set()
+            or self._training.failure is not None
+        )
+
+    def _save(self, *, whole: bool) -> bool:
+        """Make a checkpoint. Returns False if it had to be whole and a shard could not take part."""
+        job, checkpoints = self._job, self._checkpoints
+        try:
+            if job.plan.store is None:
+                checkpoints.seal()
+            elif checkpoints.commit(whole=whole) is None:
+                checkpoints.commit_counted()
+        except (ShardUnavailableError, NotLeadingError, BlockGapError):
+            if not whole:
+                raise
+            job.woken.set()
+            job.stopped.wait(_PAUSE_S)
+            return False
+        except PsError as error:
+            if not job.stop_if_replaced(error):
+                raise
+        return True
