@@ -13,8 +13,8 @@ from pathlib import Path
 
 def compile_for_shards() -> None:
     """What a shard does with pushes, and learning by example where rows have vectors."""
-    from tests.cluster.coordinator.stream import specs_for
     from tests.ps.kalman_reference import Log, shard_of
+    from tests.simulation.stream import specs_for
     from trilith.ps.server.warmup import warm_up
 
     warm_up(specs_for(1)[0])

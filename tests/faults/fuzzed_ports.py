@@ -10,17 +10,21 @@ import json
 import logging
 import sys
 import tempfile
+import threading
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tests.cluster.admin.job import RecordingJob
-from tests.cluster.coordinator.world import World
+from tests.conditions import until
+from tests.e2e.plans import Job, plan_of
 from tests.ps.net import served
 from tests.ps.shards import make
 from tests.serving.world import make_world
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ps.clock import SystemClock
 from trilith.worker.events_service.server import EventsServer
 
 if TYPE_CHECKING:
@@ -37,12 +41,21 @@ class _Planning(JobTarget):
 
 
 def a_job(folder: Path, stack: ExitStack) -> AdminTarget:
-    """A job that has learned its stream, and saved it."""
-    job = World(folder)
-    stack.callback(job.close)
-    job.started()
-    job.finish(saved=True)
-    return _Planning(job.coordinator)
+    """Start a job in this process, and wait until it has trained on its stream and saved a checkpoint."""
+    job = Job("counting", shards=2, records=700, replicas=0, store=folder, commit_every_s=0.05)
+    run = stack.enter_context(LocalRun(plan_of(job), clock=SystemClock(), serve=False))
+    coordinator, stop = run.coordinator, threading.Event()
+    thread = threading.Thread(target=run.run, args=(stop,), kwargs={"hold": True})
+    thread.start()
+    stack.callback(thread.join)
+    stack.callback(stop.set)
+
+    def is_saved() -> bool:
+        newest = coordinator.job.store.newest
+        return newest is not None and sum(newest.positions.values()) == job.records
+
+    until(lambda: coordinator.is_finished and is_saved(), "the whole stream is saved")
+    return _Planning(coordinator)
 
 
 def main() -> None:

@@ -1,31 +1,46 @@
-"""Worlds of a coordinator, ended after each test."""
+"""Fixtures that run a test on virtual time. A test can use only one of them, once."""
 
 from __future__ import annotations
 
-from functools import partial
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from tests.cluster.coordinator.world import World
-from trilith.cluster.coordinator import checkpoint_store
-from trilith.ps.store.upkeep import UpkeepPolicy
+from tests.simulation.cluster import Setup, simulated_cluster
+from tests.simulation.environment import simulation
+from tests.simulation.invariants import checked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from pathlib import Path
+
+    from tests.simulation.scheduler import Scheduler
+
+_SEED = 0
+_DEFAULTS: dict[str, Any] = {
+    "lengths": {"p": 40, "q": 30},
+    "checkpoint_every_s": 0.25,
+    "prune_after_checkpoints": 10,
+    "compact_after_blocks": 20,
+}
 
 
 @pytest.fixture
-def make_world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., World]]:
-    made: list[World] = []
-    prune_often = partial(UpkeepPolicy, prune_checkpoints=10)
-    monkeypatch.setattr(checkpoint_store, "UpkeepPolicy", prune_often)
+def scheduler() -> Iterator[Scheduler]:
+    """Run the test in a simulation without a cluster."""
+    with simulation(_SEED) as running:
+        yield running
 
-    def make(**settings: Any) -> World:
-        made.append(World(tmp_path / f"store-{len(made)}", **settings))
-        return made[-1]
 
-    yield make
-    for world in made:
-        world.close()
+@pytest.fixture
+def make_world() -> Iterator[Callable[..., World]]:
+    """Return a function that builds a World from fields of Setup. A failed test shows the simulation's trace."""
+    with ExitStack() as stack:
+
+        def make(**settings: Any) -> World:
+            cluster = stack.enter_context(simulated_cluster(Setup(**_DEFAULTS | settings), _SEED))
+            stack.callback(lambda: print(*cluster.scheduler.events, sep="\n"))
+            return World(cluster, stack.enter_context(checked(cluster)))
+
+        yield make

@@ -1,106 +1,87 @@
-"""A job under its coordinator: whoever dies, everything is learned once."""
+"""A job trains on each record exactly once, whichever process dies."""
 
 from __future__ import annotations
 
-import threading
 from typing import TYPE_CHECKING
 
-import pytest
-
-from tests.cluster.coordinator.fleet import DEADLINE_S
-from tests.conditions import until
+from tests.cluster.coordinator.world import NEVER_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    import pytest
+
     from tests.cluster.coordinator.world import World
 
 
-def test_a_job_that_nobody_disturbs_is_learned_and_saved(make_world: Callable[..., World]) -> None:
+def test_a_job_without_faults_trains_and_saves(make_world: Callable[..., World]) -> None:
     world = make_world(workers=2)
-    world.started()
-    manifest = world.check_at_end()
-    assert manifest.worker
+    world.start()
+    assert world.finish_and_check().worker
 
 
-def test_a_job_ends_without_waiting_for_the_next_look(
+def test_supervision_threads_end_without_waiting_for_their_next_poll(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trilith.cluster.coordinator.supervisor.LOOK_S", 3600.0)
-    before = set(threading.enumerate())
-    coordinator = make_world().coordinate()
-    coordinator.wait_whole(DEADLINE_S)
-    ours = {thread for thread in threading.enumerate() if thread.name in {"supervise", "deal"}}
-    assert len(ours - before) == 2
+    monkeypatch.setattr("trilith.cluster.coordinator.supervisor.LOOK_S", NEVER_S)
+    coordinator = make_world().start()
+    threads = [thread for thread in coordinator._threads if thread.name in {"supervise", "deal"}]
+    assert [thread.is_alive() for thread in threads] == [True, True]
     coordinator.abandon()
-    assert not [thread.name for thread in ours - before if thread.is_alive()]
+    assert [thread.is_alive() for thread in threads] == [False, False]
 
 
-def test_a_stream_has_not_ended_for_a_leader_that_took_over_since(
+def test_a_job_is_no_longer_finished_once_a_leader_is_replaced(
     make_world: Callable[..., World],
 ) -> None:
-    """It lacks what was not saved, and the worker has not heard of it yet."""
-    world = make_world(shards=1, commit_every_s=3600.0)
-    world.started()
-    world.finish()
-    worker, seat = world.fleet.pool[0], world.fleet.leading(0)
-    worker.hang()
+    """The new leader lacks the unsaved updates, and the worker does not know of it yet."""
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    coordinator = world.start()
+    world.train_to(None)
+    worker, seat = world.cluster.worker_seats[0], world.leader(0)
+    world.suspend(worker)
     seat.kill()
-    until(lambda: world.coordinator.routing_table.leaders[0] is None, "it is noticed")
+    world.until(lambda: world.leader(0) is None, "the death is noticed")
     seat.start()
-    world.coordinator.wait_whole(DEADLINE_S)
-    assert world.position("p") < world.fleet.partitions["p"]
-    assert not world.coordinator.is_finished
-    worker.kill()
-    worker.start()
-    world.check_at_end()
+    world.wait_for_leaders()
+    assert world.position("p") < world.stream.lengths["p"]
+    assert not coordinator.is_finished
+    world.restart(worker)
+    world.finish_and_check()
 
 
-def test_a_leader_that_dies_is_replaced_by_itself_started_again(
-    make_world: Callable[..., World],
-) -> None:
+def test_a_restarted_shard_server_leads_again(make_world: Callable[..., World]) -> None:
     world = make_world()
-    world.limit(100)
-    world.started()
-    until(lambda: world.position("p") >= 50, "some learning")
-    seat = world.fleet.leading(1)
+    world.stream.limit = 20
+    world.start()
+    world.train_past(10)
+    seat = world.leader(1)
     seat.kill()
-    until(lambda: world.coordinator.routing_table.leaders[1] is None, "it is noticed")
+    world.until(lambda: world.leader(1) is None, "the death is noticed")
     seat.start()
-    world.coordinator.wait_whole(DEADLINE_S)
-    world.limit(None)
-    world.check_at_end()
+    world.wait_for_leaders()
+    world.finish_and_check()
 
 
-def test_a_standby_takes_over_what_was_not_saved(make_world: Callable[..., World]) -> None:
-    world = make_world(standbys=1, commit_every_s=3600.0)
-    coordinator = world.started()
-    until(lambda: world.position("p") >= 50, "some learning")
-    follower = next(s for s in world.fleet.seats(0) if s.name != world.fleet.leading(0).name)
-    until(lambda: follower.port.hello().positions.get("p", 0) >= 50, "the standby follows")
-    world.fleet.leading(0).kill()
-    until(
-        lambda: world.fleet.coordinator is not None and led_by(world, 0) == follower.name, "moved"
-    )
+def test_a_standby_takes_over_with_unsaved_updates(make_world: Callable[..., World]) -> None:
+    world = make_world(standbys=1, checkpoint_every_s=NEVER_S)
+    coordinator = world.start()
+    world.train_past(10)
+    standby = next(seat for seat in world.cluster.shard_seats[0] if seat is not world.leader(0))
+    world.until(lambda: standby.port.hello().positions.get("p", 0) >= 10, "the standby follows")
+    world.leader(0).kill()
+    world.until(lambda: world.leader(0) is standby, "the standby leads")
     assert coordinator.leadership.sources[0] == "standby"
-    assert coordinator.job.store.newest is None  # so it was not from the store
-    world.finish()
-    world.check_at_end()
+    assert coordinator.job.store.newest is None  # The updates cannot have come from the store.
+    world.finish_and_check()
 
 
-def test_another_coordinator_adopts_what_is_there(make_world: Callable[..., World]) -> None:
+def test_a_successor_adopts_the_running_leaders(make_world: Callable[..., World]) -> None:
     world = make_world(standbys=1, workers=2)
-    first = world.started()
-    until(lambda: world.position("p") >= 50, "some learning")
-    processes = [led.process for led in first.job.leaders.all().values()]
-    second = world.coordinator_dies()
-    second.wait_whole(DEADLINE_S)
-    assert [led.process for led in second.job.leaders.all().values()] == processes
+    first = world.start()
+    world.train_past(10)
+    processes = {shard: led.process for shard, led in first.job.leaders.all().items()}
+    second = world.replace_coordinator()
+    assert {shard: led.process for shard, led in second.job.leaders.all().items()} == processes
     assert second.job.term > first.job.term
-    world.check_at_end()
-
-
-@pytest.mark.parametrize("seed", range(6))
-def led_by(world: World, shard: int) -> str | None:
-    led = world.coordinator.job.leaders.of(shard)
-    return None if led is None else led.seat.name
+    world.finish_and_check()

@@ -1,15 +1,15 @@
-"""What a coordinator commits, when, and what it does where that cannot be."""
+"""The checkpoints that a coordinator commits, and how it handles failures while saving."""
 
 from __future__ import annotations
 
-import threading
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.cluster.coordinator import stream
-from tests.cluster.coordinator.fleet import DEADLINE_S
-from tests.conditions import until
+from tests.cluster.coordinator.world import NEVER_S, TIMEOUT_S
+from tests.simulation.stream import specs_for
+from tests.simulation.threads import Event
 from trilith.ps.errors import (
     BlockGapError,
     IncompatibleModelError,
@@ -22,290 +22,228 @@ from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.writer import StoreWriter
+from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tests.cluster.coordinator.world import World
-    from trilith.cluster.coordinator.coordinator import Coordinator
-    from trilith.ps.store.manifest import Manifest
-    from trilith.ps.store.writer import WrittenEpoch
 
 
 def test_every_checkpoint_is_a_consistent_model(make_world: Callable[..., World]) -> None:
-    world = make_world(
-        shards=3, workers=2, commit_every_s=0.01, partitions={"p": 3_000, "q": 2_500}
-    )
-    world.started()
-    world.finish()
-    catalog = Catalog(world.fleet.location)
-    while len(catalog.checkpoints()) < 4:  # a slow disk may have let it make fewer meanwhile
-        world.fleet.partitions["p"] += 100
-        world.finish(saved=True)
-    world.coordinator.stop()
-    points = catalog.checkpoints()
-    epochs = [point.at.epoch for point in points]
+    world = make_world(shards=3, workers=2, checkpoint_every_s=0.05, lengths={"p": 200, "q": 150})
+    world.start()
+    world.finish_and_check()
+    catalog = Catalog(world.cluster.store)
+    checkpoints = catalog.checkpoints()
+    epochs = [checkpoint.at.epoch for checkpoint in checkpoints]
+    assert len(epochs) >= 4
     assert epochs == sorted(set(epochs))
-    for point in points:
-        manifest = catalog.read(point.at)
-        # Each shard by itself: it has what its own positions say, and no more.
-        for shard, found in enumerate(world.shards_of(manifest)):
-            expected = stream.expected(manifest.shards[shard].positions)
-            owned = {fid: n for fid, n in expected.items() if stream.owner(fid, 3) == shard}
-            assert stream.counts_in([found]) == owned
-        # Before anything was learned, nobody has anything to say.
-        counted_upto = stream.state_in(manifest.worker).positions if manifest.positions else {}
-        for partition, at in manifest.positions.items():
-            assert counted_upto[partition] >= at
+    for checkpoint in checkpoints:
+        manifest = catalog.read(checkpoint.at)
+        assert not manifest.skips
+        world.checker.check_checkpoint(manifest)
+        # Workers report no state before their first batch.
+        counted = WorkerState.decode(manifest.worker).positions if manifest.positions else {}
+        for partition, position in manifest.positions.items():
+            assert counted[partition] >= position
 
 
-def test_a_quiet_job_makes_no_checkpoints(make_world: Callable[..., World]) -> None:
-    world = make_world(commit_every_s=0.01)
-    world.started()
-    world.finish(saved=True)
-    newest = world.newest()
-    sealed = world.coordinator.job.epochs.newest
-    until(lambda: world.coordinator.job.epochs.newest > sealed + 20, "epochs go on")
+def test_an_idle_job_commits_no_checkpoints(make_world: Callable[..., World]) -> None:
+    world = make_world()
+    world.stream.limit = 20
+    epochs = world.start().job.epochs
+    world.train_to(20, saved=True)
+    newest, sealed = world.newest(), epochs.newest
+    world.until(lambda: epochs.newest > sealed + 20, "20 more epochs are sealed")
     assert world.newest().at == newest.at
     for shard in range(2):
-        at = world.fleet.leading(shard).port.hello().cursor
-        assert at is not None
-        assert at.epoch > newest.at.epoch
-    world.fleet.partitions["p"] += 50
-    world.finish(saved=True)
+        assert world.leader(shard).port.hello().cursor.epoch > newest.at.epoch
+    world.train_to(None, saved=True)
     assert world.newest().at.epoch > sealed + 20
-    world.check_at_end()
+    world.finish_and_check()
 
 
-def test_epochs_go_on_above_any_there_was(make_world: Callable[..., World]) -> None:
-    world = make_world(commit_every_s=3600.0)
-    world.started()
-    world.coordinator.job.epochs.note(5_000)
-    world.finish()
-    world.coordinator.checkpoints.seal()
-    # None of it is in the store: a successor sees it in what the processes hold.
-    world.coordinator_dies().wait_whole(DEADLINE_S)
-    assert world.coordinator.job.epochs.newest > 5_000
-    manifest = world.check_at_end()
-    assert manifest.at.epoch > 5_000
+def test_a_successor_continues_above_unsaved_epochs(make_world: Callable[..., World]) -> None:
+    world = make_world(checkpoint_every_s=NEVER_S)
+    coordinator = world.start()
+    coordinator.job.epochs.note(5_000)
+    world.train_to(None)
+    coordinator.checkpoints.seal()
+    # The store has no such epoch, so the successor must get it from the shard servers.
+    assert world.replace_coordinator().job.epochs.newest > 5_000
+    assert world.finish_and_check().at.epoch > 5_000
 
 
-def test_a_shard_that_cannot_be_linked_is_restored(make_world: Callable[..., World]) -> None:
-    world = make_world(commit_every_s=3600.0)
-    world.limit(100)
-    coordinator = world.started()
-    world.finish()
+def test_a_shard_with_a_gap_in_its_blocks_is_restored(make_world: Callable[..., World]) -> None:
+    world = make_world(checkpoint_every_s=NEVER_S)
+    world.stream.limit = 10
+    coordinator = world.start()
+    world.train_to(10)
     coordinator.checkpoints.commit()
-    world.limit(200)
-    world.finish()
-    seat = world.fleet.leading(1)
-    generation = coordinator.routing_table.leaders[1]
+    world.train_to(20)
+    before = coordinator.routing_table.leaders[1]
 
-    def lose(command: str) -> None:
-        if command == "save":
-            seat.hook = None
-            raise BlockGapError(1, 1, 2)
+    def fail() -> None:
+        raise BlockGapError(1, 1, 2)
 
-    seat.hook = lose
+    world.before("save", world.leader(1), fail)
     coordinator.checkpoints.commit()
-    until(lambda: coordinator.routing_table.leaders[1] not in (None, generation), "it is restored")
-    assert any("restored from the store" in said for said in world.said)
-    world.limit(None)
-    world.check_at_end()
+    world.until(
+        lambda: coordinator.routing_table.leaders[1] not in (None, before), "it is restored"
+    )
+    assert any("restored from the store" in message for message in world.messages)
+    world.finish_and_check()
 
 
 @pytest.mark.parametrize("standbys", [0, 1])
 @pytest.mark.parametrize("command", ["seal", "save"])
-def test_a_shard_that_is_lost_as_the_job_ends_is_waited_for(
+def test_stop_waits_for_a_lost_shard(
     make_world: Callable[..., World], command: str, standbys: int
 ) -> None:
-    world = make_world(standbys=standbys, commit_every_s=3600.0)
-    world.started()
-    world.finish()
-    seat = world.fleet.leading(1)
-
-    def die(asked: str) -> None:
-        if asked == command and world.coordinator.job.barrier.number is not None:
-            seat.hook = None
-            seat.kill()
-            if not standbys:
-                seat.start()
-
-    seat.hook = die
-    world.check_at_end()
-    assert seat.hook is None
+    world = make_world(standbys=standbys, checkpoint_every_s=NEVER_S)
+    world.start()
+    world.train_to(None)
+    seat = world.leader(1)
+    die = seat.kill if standbys else lambda: world.restart(seat)
+    died = world.before(command, seat, die, when=world.has_barrier)
+    world.finish_and_check()
+    assert died.is_set()
 
 
-def state_of_store(coordinator: Coordinator) -> str | None:
-    status = coordinator.job.store.status()
-    return None if status is None else status.state
-
-
-def test_a_store_that_fails_delays_checkpoints_and_nothing_else(
+def test_a_failing_store_delays_only_checkpoints(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = make_world(commit_every_s=0.01)
-    world.limit(100)
-    coordinator = world.started()
-    world.finish(saved=True)
-    down = threading.Event()
-    commit = StoreWriter.commit
+    world = make_world()
+    world.stream.limit = 10
+    store = world.start().job.store
+    world.train_to(10, saved=True)
 
-    def fail(writer: StoreWriter, written: WrittenEpoch) -> Manifest:
-        if down.is_set():
-            raise StoreUnavailableError("the store is away")
-        return commit(writer, written)
+    def fail(*_: object) -> None:
+        raise StoreUnavailableError("the store is down")
 
-    monkeypatch.setattr(StoreWriter, "commit", fail)
-    down.set()
-    world.limit(200)
-    world.finish()
-    until(lambda: state_of_store(coordinator) == "failing", "it is told")
-    assert world.newest().positions["p"] == 100
-    down.clear()
-    world.finish(saved=True)
-    until(lambda: state_of_store(coordinator) == "ok", "it works again")
-    world.limit(None)
-    world.check_at_end()
+    with monkeypatch.context() as patch:
+        patch.setattr(StoreWriter, "commit", fail)
+        world.train_to(20)
+        world.until(lambda: store.status().state == "failing", "the failure is reported")
+        assert world.newest().positions["p"] == 10
+    world.train_to(20, saved=True)
+    world.until(lambda: store.status().state == "ok", "the recovery is reported")
+    world.finish_and_check()
 
 
-def test_of_two_coordinators_the_older_is_refused(make_world: Callable[..., World]) -> None:
-    world = make_world(workers=1)
-    old = world.started()
-    until(lambda: world.position("p") >= 50, "some learning")
+def test_only_a_successor_can_replace_a_running_coordinator(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world()
+    old = world.start()
+    world.train_past(10)
     with pytest.raises(StoreInUseError):
-        world.coordinate()
-    with pytest.raises(StoreInUseError):  # a successor of another job is none
-        world.coordinate(successor=True, name="another job")
-    new = world.coordinate(successor=True)  # though the old one goes on
-    new.wait_whole(DEADLINE_S)
-    until(lambda: old.job.replaced is not None, "the old one knows")
-    report = new.job.members.worker(0)
-    if report is not None:
-        with pytest.raises(JobBusyError, match="replaced"):
-            old.worker_heartbeat(report)
-    assert any("has been replaced" in said for said in world.said)
-    world.check_at_end()
+        world.cluster.new_coordinator(successor=False)
+    with pytest.raises(StoreInUseError):
+        world.cluster.new_coordinator(successor=True, name="another job")
+    world.cluster.coordinator_seat.start()  # The old coordinator keeps running.
+    new = world.wait_for_leaders()
+    world.until(lambda: old.job.replaced is not None, "the old coordinator notices")
+    world.until(lambda: new.job.members.worker(0), "the worker reports to the new coordinator")
+    with pytest.raises(JobBusyError, match="replaced"):
+        old.worker_heartbeat(new.job.members.worker(0))
+    assert any("has been replaced" in message for message in world.messages)
+    world.finish_and_check()
 
 
-def test_a_fresh_start_goes_on_from_the_store(make_world: Callable[..., World]) -> None:
-    world = make_world(shards=2)
-    world.limit(100)
-    world.started()
-    world.finish()
+def test_a_restarted_job_resumes_from_the_store(make_world: Callable[..., World]) -> None:
+    world = make_world(shards=2, lengths={"p": 50, "q": 40})
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
     world.coordinator.stop()
     first = world.newest()
-    restarted(world)
-    world.limit(200)
-    world.finish(saved=True)
+    world.start()
+    assert world.position("p") == 10
+    world.train_to(30, saved=True)
     world.coordinator.stop()
-    # With other shards than the store has.
-    world.shards = 3
-    world.fleet.resize(3, 0.0)
-    restarted(world)
-    assert len(world.newest().shards) == 3  # at once
-    world.finish()
+    # A different number of shards is committed at the start.
+    world.cluster.plan = replace(world.cluster.plan, shards=specs_for(3))
+    world.start()
+    assert len(world.newest().shards) == 3
+    world.train_to(30)
     world.coordinator.stop()
-    # From the first checkpoint again, though there are newer ones.
-    world.limit(100)
-    restarted(world, go_on_from=ResumeSpec(epoch=first.at.epoch))
-    assert world.position("p") == 100
-    # Its successor does not go back once more.
-    world.limit(150)
-    world.finish(saved=True)
-    world.coordinator_dies().wait_whole(DEADLINE_S)
-    assert world.position("p") == 150
-    world.limit(None)
-    world.check_at_end()
+    # The job resumes from the first checkpoint, although newer ones exist.
+    world.stream.limit = 10
+    world.start(ResumeSpec(epoch=first.at.epoch))
+    assert world.position("p") == 10
+    # A successor does not return to that checkpoint again.
+    world.train_to(20, saved=True)
+    world.replace_coordinator()
+    assert world.position("p") == 20
+    world.finish_and_check()
 
 
-def wait_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Wait until the lease was looked after, five times."""
-    looked, renew = threading.Semaphore(0), StoreLease.renew
+def wait_for_renewals(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wait until the lease has been renewed five times."""
+    renewals, renew = list[StoreLease](), StoreLease.renew
 
-    def count(lease: StoreLease, admin: str | None = None) -> None:
+    def record(lease: StoreLease, admin: str | None = None) -> None:
         renew(lease, admin)
-        looked.release()
+        renewals.append(lease)
 
-    monkeypatch.setattr(StoreLease, "renew", count)
-    for _ in range(5):
-        assert looked.acquire(timeout=DEADLINE_S)
+    monkeypatch.setattr(StoreLease, "renew", record)
+    world.until(lambda: len(renewals) >= 5, "the lease is renewed five times")
 
 
-def test_the_lease_stays_fresh_while_nothing_is_saved(
+def test_the_lease_is_renewed_while_nothing_is_saved(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trilith.cluster.coordinator.schedule._RENEW_S", 0.01)
-    world = make_world(commit_every_s=3600.0, workers=0)
-    coordinator = world.started()
-    wait_renewed(monkeypatch)
+    world = make_world(checkpoint_every_s=NEVER_S, workers=0)
+    coordinator = world.start()
+    wait_for_renewals(world, monkeypatch)
     assert coordinator.job.store.newest is None
 
 
-def test_the_lease_stays_fresh_while_a_checkpoint_takes_its_time(
+def test_the_lease_is_renewed_during_a_slow_checkpoint(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever serves the model takes a job that does not renew it for dead."""
-    monkeypatch.setattr("trilith.cluster.coordinator.schedule._RENEW_S", 0.01)
-    world, saves, goes_on = make_world(), threading.Event(), threading.Event()
-
-    def hang(command: str) -> None:
-        if command == "save":
-            saves.set()
-            goes_on.wait()
-
-    world.fleet.seat(0).hook = hang
-    world.started()
-    try:
-        saves.wait()
-        wait_renewed(monkeypatch)
-    finally:
-        goes_on.set()
-    world.check_at_end()
+    """Servers of the model consider a job dead if it does not renew its lease."""
+    world = make_world()
+    world.start()
+    released = Event()
+    assert world.before("save", world.leader(0), released.wait).wait(TIMEOUT_S)
+    wait_for_renewals(world, monkeypatch)
+    released.set()
+    world.finish_and_check()
 
 
-def test_a_worker_that_is_told_to_end_learns_nothing_after_the_last_checkpoint(
-    make_world: Callable[..., World],
-) -> None:
-    world = make_world(
-        workers=2, partitions=dict.fromkeys("pq", 1 << 40)
-    )  # more than there is time for
-    world.started()
-    until(lambda: world.position("p") >= 50, "some learning")
+def test_workers_do_not_train_after_the_last_checkpoint(make_world: Callable[..., World]) -> None:
+    world = make_world(workers=2, lengths=dict.fromkeys("pq", 1_000))
+    world.start()
+    world.train_past(50)
     manifest = world.coordinator.stop()
     assert manifest is not None
-    assert manifest.aligned
     assert manifest.at == world.newest().at
-    assert world.position("p") == manifest.positions["p"]
-    assert world.counts(manifest) == stream.expected(manifest.positions)
+    world.scheduler.sleep(5.0)
+    assert world.position("p") == manifest.positions["p"] < 1_000
+    world.check_checkpoint(manifest)
 
 
-def restarted(world: World, **changes: object) -> None:
-    """Everything anew."""
-    for seat in world.fleet.all_seats():
-        seat.kill()
-        seat.start()
-    world.coordinate(**changes).wait_whole(DEADLINE_S)  # type: ignore[arg-type]
-
-
-def test_a_store_of_another_model_is_refused(make_world: Callable[..., World]) -> None:
+def test_a_store_of_another_model_is_rejected(make_world: Callable[..., World]) -> None:
     world = make_world()
-    world.started()
-    world.finish()
-    world.coordinator.stop()
+    world.start()
+    world.finish_and_check()
 
-    def others(shards: int) -> tuple[ShardSpec, ...]:
+    def other_specs(shards: int) -> tuple[ShardSpec, ...]:
         return tuple(ShardSpec("m", (), shard=number) for number in range(shards))
 
     with pytest.raises(IncompatibleModelError):
-        world.coordinate(shards=others(2), make_shards=others)
-    restarted(world)  # the lease was given up
+        world.cluster.new_coordinator(
+            successor=False, shards=other_specs(2), make_shards=other_specs
+        )
+    # The rejected coordinator released the lease, so the first attempt to start succeeds.
+    world.start()
+    assert not [event for event in world.scheduler.events if "cannot start" in event]
 
 
-def test_what_workers_counted_is_exact_where_nobody_dies(
-    make_world: Callable[..., World],
-) -> None:
-    world = make_world(workers=3, partitions={f"p{n}": 100 for n in range(5)})
-    world.started()
-    manifest = world.check_at_end()
-    assert stream.state_in(manifest.worker).examples == 500
+def test_the_example_count_is_exact_without_faults(make_world: Callable[..., World]) -> None:
+    world = make_world(workers=3, lengths={f"p{number}": 20 for number in range(5)})
+    world.start()
+    assert WorkerState.decode(world.finish_and_check().worker).examples == 100

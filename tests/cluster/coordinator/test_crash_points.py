@@ -1,32 +1,46 @@
-"""A coordinator that dies between any two numbered steps, and its successor."""
+"""The coordinator dies before each numbered step of its protocols, and a successor finishes the job."""
 
 from __future__ import annotations
 
-import os
-import threading
-from typing import TYPE_CHECKING
+import sys
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.cluster.coordinator.crashing import Buried, dying_before
-from tests.cluster.coordinator.fleet import DEADLINE_S
-from tests.conditions import until
-from tests.faults.marks import Mark, marks_in
-from trilith.cluster.admin.job_target import JobTarget
+from tests.faults.marks import ROOT, Mark, marks_in
+from tests.simulation.scheduler import Process
+from tests.simulation.stream import specs_for
+from trilith.cluster.coordinator.coordinator import Coordinator
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
+    from types import CodeType, FrameType
 
     from tests.cluster.coordinator.world import World
-    from trilith.cluster.admin.target import AdminTarget
     from trilith.ps.store.manifest import Skips
 
-# Threads of the dead end in the midst of what they were at.
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 
-FAILOVER_SAVES = marks_in("cluster/coordinator/operations/failover.py")[1]
-SKIPS: Skips = {"p": ((150, 250),)}
-OPERATIONS = [
+def contains(code: CodeType, mark: Mark) -> bool:
+    return code.co_filename == mark.source and any(
+        line == mark.line for *_, line in code.co_lines()
+    )
+
+
+def needs_no_standby(operation: str, mark: Mark) -> bool:
+    """Return whether the step is the checkpoint of a failover, which is skipped if a standby has caught up."""
+    line = (ROOT / mark.file).read_text().splitlines()[mark.line - 1]
+    return operation == "failover" and "checkpoints.commit" in line
+
+
+SKIPS: Skips = {"p": ((15, 25),)}
+CONSTRUCTION = [
+    mark
+    for mark in marks_in("cluster/coordinator/coordinator.py")
+    if contains(Coordinator.__init__.__code__, mark)
+]
+STEPS = [
     (operation, mark)
     for operation, files in {
         "none": ("leadership", "checkpoints"),
@@ -34,37 +48,51 @@ OPERATIONS = [
         "rollback": ("operations/rollback",),
         "reshard": ("operations/resharding",),
         "failover": ("operations/failover",),
-        "stop": ("coordinator",),
+        "stop": ("coordinator", "last_checkpoint"),
     }.items()
     for file in files
     for mark in marks_in(f"cluster/coordinator/{file}.py")
-    # The first steps of the coordinator itself are those of its construction.
-    if not (operation == "stop" and mark in marks_in("cluster/coordinator/coordinator.py")[:3])
+    if mark not in CONSTRUCTION
 ]
-# A standby that has caught up needs no checkpoint.
-ALONE = ("failover", FAILOVER_SAVES)
-
-
-def standbys_of(number: int) -> tuple[int, ...]:
-    """With how many a step is tried. In make test once, with a standby or without in turn; in make faults with both."""
-    if OPERATIONS[number] == ALONE:
-        return (0,)
-    return (0, 1) if "TRILITH_FAULTS" in os.environ else (number % 2,)
-
-
-DEATHS = [
+CRASHES = [
     pytest.param(operation, mark, standbys, id=f"{operation}-{mark}-{standbys}")
-    for number, (operation, mark) in enumerate(OPERATIONS)
-    for standbys in standbys_of(number)
+    for operation, mark in STEPS
+    for standbys in ((0,) if needs_no_standby(operation, mark) else (0, 1))
 ]
+
+
+@contextmanager
+def crash_before(world: World, mark: Mark) -> Iterator[None]:
+    """Kill the first process that reaches a step, before the step runs. On exit, wait for that to happen."""
+    scheduler, killed = world.scheduler, list[Process]()
+
+    def trace_call(frame: FrameType, *_: object) -> Any:
+        return trace_line if contains(frame.f_code, mark) else None
+
+    def trace_line(frame: FrameType, event: str, _: object) -> Any:
+        if event == "line" and frame.f_lineno == mark.line and not killed:
+            killed.append(scheduler.current.process)
+            sys.settrace(previous)
+            scheduler.log(f"dies before {mark}")
+            scheduler.kill(killed[0])
+        return trace_line
+
+    previous = sys.gettrace()
+    sys.settrace(trace_call)
+    try:
+        yield
+        world.until(lambda: killed, f"the coordinator reaches {mark}")
+    finally:
+        sys.settrace(previous)
 
 
 def test_every_protocol_has_its_steps_marked() -> None:
-    assert len(OPERATIONS) >= 30
+    assert len(STEPS) >= 30
+    assert len(CONSTRUCTION) >= 3
 
 
-@pytest.mark.parametrize(("operation", "mark", "standbys"), DEATHS)
-def test_a_successor_goes_on_wherever_the_coordinator_died(
+@pytest.mark.parametrize(("operation", "mark", "standbys"), CRASHES)
+def test_a_successor_finishes_the_job_after_a_crash_at_any_step(
     make_world: Callable[..., World],
     operation: str,
     mark: Mark,
@@ -73,74 +101,51 @@ def test_a_successor_goes_on_wherever_the_coordinator_died(
 ) -> None:
     world = make_world(standbys=standbys, workers=2)
     if operation == "none":
-        with dying_before(mark) as death:
-            world.coordinate()
-            start(world)
-            until(death.reached.is_set, f"it comes to {mark}")
+        with crash_before(world, mark):
+            world.cluster.start()
     else:
-        world.limit(100)
-        world.started()
-        world.finish(saved=True)
-        epoch = world.newest().at.epoch
-        world.limit(200)
-        world.finish()
-        with dying_before(mark) as death:
-            target = JobTarget(world.coordinator)
-            thread = threading.Thread(target=operate, args=(world, target, operation, epoch))
-            thread.start()
-            until(lambda: death.reached.is_set() or not thread.is_alive(), f"it comes to {mark}")
-    assert death.reached.is_set(), f"the operation came to its end without {mark}"
+        world.stream.limit = 10
+        world.start()
+        world.train_to(10, saved=True)
+        epoch, target = world.newest().at.epoch, world.target
+        world.train_to(20)
+        operations = {
+            "snapshot": lambda: target.create_snapshot("one"),
+            "rollback": lambda: target.rollback(epoch, SKIPS, dry_run=False),
+            "reshard": lambda: target.reshard(3, dry_run=False),
+            "failover": lambda: target.failover(0),
+            "stop": world.coordinator.stop,
+        }
+        with crash_before(world, mark):
+            world.in_background(operations[operation])
+    assert world.cluster.coordinator is None
     record_property("crashes_between_steps", 1)
-    world.limit(None)
-    world.coordinator_dies().wait_whole(DEADLINE_S)
-    skips = world.coordinator.job.ownership.skips
+    world.stream.limit = None
+    skips = world.replace_coordinator().job.ownership.skips
     assert skips in ({}, SKIPS)
-    world.check_at_end(skips)
-    death.bury()
+    world.finish_and_check(skips)
 
 
-@pytest.mark.parametrize(
-    "mark", marks_in("cluster/coordinator/coordinator.py")[:3], ids=lambda mark: f"begin-{mark}"
-)
-def test_a_coordinator_that_dies_as_it_begins_leaves_the_store_as_it_was(
-    make_world: Callable[..., World], mark: Mark
+@pytest.mark.parametrize("standbys", [0, 1])
+@pytest.mark.parametrize("mark", CONSTRUCTION, ids=str)
+def test_a_crash_during_construction_leaves_the_store_unchanged(
+    make_world: Callable[..., World], mark: Mark, standbys: int
 ) -> None:
-    world = make_world()
-    world.limit(100)
-    world.started()
-    world.finish()
+    world = make_world(standbys=standbys)
+    cluster = world.cluster
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
     world.coordinator.stop()
     before = world.newest()
-    world.fleet.coordinator = None
-    world.shards = 3  # so that bases are written
-    world.fleet.resize(3, 0.0)
-    with dying_before(mark) as death:
-        threading.Thread(target=world.coordinate).start()
-        until(death.reached.is_set, f"it comes to {mark}")
+    # With another number of shards, the new coordinator writes base snapshots and commits them.
+    cluster.plan = replace(cluster.plan, shards=specs_for(3))
+    cluster.add_shards(3)
+    with crash_before(world, mark):
+        world.scheduler.spawn(
+            "main", lambda: cluster.new_coordinator(successor=False), Process("coordinator")
+        )
     assert world.newest().at == before.at
-    world.limit(None)
-    world.coordinate(successor=True).wait_whole(DEADLINE_S)
-    assert len(world.check_at_end().shards) == 2
-    death.bury()
-
-
-def start(world: World) -> None:
-    for worker in world.fleet.pool:
-        worker.start()
-
-
-def operate(world: World, target: AdminTarget, operation: str, epoch: int) -> None:
-    try:
-        match operation:
-            case "snapshot":
-                target.create_snapshot("one")
-            case "rollback":
-                target.rollback(epoch, SKIPS, dry_run=False)
-            case "reshard":
-                target.reshard(3, dry_run=False)
-            case "failover":
-                target.failover(0)
-            case "stop":
-                world.coordinator.stop()
-    except Buried:
-        return
+    world.restart(cluster.worker_seats[0])  # The stop ended it.
+    world.replace_coordinator()
+    assert len(world.finish_and_check().shards) == 2

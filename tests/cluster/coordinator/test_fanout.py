@@ -1,115 +1,110 @@
-"""Calls to many processes at once, some of which do not answer."""
+"""Concurrent calls to many processes, some of which do not respond."""
 
 from __future__ import annotations
 
-import threading
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.simulation.threads import Event, ThreadPoolExecutor
 from trilith.cluster.coordinator.fanout import Fanout
 from trilith.ps.errors import ShardUnavailableError, SpecError
+
+if TYPE_CHECKING:
+    from tests.simulation.scheduler import Scheduler
+
+pytestmark = pytest.mark.usefixtures("scheduler")
 
 _LONG_S = 60.0
 
 
 @dataclass
-class Somebody:
+class Callee:
     """A process that can be called."""
 
     process: str
     is_up: bool = True
 
 
-def test_whoever_answers_is_not_kept_from_it_by_others() -> None:
-    fanout, released = Fanout(), threading.Event()
+def hang() -> None:
+    Event().wait()
 
-    a, b, c = (Somebody(name) for name in "abc")
 
-    def ask(key: int, one: Somebody) -> str:
+def test_failed_and_hanging_calls_do_not_affect_the_others() -> None:
+    fanout = Fanout()
+    a, b, c = (Callee(name) for name in "abc")
+
+    def call(key: int, callee: Callee) -> str:
         if key == 1:
             raise SpecError("no")
         if key == 2:
-            released.wait(_LONG_S)
-        return one.process
+            hang()
+        return callee.process
 
-    answers = fanout.each("ask", {0: a, 1: b, 2: c}, ask, 1.0)
+    answers = fanout.each("call", {0: a, 1: b, 2: c}, call, 1.0)
     assert answers.results == {0: "a"}
     assert type(answers.errors[1]) is SpecError
     assert "no answer within 1 s" in str(answers.errors[2])
-    # It is not asked again while it is still at the first question.
-    again = fanout.each("ask", {0: a, 2: c}, ask, _LONG_S)
+    # A process is not called again while its first call is in flight.
+    again = fanout.each("call", {0: a, 2: c}, call, _LONG_S)
     assert again.results == {0: "a"}
     assert "has not answered the call before" in str(again.errors[2])
-    released.set()
     fanout.close()
 
 
-def test_whoever_takes_the_place_of_one_that_hangs_is_asked_at_once() -> None:
-    fanout, released = Fanout(), threading.Event()
-    hung, next_one = Somebody("hung"), Somebody("next")
-
-    def ask(_: int, one: Somebody) -> str:
-        if one is hung:
-            released.wait(_LONG_S)
-        return one.process
-
-    assert fanout.each("seal", {0: hung}, ask, 0.01).results == {}
-    assert fanout.each("seal", {0: next_one}, ask, _LONG_S).results == {0: "next"}
-    released.set()
-    fanout.close()
-
-
-def test_nobody_waits_for_an_answer_of_a_process_that_is_gone() -> None:
-    fanout, released, asked = Fanout(), threading.Event(), threading.Event()
-    one = Somebody("one")
-
-    def ask(_: int, value: Somebody) -> None:
-        value.is_up = False
-        asked.set()
-        released.wait(_LONG_S)
-
-    answers = fanout.each("save", {0: one}, ask, 1e9)
-    assert asked.is_set()
-    assert "its process is gone" in str(answers.errors[0])
-    released.set()
-    fanout.close()
-
-
-def test_the_same_may_be_asked_again_at_once() -> None:
+def test_the_replacement_of_a_hanging_process_is_called_at_once() -> None:
     fanout = Fanout()
-    for number in range(300):
-        one = {0: Somebody(str(number))}
-        assert fanout.each("ask", one, lambda _, value: value.process, _LONG_S).results == {
-            0: str(number)
-        }
+    hanging, replacement = Callee("hanging"), Callee("replacement")
+
+    def call(_: int, callee: Callee) -> str:
+        if callee is hanging:
+            hang()
+        return callee.process
+
+    assert fanout.each("seal", {0: hanging}, call, 1.0).results == {}
+    assert fanout.each("seal", {0: replacement}, call, _LONG_S).results == {0: "replacement"}
     fanout.close()
 
 
-@pytest.mark.parametrize("waits", [True, False])
-def test_closing_ends_the_calls_that_were_not_begun(waits: bool) -> None:
-    """At once, not at their deadline."""
-    fanout, released = Fanout(), threading.Event()
-    answered = threading.Event()
-    errors: list[object] = []
-    if waits:
-        # All threads are taken, so that the call must wait for its turn.
+def test_a_call_to_a_dead_process_fails_before_its_deadline(scheduler: Scheduler) -> None:
+    fanout = Fanout()
+
+    def die(_: int, callee: Callee) -> None:
+        callee.is_up = False
+        hang()
+
+    answers = fanout.each("save", {0: Callee("one")}, die, _LONG_S)
+    assert "its process is gone" in str(answers.errors[0])
+    assert scheduler.now_s < 1.0
+    fanout.close()
+
+
+def test_a_completed_call_can_be_repeated_at_once(scheduler: Scheduler) -> None:
+    """The caller must not resume before the call is unregistered, however the threads interleave."""
+    scheduler.preempt_every = 1
+    scheduler.preempt()
+    fanout, callees = Fanout(), {0: Callee("one")}
+    for _ in range(300):
+        answers = fanout.each("call", callees, lambda _, callee: callee.process, _LONG_S)
+        assert answers.results == {0: "one"}
+    fanout.close()
+
+
+@pytest.mark.parametrize("is_queued", [True, False])
+def test_close_fails_unstarted_calls_at_once(scheduler: Scheduler, is_queued: bool) -> None:
+    fanout = Fanout()
+    if is_queued:
+        # Occupy all threads, so that the call has to queue.
         for _ in range(256):
-            fanout.submit(lambda: released.wait(_LONG_S))
-
-    def ask() -> None:
-        answers = fanout.each("ask", {0: Somebody("one")}, lambda *_: None, 10 * _LONG_S)
-        errors.extend(answers.errors.values())
-        answered.set()
-
-    if not waits:
+            fanout.submit(hang)
+    else:
         fanout.close()
-    thread = threading.Thread(target=ask)
-    thread.start()
-    while waits and not fanout._under_way:
-        assert thread.is_alive()
+    call = ThreadPoolExecutor(1).submit(
+        fanout.each, "call", {0: Callee("one")}, lambda *_: None, _LONG_S
+    )
+    scheduler.sleep(1.0)
+    assert call.done() != is_queued
     fanout.close()
-    assert answered.wait(_LONG_S)
-    assert [type(error) for error in errors] == [ShardUnavailableError]
-    released.set()
-    thread.join()
+    assert call.wait(1.0)
+    assert [type(error) for error in call.result().errors.values()] == [ShardUnavailableError]

@@ -1,10 +1,10 @@
-"""The guard looks at the stream as long as the job runs."""
+"""The publishing guard watches the stream for as long as the job runs."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.operations import guard
+from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.worker.errors import SourceError
 from trilith.worker.guard.settings import GuardSection
 
@@ -16,21 +16,21 @@ if TYPE_CHECKING:
     from tests.cluster.coordinator.world import World
 
 
-def test_a_source_that_cannot_be_read_for_once_ends_no_guard(
+def test_the_guard_survives_a_source_error_and_reports_it_once(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else what it holds would stay held for ever. To go back, it asks a source for its partitions."""
+    """The guard lists the source's partitions to roll back. If it died then, publishing would stay held forever."""
     world = make_world()
-    coordinator = world.coordinate()
-    found = guard.PublishingGuard(coordinator, GuardSection())
-    faults = [SourceError("history", 0, "the disk hangs")] * 2
+    coordinator = world.start()
+    guard = PublishingGuard(coordinator, GuardSection())
+    errors = [SourceError("history", 0, "the disk hangs")] * 2
 
     def step() -> None:
-        if faults:
-            raise faults.pop()
+        if errors:
+            raise errors.pop()
         coordinator.job.stopped.set()
 
-    monkeypatch.setattr(guard, "_LOOK_S", 0.0)
-    monkeypatch.setattr(found, "step", step)
-    found.run()
-    assert len([line for line in world.said if "the disk hangs" in line]) == 1
+    monkeypatch.setattr(guard, "step", step)
+    guard.run()
+    assert not errors
+    assert len([message for message in world.messages if "the disk hangs" in message]) == 1

@@ -1,15 +1,13 @@
-"""Whoever hangs keeps nobody waiting but those who need it."""
+"""A process or source that hangs delays only the work that depends on it."""
 
 from __future__ import annotations
 
-import threading
 from typing import TYPE_CHECKING, Any
 
-from tests.cluster.coordinator.stream import Partitions
-from tests.conditions import until
+from tests.cluster.coordinator.world import TIMEOUT_S
+from tests.simulation.threads import Event
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import Incidents
-from trilith.ps.errors import ShardUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,66 +17,56 @@ if TYPE_CHECKING:
     from tests.cluster.coordinator.world import World
 
 
-def test_a_standby_takes_over_while_the_source_does_not_say_what_there_is_to_read(
+def test_a_standby_takes_over_while_listing_partitions_hangs(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trilith.cluster.coordinator.ownership._LOOK_S", 0.05)
-    world, answers, is_asked = make_world(standbys=1), threading.Event(), threading.Event()
-    world.started()
-    listed = Partitions.partitions
+    world = make_world(standbys=1)
+    world.start()
+    is_listing, released, partitions = Event(), Event(), world.stream.partitions
 
-    def hang(source: Partitions) -> list[str]:
-        is_asked.set()
-        answers.wait()
-        return listed(source)
+    def hang() -> list[str]:
+        if world.scheduler.current.process is world.cluster.coordinator_seat.running:
+            is_listing.set()
+            released.wait()
+        return partitions()
 
-    with monkeypatch.context() as patched:
-        patched.setattr(Partitions, "partitions", hang)
-        try:
-            is_asked.wait()
-            dead = world.fleet.leading(0)
-            dead.kill()
-            until(
-                lambda: (led := world.coordinator.job.leaders.of(0)) and led.seat.name != dead.name,
-                "its standby leads",
-            )
-        finally:
-            answers.set()
+    monkeypatch.setattr(world.stream, "partitions", hang)
+    assert is_listing.wait(TIMEOUT_S)
+    dead = world.leader(0)
+    dead.kill()
+    world.until(lambda: world.leader(0) not in (None, dead), "the standby leads")
+    released.set()
     dead.start()
-    world.check_at_end()
+    world.finish_and_check()
 
 
-def test_leaders_that_hang_at_once_are_suspected_at_once(
+def test_suspected_leaders_are_probed_concurrently(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As those of a machine that stands still: each is waited for, and not one after the other."""
+    """If a machine with several leaders stalls, their timeouts must not add up."""
     world = make_world(shards=3)
-    coordinator, asked = world.started(), list[tuple[str, set[Any]]]()
+    coordinator, calls = world.start(), dict[str, set[Any]]()
     each = coordinator.job.fanout.each
 
-    def noted(what: str, of: Any, *more: Any) -> Any:
-        asked.append((what, set(of)))
-        return each(what, of, *more)
+    def record(what: str, callees: Any, *more: Any) -> Any:
+        calls.setdefault(what, set(callees))
+        return each(what, callees, *more)
 
-    monkeypatch.setattr(coordinator.job.fanout, "each", noted)
+    monkeypatch.setattr(coordinator.job.fanout, "each", record)
     coordinator.supervisor.suspect(range(3))
-    until(lambda: "is it there" in dict(asked), "they are asked")
-    assert dict(asked)["is it there"] == {0, 1, 2}
+    world.until(lambda: "is it there" in calls, "the leaders are probed")
+    assert calls["is it there"] == {0, 1, 2}
 
 
-def test_what_a_job_came_to_is_known_though_a_shard_is_lost_after_the_last_checkpoint(
+def test_the_result_is_known_if_shards_are_lost_after_the_last_checkpoint(
     make_world: Callable[..., World],
 ) -> None:
     world = make_world()
-    job = RunningJob(world.started(), Incidents(world.clock))
-    world.finish()
-    until(lambda: job.progress(ended=False).event_ts_us == 400_000_000, "its shards were seen")
+    job = RunningJob(world.start(), Incidents(world.scheduler))
+    world.train_to(None)
+    world.until(lambda: job.progress(ended=False).event_ts_us == 40_000_000, "the shards report")
     world.coordinator.stop()
-
-    def hang(command: str) -> None:
-        raise ShardUnavailableError("shard 0", f"no answer to {command}")
-
-    for seat in world.fleet.all_seats():
-        seat.hook = hang
-    found = job.result(ended=True)
-    assert (found.examples, found.event_ts_us) == (700, 400_000_000)
+    for [seat] in world.cluster.shard_seats:
+        seat.kill(is_noticed=False)
+    result = job.result(ended=True)
+    assert (result.examples, result.event_ts_us) == (70, 40_000_000)

@@ -1,127 +1,206 @@
-"""What an operator has a job do, while workers learn and processes die."""
+"""Admin operations while workers train and processes die."""
 
 from __future__ import annotations
 
-import threading
-from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.cluster.coordinator import stream
-from tests.cluster.coordinator.fleet import DEADLINE_S
-from tests.conditions import until
-from trilith.cluster.admin.job_target import JobTarget
-from trilith.cluster.coordinator import barrier
-from trilith.ps.clock import SystemClock
+from trilith.cluster.coordinator.barrier import standstill
 from trilith.ps.errors import JobBusyError, ShardUnavailableError, SpecError
+from trilith.ps.store.catalog import Catalog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tests.cluster.coordinator.world import World
-    from trilith.cluster.admin.target import AdminTarget
+    from tests.simulation.scheduler import Process
+
+SKIPS = {"p": ((12, 18),)}
 
 
-def target_of(world: World) -> AdminTarget:
-    return JobTarget(world.coordinator)
-
-
-def learned(world: World, partition: str, upto: int) -> None:
-    until(lambda: world.position(partition) >= upto, f"{partition} at {upto}; {world.said[-5:]}")
-
-
-def test_a_rollback_that_breaks_off_is_not_done(make_world: Callable[..., World]) -> None:
-    world = make_world(shards=3, workers=1)
-    world.limit(100)
-    world.started()
-    world.finish()
-    target = target_of(world)
-    good = target.create_snapshot("good")
-    world.limit(200)
-    world.finish()
-    seat = world.fleet.leading(2)
-
-    def die(command: str) -> None:
-        if command == "roll_back":
-            seat.hook = None
-            seat.kill()
-            raise ShardUnavailableError(seat.name, "it died")
-
-    seat.hook = die
+def test_an_interrupted_rollback_has_no_effect(make_world: Callable[..., World]) -> None:
+    world = make_world(shards=3)
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
+    good = world.target.create_snapshot("good")
+    world.train_to(20)
+    seat = world.leader(2)
+    world.before("roll_back", seat, seat.kill)
     with pytest.raises(ShardUnavailableError):
-        target.rollback(good.epoch, {"p": ((150, 250),)}, dry_run=False)
-    assert target.status().skips == {}
+        world.target.rollback(good.epoch, {"p": ((15, 25),)}, dry_run=False)
+    assert world.target.status().skips == {}
     seat.start()
-    world.limit(None)
-    world.check_at_end()
+    world.finish_and_check()
 
 
-def test_without_a_standby_a_failover_restores_from_the_store(
+def undoable_rollback(world: World) -> int:
+    """Train on SKIPS, go back and train without them. Returns the epoch of the checkpoint that has them."""
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
+    good = world.target.create_snapshot("good")
+    world.train_to(20)
+    poisoned = world.target.create_snapshot("poisoned")
+    world.target.rollback(good.epoch, SKIPS, dry_run=False)
+    world.train_to(20)
+    return poisoned.epoch
+
+
+@pytest.mark.parametrize("standbys", [0, 1])
+@pytest.mark.parametrize("failure", ["the response is lost", "the coordinator dies", "both die"])
+def test_shards_that_went_back_in_a_failed_rollback_are_restored(
+    make_world: Callable[..., World], failure: str, standbys: int
+) -> None:
+    """The rollback would take back an earlier one, so these shards hold records that the job still skips."""
+    world = make_world(standbys=standbys)
+    epoch, cluster = undoable_rollback(world), world.cluster
+    leader = world.leader(0)
+    before = leader.program.hello().rolled_back_at
+
+    def lose_response(name: str, process: Process, is_handled: bool) -> None:
+        if name == "roll_back" and process is leader.running and is_handled:
+            cluster.network.isolated.append(process)
+
+    def die() -> None:
+        world.scheduler.sleep(0.1)  # standbys apply the rollback's block
+        world.restart(cluster.coordinator_seat)
+        if failure == "both die":
+            world.restart(leader)
+
+    if failure == "the response is lost":
+        cluster.network.observers.append(lose_response)
+    else:
+        world.before(
+            "save", leader, die, when=lambda: leader.program.hello().rolled_back_at > before
+        )
+    with pytest.raises((ShardUnavailableError, JobBusyError)):
+        world.in_background(lambda: world.target.rollback(epoch, {}, dry_run=False)).result()
+    cluster.network.isolated.clear()
+    world.wait_for_leaders()
+    world.finish_and_check(SKIPS)
+
+
+def test_training_resumes_if_a_worker_is_replaced_during_a_rollback(
+    make_world: Callable[..., World],
+) -> None:
+    """The new worker fences the shards at a higher generation than the rollback's."""
+    world = make_world()
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
+    good = world.target.create_snapshot("good")
+
+    def replace_worker() -> None:
+        world.restart(world.cluster.worker_seats[0])
+        world.scheduler.sleep(3.0)
+
+    replaced = world.before("roll_back", world.leader(0), replace_worker)
+    world.target.rollback(good.epoch, SKIPS, dry_run=False)
+    assert replaced.is_set()
+    world.finish_and_check(SKIPS)
+
+
+def test_a_push_that_was_lost_before_a_rollback_is_not_taken_for_the_shorter_one_after_it(
+    make_world: Callable[..., World],
+) -> None:
+    """The worker remembers its predictions for the lost push, whose spans then hold fewer examples."""
+    world = make_world(shards=1, staleness=1)
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
+    good, leader = world.target.create_snapshot("good"), world.leader(0)
+
+    def lose_push() -> None:
+        world.target.pause("training")
+        raise ShardUnavailableError(leader.name, "connection reset")
+
+    lost = world.before("push", leader, lose_push)
+    world.stream.limit = 15
+    world.until(lost.is_set, "a push is lost")
+    world.scheduler.sleep(2.0)
+    assert world.position("p") == 10
+    world.target.rollback(good.epoch, SKIPS, dry_run=False)
+    world.scheduler.sleep(2.0)
+    world.target.resume("training")
+    world.finish_and_check(SKIPS)
+
+
+def test_a_new_shard_that_dies_as_resharding_ends_is_restored(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world(shards=2)
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
+    [seat] = world.cluster.shard_seats[0]
+
+    def die_after_leading(name: str, process: object, is_handled: bool) -> None:
+        if name == "lead" and process is seat.running and is_handled:
+            world.cluster.network.observers.remove(die_after_leading)
+            world.before("seal", seat, lambda: world.restart(seat))
+
+    world.cluster.network.observers.append(die_after_leading)
+    first = seat.running
+    world.target.reshard(3, dry_run=False)
+    assert len(world.finish_and_check().shards) == 3
+    assert seat.running is not first
+
+
+def test_an_operation_that_outlasts_the_coordinator_fails_with_a_reason(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world(standbys=1, checkpoint_every_s=3_600.0)
+    coordinator = world.start()
+    world.train_past(10)
+    coordinator.stop()
+    coordinator.leadership.ensure(0)
+    coordinator.job.fanout.submit(lambda: pytest.fail("it ran after the stop"))
+    with pytest.raises(JobBusyError, match="has ended"):
+        world.target.failover(0)
+
+
+def test_a_failover_without_a_standby_restores_from_the_store(
     make_world: Callable[..., World],
 ) -> None:
     world = make_world()
-    world.started()
-    learned(world, "p", 50)
-    target = target_of(world)
-    assert target.failover(1).source == "store"
+    world.start()
+    world.train_past(10)
+    assert world.target.failover(1).source == "store"
     with pytest.raises(SpecError, match="no shard 2"):
-        target.failover(2)
-    world.check_at_end()
+        world.target.failover(2)
+    world.finish_and_check()
 
 
-def test_a_worker_that_does_not_come_to_rest_makes_the_job_busy(
-    make_world: Callable[..., World],
-) -> None:
+def test_a_barrier_times_out_if_a_worker_hangs(make_world: Callable[..., World]) -> None:
     world = make_world(workers=2)
-    world.started()
-    learned(world, "p", 30)
-    stuck = world.fleet.pool[1]
-    stuck.hang()
-    job = world.coordinator.job
-
-    class EndingClock(SystemClock):
-        """Time is over as soon as everybody else has come to rest."""
-
-        def monotonic_s(self) -> float:
-            other, number = job.members.worker(0), job.barrier.number
-            rests = other is not None and number is not None and other.barrier == number
-            return super().monotonic_s() + (DEADLINE_S if rests else 0.0)
-
+    job = world.start().job
+    world.train_past(10)
+    stuck = world.cluster.worker_seats[1]
+    world.suspend(stuck)
     with (
         pytest.raises(JobBusyError, match=r"worker\(s\) 1 did not come to rest"),
-        barrier.standstill(replace(job, clock=EndingClock()), "a test", DEADLINE_S),
+        standstill(job, "a test", 5.0),
     ):
-        raise AssertionError("it is not held")
-    assert job.barrier.number is None
-    stuck.kill()
-    stuck.start()
-    world.check_at_end()
+        raise AssertionError("the barrier was reached without worker 1")
+    assert not world.has_barrier()
+    world.restart(stuck)
+    world.finish_and_check()
 
 
-def test_operations_take_turns(make_world: Callable[..., World]) -> None:
-    world = make_world(shards=1, workers=2, partitions={"p": 3_000, "q": 2_000})
-    world.started()
-    learned(world, "p", 30)
-    target = target_of(world)
-    failed: list[Exception] = []
-
-    def take(number: int) -> None:
-        try:
-            target.create_snapshot(f"s{number}")
-        except Exception as error:  # noqa: BLE001
-            failed.append(error)
-
-    threads = [threading.Thread(target=take, args=(n,)) for n in range(3)]
-    for thread in threads:
-        thread.start()
+def test_concurrent_operations_run_one_at_a_time(make_world: Callable[..., World]) -> None:
+    world = make_world(shards=1, workers=2, lengths={"p": 200, "q": 150})
+    world.start()
+    world.train_past(10)
+    target, names = world.target, ["s0", "s1", "s2"]
+    snapshots = [world.in_background(partial(target.create_snapshot, name)) for name in names]
     target.reshard(2, dry_run=False)
-    for thread in threads:
-        thread.join(DEADLINE_S)
-    assert failed == []
-    points = [point for point in target.checkpoints() if point.pinned_by]
-    assert sorted(point.pinned_by or "" for point in points) == ["s0", "s1", "s2"]
-    for point in points:
-        manifest = world.manifest_of(point.epoch)
-        assert world.counts(manifest) == stream.expected(manifest.positions)
-    world.check_at_end()
+    for snapshot in snapshots:
+        snapshot.result()
+    pinned = [checkpoint for checkpoint in target.checkpoints() if checkpoint.pinned_by]
+    assert sorted(checkpoint.pinned_by or "" for checkpoint in pinned) == names
+    for checkpoint in pinned:
+        world.check_checkpoint(Catalog(world.cluster.store).read_epoch(checkpoint.epoch))
+    world.finish_and_check()

@@ -6,13 +6,13 @@ import json
 import logging
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from typing import TYPE_CHECKING
+
+import pytest
 
 from trilith.cluster.coordinator.operations import webhook
 from trilith.cluster.coordinator.operations.webhook import Webhook
 
-if TYPE_CHECKING:
-    import pytest
+pytestmark = pytest.mark.system
 
 SECRET = "T0123/secret"  # noqa: S105  # made up
 

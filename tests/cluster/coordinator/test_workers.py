@@ -1,4 +1,4 @@
-"""Partitions move between workers as these come and go."""
+"""Partitions move between workers as workers start, die and fail."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.conditions import until
 from trilith.cluster.coordinator.status import useless
+from trilith.cluster.fleet import job_processes
 from trilith.ps.errors import CodeMismatchError
+from trilith.ps.fingerprint import code_fingerprint
 from trilith.worker.errors import SourceError
 
 if TYPE_CHECKING:
@@ -21,70 +22,82 @@ def owners(world: World) -> dict[str, int]:
     return world.coordinator.job.ownership.owned()
 
 
+def until_owners_are(world: World, workers: set[int]) -> None:
+    world.until(lambda: set(owners(world).values()) == workers, f"{workers} own the partitions")
+
+
 def test_partitions_of_a_dead_worker_move_and_some_come_back(
     make_world: Callable[..., World],
 ) -> None:
-    world = make_world(workers=2, partitions=dict.fromkeys("abcd", 2_000))
-    world.started()
-    until(lambda: set(owners(world).values()) == {0, 1}, "both have some")
-    before = owners(world)
-    first = world.coordinator.job.ownership.of(0, world.fleet.pool[0].process or "")
-    world.fleet.pool[1].kill()
-    until(lambda: set(owners(world).values()) == {0}, "all have moved")
-    world.fleet.pool[1].start()
-    until(lambda: set(owners(world).values()) == {0, 1}, "half have moved back")
-    second = world.coordinator.job.ownership.of(0, world.fleet.pool[0].process or "")
-    assert first is not None
-    assert second is not None
-    assert second.generation > first.generation
-    assert sum(owners(world)[p] == before[p] for p in "abcd") >= 2
-    world.check_at_end()
+    world = make_world(workers=2, lengths=dict.fromkeys("pqrs", 100))
+    ownership = world.start().job.ownership
+    survivor, victim = world.cluster.worker_seats
+    until_owners_are(world, {0, 1})
+    world.train_past(10)
+    before, first = owners(world), ownership.of(0, survivor.process)
+    victim.kill()
+    until_owners_are(world, {0})
+    victim.start()
+    until_owners_are(world, {0, 1})
+    assert ownership.of(0, survivor.process).generation > first.generation
+    assert sum(owners(world)[partition] == before[partition] for partition in "pqrs") >= 2
+    world.finish_and_check()
 
 
-def test_a_worker_that_runs_other_code_gets_nothing(make_world: Callable[..., World]) -> None:
+def test_a_worker_that_runs_other_code_gets_no_partitions(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
     world = make_world(workers=2)
-    world.fleet.pool[1].fingerprint = "0.0 py3.11 other"
-    world.started()
-    until(lambda: set(owners(world).values()) == {0}, "the other has all")
-    told = [said for said in world.said if "0.0 py3.11 other" in said]
-    assert len(told) == 1
-    assert "node of worker 1" in told[0]
+
+    def fingerprint() -> str:
+        is_other = world.scheduler.current.process is world.cluster.worker_seats[1].running
+        return "0.0 py3.11 other" if is_other else code_fingerprint()
+
+    monkeypatch.setattr(job_processes, "code_fingerprint", fingerprint)
+    world.start()
+    until_owners_are(world, {0})
+    world.train_to(None)
+    [message] = [message for message in world.messages if "0.0 py3.11 other" in message]
+    assert "node of worker-1" in message
     assert useless(world.coordinator.job) == {
-        "worker-1": "it runs 0.0 py3.11 other on node of worker 1, and not the job's code"
+        "worker-1": "it runs 0.0 py3.11 other on node of worker-1, and not the job's code"
     }
-    world.check_at_end()
+    world.finish_and_check()
 
 
 def test_a_job_whose_shards_run_other_code_does_not_start(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make_world(workers=0)
-    wanted = "trilith.cluster.coordinator.coordinator.code_fingerprint"
-    monkeypatch.setattr(wanted, lambda: "1.0 py3.11 wanted")
-    coordinator = world.coordinate()
-    refusal = coordinator.job.compatibility.refusal
-    until(lambda: all(refusal(f"shard-{n}.0") for n in range(2)), "they are refused")
+    name = "trilith.cluster.coordinator.coordinator.code_fingerprint"
+    monkeypatch.setattr(name, lambda: "1.0 py3.11 wanted")
+    world.cluster.start()
+    world.until(lambda: world.cluster.coordinator, "the coordinator has started")
     with pytest.raises(CodeMismatchError, match=r"node of shard-0\.0.*1\.0 py3\.11 wanted"):
-        coordinator.wait_whole(0.1)
+        world.coordinator.wait_whole(5.0)
+    assert all(world.coordinator.job.compatibility.refusal(f"shard-{n}.0") for n in range(2))
 
 
-def test_new_partitions_are_read_too(
+def test_a_new_partition_is_assigned_and_read(make_world: Callable[..., World]) -> None:
+    world = make_world(workers=2)
+    world.start()
+    world.train_to(None)
+    world.stream.lengths["later"] = 25
+    world.until(lambda: "later" in owners(world), "a worker owns the new partition")
+    world.finish_and_check()
+
+
+def test_the_coordinator_reports_the_error_of_a_failed_worker(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trilith.cluster.coordinator.ownership._LOOK_S", 0.05)
-    world = make_world(workers=2)
-    world.started()
-    world.finish()
-    world.fleet.partitions["later"] = 90
-    until(lambda: "later" in owners(world), "somebody reads it")
-    world.check_at_end()
+    world = make_world(lengths={"p": 40})
 
+    def fail(*_: object) -> None:
+        raise SourceError("p", 7, "the source is gone")
 
-def test_a_worker_that_fails_is_told_of(make_world: Callable[..., World]) -> None:
-    world = make_world(workers=1)
-    coordinator = world.started()
-    until(lambda: coordinator.job.members.worker(0) is not None, "it reports")
-    world.fleet.pool[0].error = SourceError("p", 7, "the source is gone")
-    until(lambda: coordinator.failure is not None, "it is told")
-    assert coordinator.failure is not None
-    assert coordinator.failure.error is world.fleet.pool[0].error
+    monkeypatch.setattr(world.stream, "read", fail)
+    coordinator = world.start()
+    world.until(lambda: coordinator.failure, "the failure is reported")
+    error = coordinator.failure.error
+    assert isinstance(error, SourceError)
+    assert str(error) == "p at record 7: the source is gone"

@@ -1,172 +1,185 @@
-"""A job with its coordinator in one process: started, killed, started again."""
+"""A helper for scripted scenarios on the simulated cluster (tests/simulation)."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from tests.cluster.coordinator import stream
-from tests.cluster.coordinator.fleet import DEADLINE_S, KillableFleet
-from tests.conditions import until
-from tests.e2e.plans import Job, plan_of
-from trilith.cluster.coordinator.coordinator import Coordinator
-from trilith.ps.clock import SystemClock
+from tests.simulation.invariants import PROGRESS
+from tests.simulation.threads import Event
 from trilith.ps.store.catalog import Catalog
-from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.settings import CompactSection, StoreSection
-from trilith.serving.config import ServingConfig
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from collections.abc import Callable
 
-    from trilith.cluster.plan import Plan
-    from trilith.ps.shard import Shard
+    from tests.simulation.cluster import Cluster, Seat
+    from tests.simulation.invariants import Checker
+    from tests.simulation.scheduler import Process
+    from tests.simulation.threads import Future
+    from trilith.cluster.admin.job_target import JobTarget
+    from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.store.manifest import Manifest, Skips
     from trilith.ps.store.resume import ResumeSpec
 
+# All times are virtual seconds.
+TIMEOUT_S = 60.0
+NEVER_S = 3_600.0
+_SCENARIO_S = 300.0
+_RESTART_S = 0.1
+
 
 class World:
-    """A fleet, and the coordinator that is in charge of it."""
+    """Drives a simulated cluster from the test's task. The checker verifies every checkpoint as it is committed."""
 
-    def __init__(
-        self,
-        folder: Path,
-        *,
-        shards: int = 2,
-        standbys: int = 0,
-        workers: int = 1,
-        partitions: dict[str, int] | None = None,
-        commit_every_s: float = 0.05,
-    ) -> None:
-        self.clock = SystemClock()
-        self.said: list[str] = []
-        self.shards = shards
-        self.fleet = KillableFleet(
-            folder,
-            self.clock,
-            shards=shards,
-            standbys=standbys,
-            workers=workers,
-            partitions={"p": 400, "q": 300} if partitions is None else partitions,
-        )
-        self.commit_every_s = commit_every_s
-
-    def plan(self, **changes: Any) -> Plan:
-        """A plan whose shards count, read by workers of the tests' own."""
-        settings: dict[str, Any] = {
-            "name": "job",
-            "source": stream.Partitions(self.fleet.partitions),
-            "shards": stream.specs_for(self.shards),
-            "make_shards": stream.specs_for,
-            "serve": ServingConfig(replicas=0, sync_interval_s=0.03),
-            "store": StoreSection(
-                self.fleet.url, self.commit_every_s, compact_after=CompactSection(blocks=20)
-            ),
-        }
-        plain = plan_of(Job("counting"))
-        plain = replace(plain, train=replace(plain.train, metrics=stream.METRICS))
-        return replace(plain, **(settings | changes))
-
-    def coordinate(
-        self,
-        *,
-        successor: bool = False,
-        go_on_from: ResumeSpec | None = None,
-        **changes: Any,
-    ) -> Coordinator:
-        """Have a (new) coordinator in charge."""
-        coordinator = Coordinator(
-            self.plan(**changes),
-            self.fleet,
-            clock=self.clock,
-            say=self.said.append,
-            go_on_from=go_on_from,
-            successor=successor,
-        )
-        self.fleet.coordinator = coordinator
-        coordinator.start()
-        return coordinator
-
-    def started(self) -> Coordinator:
-        """Everything up."""
-        coordinator = self.coordinate()
-        coordinator.wait_whole(DEADLINE_S)
-        for worker in self.fleet.pool:
-            worker.start()
-        return coordinator
-
-    def coordinator_dies(self) -> Coordinator:
-        """Another takes its place."""
-        assert self.fleet.coordinator is not None
-        dead, self.fleet.coordinator = self.fleet.coordinator, None
-        dead.abandon(0.2)
-        return self.coordinate(successor=True)
+    def __init__(self, cluster: Cluster, checker: Checker) -> None:
+        self.cluster = cluster
+        self.checker = checker
+        self.scheduler = cluster.scheduler
+        self.stream = cluster.stream
+        self.messages = cluster.messages
+        self.scheduler.spawn("watchdog", self._fail_if_stuck)
 
     @property
     def coordinator(self) -> Coordinator:
-        assert self.fleet.coordinator is not None
-        return self.fleet.coordinator
+        assert self.cluster.coordinator is not None
+        return self.cluster.coordinator
 
-    def limit(self, upto: int | None) -> None:
-        """Have workers read no further, for now."""
-        for worker in self.fleet.pool:
-            worker.limit = upto
+    @property
+    def target(self) -> JobTarget:
+        """The admin interface of the current coordinator."""
+        assert self.cluster.target is not None
+        return self.cluster.target
 
-    def finish(self, *, saved: bool = False) -> None:
-        """Wait until the stream has been read to its end, or as far as it may be; and was saved."""
-        limits = [worker.limit for worker in self.fleet.pool if worker.limit is not None]
-        ends = {p: min([end, *limits]) for p, end in self.fleet.partitions.items()}
+    def start(self, resume: ResumeSpec | None = None) -> Coordinator:
+        """Start the job on new processes, and wait until every shard has a leader."""
+        self.cluster.shut_down()
+        self.cluster.start(resume)
+        return self.wait_for_leaders()
 
-        def is_read() -> bool:
-            at = {partition: self.position(partition) for partition in ends}
-            return at == ends and self.coordinator.is_finished
+    def replace_coordinator(self) -> Coordinator:
+        """Kill the coordinator, start its successor, and wait until every shard has a leader."""
+        self.cluster.coordinator_seat.kill()
+        self.cluster.coordinator_seat.start()
+        return self.wait_for_leaders()
 
-        until(is_read, f"the end of the stream; {self.said[-8:]}")
+    def wait_for_leaders(self) -> Coordinator:
+        self.until(lambda: self.cluster.coordinator, "a coordinator has started")
+        self.coordinator.wait_whole(TIMEOUT_S)
+        return self.coordinator
+
+    def restart(self, seat: Seat) -> None:
+        """Kill a process, and start another in its seat a moment later. The process itself may call this."""
+
+        def start() -> None:
+            self.scheduler.sleep(_RESTART_S)
+            seat.start()
+
+        self.scheduler.spawn("restart", start, self.scheduler.main.process)
+        seat.kill()
+
+    def suspend(self, seat: Seat) -> None:
+        """Make a process hang. The fleet still reports that it is up."""
+        assert seat.running is not None
+        self.scheduler.suspend(seat.running)
+
+    def before(
+        self,
+        command: str,
+        seat: Seat,
+        action: Callable[[], object],
+        when: Callable[[], object] = lambda: True,
+    ) -> Event:
+        """Run `action` once in a seat's process, before it handles a command. Returns an event that is set then."""
+        reached = Event()
+
+        def observe(name: str, process: Process, is_handled: bool) -> None:
+            is_match = name == command and process is seat.running and not is_handled
+            if is_match and not reached.is_set() and when():
+                reached.set()
+                action()
+
+        self.cluster.network.observers.append(observe)
+        return reached
+
+    def in_background(self, operation: Callable[[], Any]) -> Future:
+        """Start an operation in the coordinator's process."""
+        return self.cluster.in_coordinator("operation", operation)
+
+    def has_barrier(self) -> bool:
+        return self.coordinator.job.barrier.number is not None
+
+    def leader(self, shard: int) -> Any:
+        """Return the Seat of a shard's leader, or None if the shard has no leader."""
+        led = self.coordinator.job.leaders.of(shard)
+        return None if led is None else led.seat
+
+    def position(self, partition: str) -> int:
+        """Return the furthest position of any live shard server in a partition."""
+        seats = [seat for seats in self.cluster.shard_seats for seat in seats]
+        return max(_positions(seat).get(partition, 0) for seat in seats)
+
+    def until(self, holds: Callable[[], object], what: str) -> None:
+        assert self.scheduler.until(holds, TIMEOUT_S), f"timed out waiting until {what}"
+
+    def train_past(self, offset: int) -> None:
+        """Wait until some shard has reached an offset of partition p."""
+        self.until(lambda: self.position("p") >= offset, f"p is at {offset}")
+
+    def train_to(self, limit: int | None, *, saved: bool = False) -> None:
+        """Let workers train up to an offset (None: to the end), and wait until all leaders are there.
+
+        saved: also wait for a checkpoint at that offset.
+        """
+        self.stream.limit = limit
+        ends = {
+            partition: length if limit is None else min(length, limit)
+            for partition, length in self.stream.lengths.items()
+        }
+
+        def is_trained() -> bool:
+            leaders = map(self.leader, range(self.coordinator.job.shards))
+            is_there = all(_positions(seat) == ends for seat in leaders)
+            return is_there and (limit is not None or self.coordinator.is_finished)
+
+        def is_saved() -> bool:
+            newest = self.checker.newest
+            return newest is not None and newest.aligned and newest.positions == ends
+
+        self.until(is_trained, f"all leaders are at {ends}")
         if saved:
-            until(lambda: self._saved() == ends, f"all is saved; {self.said[-8:]}")
-
-    def _saved(self) -> dict[str, int] | None:
-        manifest = Catalog(self.fleet.location).newest_whole()
-        return None if manifest is None else manifest.positions
+            self.until(is_saved, f"a checkpoint is at {ends}")
 
     def newest(self) -> Manifest:
-        """As the store has it."""
-        manifest = Catalog(self.fleet.location).newest_whole()
+        """Read the newest complete checkpoint from the store."""
+        with self.scheduler.atomic():
+            manifest = Catalog(self.cluster.store).newest_whole()
         assert manifest is not None
         return manifest
 
-    def manifest_of(self, epoch: int) -> Manifest:
-        """A checkpoint."""
-        return Catalog(self.fleet.location).read_epoch(epoch)
+    def check_checkpoint(self, manifest: Manifest, skips: Skips | None = None) -> None:
+        """Check that all shards are at one position, and hold each earlier record outside `skips` exactly once."""
+        assert manifest.aligned, "the shards are at different positions"
+        assert manifest.skips == (skips or {}), f"the checkpoint skips {manifest.skips}"
+        self.checker.check_checkpoint(manifest)
+        self.scheduler.raise_failure()
 
-    def position(self, partition: str) -> int:
-        """Up to where any process has learned of a partition."""
-        servers = [seat.server for seat in self.fleet.all_seats()]
-        found = [
-            server.hello().positions.get(partition, 0) for server in servers if server is not None
-        ]
-        return max(found, default=0)
-
-    def counts(self, manifest: Manifest) -> dict[int, int]:
-        """What a checkpoint has counted."""
-        return stream.counts_in(self.shards_of(manifest))
-
-    def shards_of(self, manifest: Manifest) -> list[Shard]:
-        """The shards of a checkpoint."""
-        specs = stream.specs_for(len(manifest.shards))
-        return restore_shards(self.fleet.location, manifest, specs)
-
-    def check_at_end(self, skips: Skips | None = None) -> Manifest:
-        """Stop the job, and look at what it leaves."""
-        self.finish()
+    def finish_and_check(self, skips: Skips | None = None) -> Manifest:
+        """Train to the end, stop the job, and check that its last checkpoint holds the whole stream."""
+        self.train_to(None)
         self.coordinator.stop()
         manifest = self.newest()
-        assert manifest.positions == self.fleet.partitions
-        assert manifest.aligned
-        assert self.counts(manifest) == stream.expected(manifest.positions, skips)
+        assert manifest.positions == self.stream.lengths, (
+            f"the checkpoint is at {manifest.positions}"
+        )
+        self.check_checkpoint(manifest, skips)
         return manifest
 
-    def close(self) -> None:
-        if self.fleet.coordinator is not None:
-            self.fleet.coordinator.abandon()
-        self.fleet.close()
+    def _fail_if_stuck(self) -> None:
+        """Fail a test that blocks forever. Periodic tasks would otherwise keep the simulation running."""
+        self.scheduler.sleep(_SCENARIO_S)
+        self.scheduler.fail(PROGRESS, f"the scenario has not ended after {_SCENARIO_S:g} s")
+
+
+def _positions(seat: Seat | None) -> dict[str, int]:
+    if seat is None or seat.process is None or seat.program is None:
+        return {}
+    return dict(seat.program.hello().positions)

@@ -1,0 +1,117 @@
+"""A job that reports that it finished has the whole stream in its newest checkpoint."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.cluster.coordinator.world import NEVER_S
+from trilith.ps.errors import StoreError
+from trilith.ps.store.names import MANIFESTS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tests.cluster.coordinator.world import World
+
+
+def test_a_leader_dies_between_its_save_and_the_commit(make_world: Callable[..., World]) -> None:
+    """The new leader is restored without the saved block. No process dies during the stop."""
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    world.stream.limit = 10
+    coordinator = world.start()
+    world.train_to(10)
+    first = coordinator.job.leaders.of(0)
+
+    def is_replaced() -> bool:
+        return coordinator.job.leaders.of(0) not in (None, first)
+
+    def replace_leader() -> bool:
+        world.restart(world.leader(0))
+        world.until(is_replaced, "another process leads")
+        return True
+
+    # commit() calls is_wanted after the leaders have saved, and before it writes the manifest.
+    coordinator.checkpoints.commit(is_wanted=replace_leader)
+    assert is_replaced()
+    assert world.newest().positions == {}
+    world.finish_and_check()
+    assert coordinator.is_finished
+
+
+def test_a_leader_dies_while_the_manifest_with_its_block_is_written(
+    make_world: Callable[..., World],
+) -> None:
+    """The new leader cannot continue from that block, which the job only notices when it stops."""
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    world.stream.limit = 10
+    coordinator = world.start()
+    world.train_to(10)
+    first = coordinator.job.leaders.of(0)
+
+    def replace_leader(name: str, _: bool) -> None:
+        if name.startswith(MANIFESTS) and coordinator.job.leaders.of(0) is first:
+            world.restart(world.leader(0))
+            world.until(
+                lambda: coordinator.job.leaders.of(0) not in (None, first), "it is replaced"
+            )
+
+    world.cluster.store.observers.append(replace_leader)
+    coordinator.checkpoints.commit()
+    world.finish_and_check()
+    assert any("is restored from the store" in message for message in world.messages)
+    assert coordinator.is_finished
+
+
+def test_a_leader_dies_during_the_final_stop(make_world: Callable[..., World]) -> None:
+    """The only shard restarts empty, so no other shard shows that it is behind."""
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    coordinator = world.start()
+    world.train_to(None)
+    seat = world.leader(0)
+    died = world.before("save", seat, lambda: world.restart(seat))
+    world.finish_and_check()
+    assert died.is_set()
+    assert coordinator.is_finished
+
+
+def test_a_leader_dies_after_the_job_was_seen_to_be_finished(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    coordinator = world.start()
+    world.train_to(None)
+    world.restart(world.leader(0))
+    world.until(lambda: not coordinator.is_finished, "the loss is noticed")
+    coordinator.stop(to_end=True)
+    assert coordinator.is_finished
+    assert world.newest().positions == world.stream.lengths
+
+
+def test_a_job_that_cannot_be_trained_to_the_end_again_fails(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("trilith.cluster.coordinator.last_checkpoint._RETRAIN_TO_END_S", 30.0)
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    coordinator = world.start()
+    world.train_to(None)
+    seat = world.leader(0)
+    world.stream.limit = 10
+    world.before("save", seat, lambda: world.restart(seat))
+    with pytest.raises(StoreError, match="may lack the end of the stream"):
+        coordinator.stop(to_end=True)
+    assert not coordinator.is_finished
+    assert world.newest().positions == {"p": 10, "q": 10}
+
+
+def test_a_coordinator_that_is_replaced_as_it_stops_has_not_finished(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    coordinator = world.start()
+    world.train_to(None)
+    world.before("save", world.leader(0), lambda: world.cluster.new_coordinator(successor=True))
+    with pytest.raises(StoreError, match="taken over"):
+        coordinator.stop(to_end=True)
+    assert not coordinator.is_finished

@@ -1,0 +1,145 @@
+"""The clients by which simulated processes call each other, with the deadlines of the real ones."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from trilith.ps.errors import JobBusyError, ShardUnavailableError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from tests.simulation.cluster import Cluster, Seat
+    from tests.simulation.network import Call
+    from trilith.ps.arrays import F32, U64
+    from trilith.ps.block.block import Block, Cursor
+    from trilith.ps.messages import Push, PushReceipt
+    from trilith.ps.net.data import Call as DataCall
+    from trilith.ps.server.shard_server import ShardServer
+    from trilith.ps.stream import Positions
+    from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
+    from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
+
+_COMMAND_S = {"hello": 3.0, "step_down": 15.0, "save": 120.0}
+_OTHER_COMMANDS_S = 60.0
+_DATA_S = 10.0
+_HEARTBEAT_S = 2.5
+
+
+class ShardPortClient:
+    """A ShardPort. As on Ray, a command reaches whichever process is in the seat when it is sent."""
+
+    def __init__(self, cluster: Cluster, seat: Seat) -> None:
+        self._cluster = cluster
+        self._seat = seat
+
+    def __getattr__(self, command: str) -> Callable[..., Any]:
+        def call(*args: Any, **named: Any) -> Any:
+            seat, server = self._seat, self._seat.program
+            return self._cluster.network.send(
+                seat.name,
+                None if server is None else seat.running,
+                command,
+                lambda: getattr(server, command)(*args, **named),
+                _COMMAND_S.get(command, _OTHER_COMMANDS_S),
+            ).result()
+
+        return call
+
+
+class ShardClient:
+    """A ShardHandle and a BlockSource for one address. It mirrors ps.net.remote.RemoteShard."""
+
+    def __init__(
+        self, cluster: Cluster, address: str, shard: int, shards: int, generation: int | None = None
+    ) -> None:
+        self._cluster = cluster
+        self._address = address
+        self._shard, self._shards, self._generation = shard, shards, generation
+        self._in_flight: list[Call] = []
+        self._last_push: Call | None = None
+        self._is_closed = False
+
+    def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
+        return dict(self.begin_pull(fids, dense=False).result().rows)
+
+    def pull_dense(self) -> dict[str, F32]:
+        return dict(self.begin_pull({}, dense=True).result().dense)
+
+    def push(self, push: Push) -> PushReceipt:
+        return self.begin_push(push).result()
+
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Call:
+        return self._send("pull", lambda server: server.pull(fids, dense=dense))
+
+    def begin_push(self, push: Push) -> Call:
+        before = self._last_push
+        after = None if before is None or before.done() else before
+        self._last_push = self._send("push", lambda server: server.push(push), after=after)
+        return self._last_push
+
+    def fence(self, owners: Mapping[str, int]) -> None:
+        self._send("fence", lambda server: server.fence(owners)).result()
+
+    def positions(self) -> Positions:
+        return self._send("positions", lambda server: server.positions()).result()
+
+    def read(self, after: Cursor, wait_s: float) -> list[Block]:
+        return self._send("read", lambda server: server.read(after, wait_s), wait_s).result()
+
+    def base(self) -> Block:
+        return self._send("base", lambda server: server.base()).result()
+
+    def close(self) -> None:
+        self._is_closed = True
+        for call in self._in_flight:
+            call.abort("this handle was closed")
+
+    def _send(
+        self,
+        name: DataCall,
+        do: Callable[[ShardServer], Any],
+        wait_s: float = 0.0,
+        after: Call | None = None,
+    ) -> Call:
+        where = f"shard {self._shard} at {self._address}"
+        if self._is_closed:
+            raise ShardUnavailableError(where, "this handle was closed")
+        process, server = self._cluster.servers[self._address]
+
+        def handle() -> Any:
+            server.check(self._shard, self._shards, name, self._generation)
+            return do(server)
+
+        call = self._cluster.network.send(where, process, name, handle, _DATA_S + wait_s, after)
+        self._in_flight = [*(one for one in self._in_flight if not one.done()), call]
+        return call
+
+
+class CoordinatorClient:
+    """The Coordination of workers and replicas."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
+        return self._call("worker_heartbeat", heartbeat)
+
+    def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
+        return self._call("replica_heartbeat", heartbeat)
+
+    def _call(self, method: str, heartbeat: object) -> Any:
+        seat = self._cluster.coordinator_seat
+        coordinator = seat.program
+        if coordinator is None:
+            raise JobBusyError("the coordinator is starting")
+        try:
+            return self._cluster.network.send(
+                seat.name,
+                seat.running,
+                method,
+                lambda: getattr(coordinator, method)(heartbeat),
+                _HEARTBEAT_S,
+            ).result()
+        except ShardUnavailableError as error:
+            raise JobBusyError(str(error)) from error

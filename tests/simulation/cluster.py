@@ -1,0 +1,410 @@
+"""A simulated cluster: it starts the product's coordinator, shard servers, workers and replicas, as Ray does."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.simulation.clients import CoordinatorClient, ShardClient, ShardPortClient
+from tests.simulation.environment import simulation
+from tests.simulation.network import Network
+from tests.simulation.scheduler import Process
+from tests.simulation.store import URL, MemoryStore
+from tests.simulation.stream import Stream, plan_for
+from tests.simulation.threads import Event, Future, WaitQueue
+from trilith.cluster.admin.job_target import JobTarget
+from trilith.cluster.coordinator import checkpoint_store
+from trilith.cluster.coordinator.coordinator import Coordinator
+from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.cluster.fleet.job_processes import make_replica, make_worker
+from trilith.ps.errors import JobBusyError, PsError, SpecError, StoreInUseError
+from trilith.ps.server.concurrent_shard import ShardServerLimits
+from trilith.ps.server.shard_server import ShardServer
+from trilith.ps.server.unattended import UnattendedEpochs
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.lease import LEASE_S
+from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
+from trilith.ps.store.upkeep import UpkeepPolicy
+from trilith.serving import replica_process
+from trilith.serving.request_counts import RequestCounts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from tests.simulation.scheduler import Scheduler
+    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.ps.routing_table import Leader
+    from trilith.ps.store.resume import ResumeSpec
+
+_RETRY_S = 2.0
+_POLL_S = 0.1
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The size and settings of a simulated job. The limits are low, so that short runs reach them.
+
+    is_local: whether it behaves like the fleet in one process, whose workers are nudged and stop at checkpoints.
+    """
+
+    shards: int = 2
+    standbys: int = 0
+    workers: int = 1
+    replicas: int = 0
+    lengths: Mapping[str, int] = field(default_factory=lambda: {"p": 40, "q": 40})
+    batch_size: int = 10
+    pace_s: float = 0.2
+    staleness: int = 0
+    sync_interval_s: float = 0.5
+    checkpoint_every_s: float = 1.0
+    keep_checkpoints: int = 1_000
+    prune_after_checkpoints: int = 30
+    compact_after_blocks: int = 300
+    log_blocks: int = 600
+    is_local: bool = False
+
+
+class Seat:
+    """A named place for one process, which is a ShardSeat if the process is a shard server.
+
+    running: the process in it. program: its ShardServer, WorkerLoop, ReplicaProcess or Coordinator, once that is built.
+    process: its ID as the fleet knows it. The fleet notices a death late.
+    """
+
+    def __init__(self, cluster: Cluster, name: str, main: Callable[[Seat], None]) -> None:
+        self.name = name
+        self.running: Process | None = None
+        self.program: Any = None
+        self.process: str | None = None
+        self.port: Any = ShardPortClient(cluster, self)
+        self.is_retired = False
+        self._cluster = cluster
+        self._main = main
+
+    def start(self) -> None:
+        """Start a new process. One that still runs here is left running, unknown to the fleet."""
+        cluster = self._cluster
+        if not self.is_retired:
+            self.running, self.program = Process(f"{self.name}#{len(cluster.processes)}"), None
+            cluster.processes.append(self.running)
+            cluster.scheduler.spawn("main", partial(self._main, self), self.running)
+
+    def kill(self, *, is_noticed: bool = True) -> None:
+        if is_noticed:
+            self.announce(None)
+        if self.running is not None:
+            self._cluster.scheduler.kill(self.running)
+
+    def announce(self, process: str | None) -> None:
+        """Let the fleet know which process is here."""
+        self.process = process
+        self._cluster.changes += 1
+        self._cluster.changed.wake_all()
+
+    def fill(self, program: object, process: str) -> None:
+        """Register the program of the calling process, unless that has been replaced."""
+        if self.running is self._cluster.scheduler.current.process:
+            self.program = program
+            self.announce(process)
+
+
+class Cluster:
+    """The processes of one job, their network and their store.
+
+    messages: what coordinators told the user.
+    has_room: whether seats for more shards can be added.
+    is_ending: whether the coordinator has told the fleet to restart no more processes.
+    """
+
+    def __init__(self, scheduler: Scheduler, setup: Setup) -> None:
+        self.scheduler = scheduler
+        self.setup = setup
+        self.network = Network(scheduler)
+        self.store = MemoryStore(scheduler)
+        self.stream = Stream(scheduler, setup.lengths, setup.pace_s)
+        store = StoreSection(
+            URL,
+            setup.checkpoint_every_s,
+            KeepSection(setup.keep_checkpoints),
+            CompactSection(blocks=setup.compact_after_blocks),
+        )
+        self.plan = plan_for(
+            self.stream, setup.shards, setup.batch_size, setup.sync_interval_s, store
+        )
+        self.messages: list[str] = []
+        self.processes: list[Process] = []
+        self.servers: dict[str, tuple[Process, ShardServer]] = {}
+        self.has_room = True
+        self.is_ending = False
+        self.changes, self.changed = 0, WaitQueue()
+        self.coordinator_seat = Seat(self, "coordinator", self._run_coordinator)
+        self.shard_seats: list[list[Seat]] = []
+        self.worker_seats: list[Seat] = []
+        self.replica_seats: list[Seat] = []
+        self.target: JobTarget | None = None
+        self._is_running = False
+        self._resume: ResumeSpec | None = None
+
+    @property
+    def coordinator(self) -> Coordinator | None:
+        """The coordinator, if one has started and is alive."""
+        seat = self.coordinator_seat
+        return seat.program if seat.running is not None and seat.running.is_alive else None
+
+    @property
+    def seats(self) -> list[Seat]:
+        shards = [seat for seats in self.shard_seats for seat in seats]
+        return [self.coordinator_seat, *shards, *self.worker_seats, *self.replica_seats]
+
+    def start(self, resume: ResumeSpec | None = None) -> None:
+        """Start the job, as `trilith train --cluster` does. The coordinator starts the other processes."""
+        self._resume = resume
+        self.coordinator_seat = Seat(self, "coordinator", self._run_coordinator)
+        self.coordinator_seat.start()
+
+    def shut_down(self) -> None:
+        """Kill all processes. Only the store remains."""
+        for seat in self.seats:
+            seat.is_retired = True
+        for process in self.processes:
+            self.scheduler.kill(process)
+        self.shard_seats, self.worker_seats, self.replica_seats = [], [], []
+        self._is_running = self.is_ending = False
+
+    def in_coordinator(self, name: str, do: Callable[[], object]) -> Future:
+        """Run a function in the coordinator's process. The future fails with JobBusyError if the process dies."""
+        future, process = Future(), self.coordinator_seat.running
+        assert process is not None
+        assert process.is_alive
+
+        def run() -> None:
+            try:
+                future.finish(do())
+            except PsError as error:
+                future.finish(error=error)
+
+        process.on_death[future] = lambda: future.finish(error=JobBusyError("the coordinator died"))
+        self.scheduler.spawn(name, run, process)
+        return future
+
+    def add_shards(self, shards: int) -> list[Seat]:
+        """Have seats for this many shards. Returns the new ones."""
+        before = len(self.shard_seats)
+        self.shard_seats += [
+            [
+                Seat(self, f"shard-{shard}.{number}", self._run_shard)
+                for number in range(1 + self.setup.standbys)
+            ]
+            for shard in range(before, shards)
+        ]
+        added = [seat for seats in self.shard_seats[before:] for seat in seats]
+        for seat in added:
+            seat.start()
+        return added
+
+    def new_coordinator(self, *, successor: bool, **plan_changes: Any) -> Coordinator:
+        """Build a coordinator in the calling process, without starting it."""
+        return Coordinator(
+            replace(self.plan, **plan_changes),
+            Fleet(self),
+            clock=self.scheduler,
+            say=self._say,
+            go_on_from=self._resume,
+            successor=successor,
+            is_replaced=not self.setup.is_local,
+        )
+
+    def _run_coordinator(self, seat: Seat) -> None:
+        """Start the job or take it over, and retry until that succeeds."""
+        scheduler, own = self.scheduler, self.scheduler.current.process
+        successor, shards = self._is_running, self.plan.shards
+        while seat.running is own:
+            try:
+                coordinator = self.new_coordinator(successor=successor, shards=shards)
+            except SpecError:
+                # Shards at different positions cannot be resharded. Start with as many as there are, as the error advises.
+                with scheduler.atomic():
+                    stored = Catalog(self.store).newest_whole()
+                if stored is None or stored.aligned or len(stored.shards) == len(shards):
+                    raise
+                shards = self.plan.shard_specs(len(stored.shards))
+                continue
+            except PsError as error:
+                scheduler.log(f"cannot start: {error}")
+                scheduler.sleep(LEASE_S / 2 if isinstance(error, StoreInUseError) else _RETRY_S)
+                continue
+            self._start_members()
+            coordinator.start()
+            if seat.running is own:
+                self.target = JobTarget(coordinator)
+            seat.fill(coordinator, own.name)
+            return
+
+    def _start_members(self) -> None:
+        if self._is_running:
+            return
+        self._is_running = True
+        self.worker_seats = [
+            Seat(self, f"worker-{number}", partial(self._run_worker, number))
+            for number in range(self.setup.workers)
+        ]
+        self.replica_seats = [
+            Seat(self, f"replica-{number}", partial(self._run_replica, number))
+            for number in range(self.setup.replicas)
+        ]
+        for seat in (*self.worker_seats, *self.replica_seats):
+            seat.start()
+
+    def _run_shard(self, seat: Seat) -> None:
+        process = self.scheduler.current.process
+        server = ShardServer(
+            seat.name,
+            open_store=lambda: self.store,
+            connect=partial(ShardClient, self),
+            clock=self.scheduler,
+            node=f"node of {seat.name}",
+            limits=ShardServerLimits(log_blocks=self.setup.log_blocks),
+            prepare=lambda _: None,
+        )
+        server.address = process.name
+        self.servers[server.address] = process, server
+        if not self.setup.is_local:
+            UnattendedEpochs(server, self.setup.sync_interval_s)
+        seat.fill(server, server.process)
+
+    def _run_worker(self, number: int, seat: Seat) -> None:
+        loop = make_worker(
+            self.plan,
+            number,
+            workers=self.setup.workers,
+            staleness=self.setup.staleness,
+            connect=self._connect,
+            coordination=CoordinatorClient(self),
+            clock=self.scheduler,
+            node=f"node of {seat.name}",
+            open_stream=partial(self.stream.open, self.plan),
+        )
+        seat.fill(loop, loop.identity.process)
+        loop.run(Event())
+        if seat.program is loop:
+            seat.announce(None)
+
+    def _run_replica(self, number: int, seat: Seat) -> None:
+        replica = make_replica(
+            self.plan,
+            number,
+            connect=self._connect,
+            coordination=CoordinatorClient(self),
+            store=self.store,
+            checkpoints=self.store,
+            clock=self.scheduler,
+            node=f"node of {seat.name}",
+        )
+        replica.start()
+        seat.fill(replica, replica.process)
+
+    def _connect(self, leader: Leader, shards: int) -> ShardClient:
+        return ShardClient(self, leader.address, leader.shard, shards, leader.generation)
+
+    def _say(self, message: str) -> None:
+        self.messages.append(message)
+        self.scheduler.log(message)
+
+
+class Fleet:
+    """The cluster as one coordinator sees it. A coordinator that has been replaced cannot add or end processes."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._process = cluster.scheduler.current.process
+        self._seen = cluster.changes
+        self.workers = cluster.setup.workers
+        self.replicas = cluster.setup.replicas
+        self.stops_at_checkpoints = cluster.setup.is_local
+
+    def seats(self, shard: int) -> list[Seat]:
+        seats = self._cluster.shard_seats
+        return seats[shard] if shard < len(seats) else []
+
+    def room_for(self, shards: int) -> str:
+        return f"there is room for {shards} shards"
+
+    def resize(self, shards: int, deadline_s: float, asked: Waiting = NOBODY) -> None:
+        del deadline_s
+        cluster = self._cluster
+        asked.goes_on()
+        while shards > len(cluster.shard_seats) and not cluster.has_room:
+            asked.waits_for("room", "free: nothing")
+            cluster.scheduler.sleep(_POLL_S)
+        if self._is_current:
+            added = cluster.add_shards(shards)
+            cluster.changed.wait_for(lambda: all(seat.process for seat in added), _RETRY_S)
+
+    def retire(self, shards: int) -> None:
+        if self._is_current:
+            gone = self._cluster.shard_seats[shards:]
+            del self._cluster.shard_seats[shards:]
+            for seat in (seat for seats in gone for seat in seats):
+                seat.is_retired = True
+                seat.kill()
+
+    def let_go(self) -> None:
+        if self._is_current:
+            self._cluster.is_ending = True
+
+    def worker_process(self, worker: int) -> str | None:
+        return self._cluster.worker_seats[worker].process
+
+    def absent(self) -> dict[str, str]:
+        return {seat.name: "killed" for seat in self._cluster.seats if seat.process is None}
+
+    def nudge(self) -> None:
+        cluster = self._cluster
+        if cluster.setup.is_local:
+            for seat in (*cluster.worker_seats, *cluster.replica_seats):
+                if seat.program is not None:
+                    seat.program.nudge()
+
+    def wait_for_change(self, timeout_s: float) -> bool:
+        cluster = self._cluster
+        has_changed = cluster.changed.wait_for(lambda: cluster.changes != self._seen, timeout_s)
+        self._seen = cluster.changes
+        return has_changed
+
+    @property
+    def _is_current(self) -> bool:
+        return self._cluster.coordinator_seat.running is self._process
+
+
+class _NoServer:
+    """Takes the place of a replica's gRPC server. Checks read the replica's weights directly."""
+
+    port, http_port, config = 1, None, None
+
+    def __init__(self, *_: object) -> None:
+        pass
+
+    def requests(self) -> RequestCounts:
+        return RequestCounts()
+
+    def withdraw(self) -> None:
+        pass
+
+    def stop(self) -> None:
+        pass
+
+
+@contextmanager
+def simulated_cluster(setup: Setup, seed: int) -> Iterator[Cluster]:
+    """Start a simulation with a cluster on which no job runs yet."""
+    with simulation(seed) as scheduler, pytest.MonkeyPatch.context() as patch:
+        cluster = Cluster(scheduler, setup)
+        policy = partial(UpkeepPolicy, prune_checkpoints=setup.prune_after_checkpoints)
+        patch.setattr(checkpoint_store, "open_location", lambda _: cluster.store)
+        patch.setattr(checkpoint_store, "UpkeepPolicy", policy)
+        patch.setattr(replica_process, "start_near", _NoServer)
+        yield cluster

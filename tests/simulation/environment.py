@@ -1,0 +1,118 @@
+"""Run the product's own code on a scheduler: replace its threads, clocks and random names while a simulation runs."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import gc
+import logging
+import random
+import secrets
+import sys
+import threading
+import uuid
+from contextlib import contextmanager
+from functools import cache
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.simulation import threads
+from tests.simulation.scheduler import Scheduler, describe
+from trilith.ps import clock, priority
+from trilith.ps.net.allocator import trim_heap
+from trilith.ps.store.lease_record import LeaseHolder
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from types import ModuleType
+
+_REPLACED = {
+    "threading": threading,
+    "ThreadPoolExecutor": concurrent.futures.ThreadPoolExecutor,
+    "uuid": uuid,
+    "secrets": secrets,
+    "trim_heap": trim_heap,
+}
+
+
+@contextmanager
+def simulation(seed: int) -> Iterator[Scheduler]:
+    """Start a simulation in which the calling code is the main task."""
+    scheduler = Scheduler(seed)
+    # A collection can run cleanup code, at a moment that the seed does not determine.
+    gc.disable()
+    threads.ACTIVE.append(scheduler)
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            _replace(patch, scheduler, seed)
+            try:
+                yield scheduler
+            finally:
+                scheduler.close()
+        scheduler.raise_failure()
+    finally:
+        threads.ACTIVE.clear()
+        gc.enable()
+
+
+def _replace(patch: pytest.MonkeyPatch, scheduler: Scheduler, seed: int) -> None:
+    names = random.Random(seed)  # noqa: S311
+    substitutes = {
+        "threading": threads,
+        "ThreadPoolExecutor": threads.ThreadPoolExecutor,
+        "uuid": SimpleNamespace(uuid4=lambda: uuid.UUID(int=names.getrandbits(128))),
+        "secrets": SimpleNamespace(randbits=names.getrandbits),
+        "trim_heap": lambda: None,
+    }
+    for module, name in _uses(len(sys.modules)):
+        patch.setattr(module, name, substitutes[name])
+
+    def holder(who: str, admin: str | None = None, *, is_replaced: bool = False) -> LeaseHolder:
+        """Describe a process on another machine, whose lease ends only by release or expiry."""
+        nonce = f"{names.getrandbits(64):016x}{'-replaced' if is_replaced else ''}"
+        return LeaseHolder(who, scheduler.current.process.name, 1, "", "", 0, nonce, admin)
+
+    def reject(real: object, *_: object) -> None:
+        scheduler.fail("no crash", f"a real {type(real).__name__} would escape the simulation")
+        scheduler.raise_failure()
+
+    time = SimpleNamespace(
+        time_ns=lambda: 1_000 * scheduler.now_us(),
+        perf_counter=scheduler.monotonic_s,
+        thread_time=scheduler.monotonic_s,
+    )
+    patch.setattr(clock, "time", time)
+    patch.setattr(LeaseHolder, "of_this_process", staticmethod(holder))
+    patch.setattr(priority, "_give_way", lambda _: None)
+    patch.setattr(threading.Thread, "start", reject)
+    patch.setattr(threading.Condition, "wait", reject)
+    logger = logging.getLogger("trilith")
+    patch.setattr(logger, "handlers", [_TraceHandler(scheduler)])
+    patch.setattr(logger, "propagate", False)
+    patch.setattr(logger, "level", logging.WARNING)
+
+
+@cache
+def _uses(loaded_modules: int) -> list[tuple[ModuleType, str]]:
+    """Find the product's modules that import something to replace. The argument invalidates the cache."""
+    return [
+        (module, name)
+        for path, module in list(sys.modules.items())
+        if path.startswith("trilith.")
+        for name, real in _REPLACED.items()
+        if vars(module).get(name) is real
+    ]
+
+
+class _TraceHandler(logging.Handler):
+    """Adds the product's warnings to the trace. The product logs a traceback only for its own defects."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        super().__init__(logging.WARNING)
+        self._scheduler = scheduler
+
+    def handle(self, record: logging.LogRecord) -> Any:
+        self._scheduler.log(record.getMessage())
+        if record.exc_info and record.exc_info[1] is not None:
+            self._scheduler.fail("no crash", describe(record.exc_info[1]))

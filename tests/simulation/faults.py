@@ -1,0 +1,194 @@
+"""Faults that the seed injects: kills, hangs, network partitions, and outages of the network and the store."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tests.simulation.threads import Future
+from trilith.ps.store.names import BASES, LEASES, MANIFESTS
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Callable, Sequence
+
+    from tests.simulation.cluster import Cluster, Seat
+    from tests.simulation.scheduler import Process
+
+# Most bugs need a fault within a short step of a protocol. So half of the faults wait for one of these calls or writes.
+_TRIGGERS = (
+    *("seal", "save", "save", "restore", "lead", "follow", "roll_back", "fence", "push"),
+    *(MANIFESTS, LEASES, BASES),
+)
+_TRIGGER_S = 3.0
+_NOTICE_S, _RESTART_S = 0.5, 1.5
+_LONGEST_OUTAGE_S = 14.0
+
+
+class Faults:
+    """Injects faults into a cluster, each of which ends by itself.
+
+    counts: how many faults of each kind were injected.
+    """
+
+    def __init__(self, cluster: Cluster, counts: Counter[str]) -> None:
+        self.counts = counts
+        self._cluster = cluster
+        self._scheduler = cluster.scheduler
+        self._random = cluster.scheduler.random
+        self._active = 0
+        self._busy: list[Seat] = []
+        self._awaited: list[tuple[str, bool, Future]] = []
+        cluster.network.observers.append(self._on_call)
+        cluster.store.observers.append(self._on_file)
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether all faults that were scheduled have ended."""
+        return self._active == 0
+
+    def schedule(self, within_s: float, steps: Sequence[str] = ()) -> None:
+        """Schedule one fault for a random moment within this time, or for a protocol step.
+
+        steps: names of calls and folders of the store; the fault waits for one of them. Empty: the seed decides.
+        """
+
+        def run() -> None:
+            if steps:
+                involved = self._await_step(steps)
+            else:
+                self._scheduler.sleep(within_s * self._random.random())
+                involved = self._await_step(_TRIGGERS) if self._random.random() < 0.5 else None
+            self._choose()(involved)
+            self._active -= 1
+
+        self._active += 1
+        self._scheduler.spawn("fault", run, self._scheduler.main.process)
+
+    def _choose(self) -> Callable[[Process | None], None]:
+        of_store = [self._store_outage, self._store_errors, self._slow_store]
+        if self._cluster.setup.is_local:  # nothing dies alone in one process, and calls are direct
+            return self._random.choice([*of_store, self._stalls])
+        of_process = [*[self._kill] * 6, self._hang, self._isolate, *[self._replace_alive] * 2]
+        return self._random.choice([*of_process, *of_store, self._bad_network, self._stalls])
+
+    def _await_step(self, steps: Sequence[str]) -> Process | None:
+        """Wait for one of these protocol steps. Returns the process that takes it; None if it does not come."""
+        step = Future()
+        self._awaited.append((self._random.choice(steps), self._random.random() < 0.5, step))
+        if not step.wait(_TRIGGER_S):
+            step.finish(None)
+        self._scheduler.sleep(self._random.choice([0.0, 0.002, 0.02]) * self._random.random())
+        return step.result()
+
+    def _on_call(self, name: str, process: Process, is_handled: bool) -> None:
+        for trigger, when, step in self._awaited:
+            if trigger == name and when == is_handled:
+                step.finish(process)
+
+    def _on_file(self, name: str, is_written: bool) -> None:
+        for trigger, _, step in self._awaited:
+            if is_written and name.startswith(trigger):
+                step.finish(self._scheduler.current.process)
+
+    def _kill(self, involved: Process | None) -> None:
+        def fault(seat: Seat, _: Process) -> None:
+            seat.kill(is_noticed=False)
+            self._scheduler.sleep(_NOTICE_S * self._random.random() ** 2)
+            self._restart(seat)
+
+        self._on_process("kill", involved, fault)
+
+    def _hang(self, involved: Process | None) -> None:
+        def fault(seat: Seat, process: Process) -> None:
+            self._scheduler.suspend(process)
+            self._outage()
+            if self._random.random() < 0.3:  # the fleet gives up on it
+                seat.kill()
+                self._restart(seat)
+            self._scheduler.resume(process)
+
+        self._on_process("hang", involved, fault)
+
+    def _isolate(self, involved: Process | None) -> None:
+        def fault(_: Seat, process: Process) -> None:
+            self._cluster.network.isolated.append(process)
+            self._outage()
+            self._cluster.network.isolated.remove(process)
+
+        self._on_process("network partition", involved, fault)
+
+    def _replace_alive(self, involved: Process | None) -> None:
+        """Replace a process that only seems dead. It then runs beside its successor for a while."""
+
+        def fault(seat: Seat, process: Process) -> None:
+            self._scheduler.suspend(process)
+            self._restart(seat)
+            self._scheduler.sleep(_RESTART_S * 2 * self._random.random())
+            self._scheduler.log(f"fault: {process.name} runs again")
+            self._scheduler.resume(process)
+            self._outage()
+            self._scheduler.kill(process)
+
+        self._on_process("replacement of a live process", involved, fault)
+
+    def _bad_network(self, _: Process | None) -> None:
+        self._meanwhile("lossy network", self._cluster.network, loss_share=0.04, delay_share=0.08)
+
+    def _store_outage(self, _: Process | None) -> None:
+        self._meanwhile("store outage", self._cluster.store, is_down=True)
+
+    def _store_errors(self, _: Process | None) -> None:
+        self._meanwhile("store errors", self._cluster.store, error_share=0.08)
+
+    def _slow_store(self, _: Process | None) -> None:
+        self._meanwhile("slow store", self._cluster.store, delay_share=0.15)
+
+    def _stalls(self, _: Process | None) -> None:
+        self._meanwhile("stalled threads", self._scheduler, stall_share=0.2, longest_stall_s=3.0)
+
+    def _meanwhile(self, kind: str, target: object, **settings: float) -> None:
+        """Change some settings for the length of an outage."""
+        self._note(kind)
+        for name, value in settings.items():
+            setattr(target, name, value)
+        self._outage()
+        for name, value in settings.items():
+            setattr(target, name, type(value)())
+        self._scheduler.log(f"fault: {kind} ends")
+
+    def _on_process(
+        self, kind: str, involved: Process | None, fault: Callable[[Seat, Process], None]
+    ) -> None:
+        """Apply a fault to the process of a protocol step, to the coordinator, to a worker, or to any process."""
+        cluster = self._cluster
+        free = [
+            seat
+            for seat in cluster.seats
+            if seat.running is not None and seat.running.is_alive and seat not in self._busy
+        ]
+        worker = self._random.choice(cluster.worker_seats).running if cluster.worker_seats else None
+        preferred = self._random.choice(
+            [*[involved] * 3, None, worker, cluster.coordinator_seat.running]
+        )
+        chosen = [seat for seat in free if seat.running is preferred] or free
+        if not chosen:
+            return
+        seat = self._random.choice(chosen)
+        assert seat.running is not None
+        self._note(kind, seat.running.name)
+        self._busy.append(seat)
+        fault(seat, seat.running)
+        self._busy.remove(seat)
+
+    def _restart(self, seat: Seat) -> None:
+        seat.announce(None)
+        self._scheduler.sleep(_RESTART_S * self._random.random() ** 2)
+        if not self._cluster.is_ending:
+            seat.start()
+
+    def _outage(self) -> None:
+        self._scheduler.sleep(_LONGEST_OUTAGE_S * self._random.random() ** 3 + 0.2)
+
+    def _note(self, kind: str, victim: str = "") -> None:
+        self.counts[kind] += 1
+        self._scheduler.log(f"fault: {kind} {victim}".rstrip())

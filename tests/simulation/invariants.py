@@ -1,0 +1,218 @@
+"""The invariants of a job, checked while it runs and when it ends."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+
+from tests.simulation.clients import ShardClient
+from tests.simulation.stream import TABLE, counts_in, expected_counts, specs_for
+from trilith.cluster.coordinator import barrier
+from trilith.cluster.coordinator.leaders import Leaders
+from trilith.ps.errors import StoreError
+from trilith.ps.server.concurrent_shard import ConcurrentShard
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.inventory import names_of
+from trilith.ps.store.manifest import decode_manifest
+from trilith.ps.store.names import MANIFESTS
+from trilith.ps.store.restore import restore_shards
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from tests.simulation.cluster import Cluster
+    from tests.simulation.scheduler import Process
+    from trilith.cluster.coordinator.job import Job
+    from trilith.ps.block.block import Cursor
+    from trilith.ps.messages import Push
+    from trilith.ps.store.manifest import Manifest, Skips
+
+ONCE = "each example is applied once"
+ONE_LEADER = "one leader a shard"
+FENCED = "a fenced writer has no effect"
+RESTORES = "a committed checkpoint restores"
+FINISHED = "finished means that the last checkpoint holds the whole stream"
+CONVERGES = "replicas converge"
+BARRIER = "a barrier stops all shards at one position"
+DURABLE = "a completed operation lasts"
+PROGRESS = "progress"
+
+
+class Checker:
+    """Observes a cluster, and reports violations to its scheduler.
+
+    newest: the checkpoint from which the job would resume.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.newest: Manifest | None = None
+        self.checkpoints = 0
+        self._cluster = cluster
+        self._scheduler = cluster.scheduler
+        self._needed: set[str] = set()
+        # Checkpoints that a replaced coordinator wrote after its successor had committed.
+        self._late: set[Cursor] = set()
+        # The process that first led a shard at a generation, by (shard, generation).
+        self._leaders: dict[tuple[int, int], str] = {}
+        self._published: dict[tuple[Leaders, int], int] = {}
+        self._fences: dict[tuple[ConcurrentShard, str], int] = {}
+        self._furthest: Counter[str] = Counter()
+        # The latest barrier that all workers have reached: its job, its number, and the processes of those workers.
+        self._barrier: tuple[Job, int | None, list[Process | None]] | None = None
+        cluster.store.observers.append(self._on_file)
+
+    def check_checkpoint(self, manifest: Manifest) -> None:
+        """Check that each shard restores, and holds each record before its positions exactly once."""
+        shards = len(manifest.shards)
+        try:
+            with self._scheduler.atomic():
+                restored = restore_shards(self._cluster.store, manifest, specs_for(shards))
+        except StoreError as error:
+            self._scheduler.fail(RESTORES, f"checkpoint {manifest.at}: {error}")
+            return
+        for chain, shard in zip(manifest.shards, restored, strict=True):
+            found = counts_in(shard)
+            expected = expected_counts(chain.positions, manifest.skips, chain.shard, shards)
+            if found != expected or shard.positions() != dict(chain.positions):
+                self._scheduler.fail(
+                    ONCE,
+                    f"shard {chain.shard} of checkpoint {manifest.at} at {chain.positions}, skipping "
+                    f"{manifest.skips}, counts {sum(found.values())} instead of {sum(expected.values())}",
+                )
+
+    def check_retained(self) -> None:
+        """Check that pruning left all files of the checkpoints and snapshots that the store lists."""
+        with self._scheduler.atomic():
+            listed = Catalog(self._cluster.store).checkpoints()
+        for one in listed:
+            if one.missing_files and (one.pinned_by or one.at not in self._late):
+                self._scheduler.fail(RESTORES, f"checkpoint {one.at} lacks files")
+
+    def check_finished(self) -> None:
+        """Check the store of a job that has stopped and reports that it finished."""
+        lengths, newest = self._cluster.stream.lengths, self.newest
+        reached = [] if newest is None else [dict(chain.positions) for chain in newest.shards]
+        if not reached or any(positions != lengths for positions in reached):
+            self._scheduler.fail(FINISHED, f"the shards are at {reached} of {lengths}")
+
+    def replicas_hold(self, skips: Skips) -> bool:
+        """Return whether every replica serves the counts of the whole stream."""
+        lengths = self._cluster.stream.lengths
+        expected = expected_counts(lengths, skips)
+        fids = list(expected_counts(lengths, {}))
+        wanted = [expected.get(fid, 0) for fid in fids]
+        for seat in self._cluster.replica_seats:
+            if seat.program is None or not seat.program.replica.ready:
+                return False
+            with self._scheduler.atomic():
+                weights = seat.program.replica.read({TABLE: np.array(fids, dtype=np.uint64)})
+            if weights.rows[TABLE][:, 0].tolist() != wanted:
+                return False
+        return True
+
+    def _on_file(self, name: str, is_written: bool) -> None:
+        if not is_written:
+            if name in self._needed:
+                self._scheduler.fail(RESTORES, f"{name} of the newest checkpoint was deleted")
+        elif name.startswith(MANIFESTS):
+            with self._scheduler.atomic():
+                self._on_commit(decode_manifest(self._cluster.store.read(name), name))
+
+    def _on_commit(self, manifest: Manifest) -> None:
+        reached = [dict(chain.positions) for chain in manifest.shards]
+        self._scheduler.log(f"commit {tuple(manifest.at)} at {reached} skipping {manifest.skips}")
+        at, before = manifest.at, self.newest
+        if before is not None and (at.generation, at.epoch) < before.at[::-1]:
+            self._late.add(at)
+            return
+        self.newest, self._needed = manifest, set(names_of(manifest))
+        self.checkpoints += 1
+        self.check_checkpoint(manifest)
+
+    def on_lead(self, shard: ConcurrentShard, *_: object) -> None:
+        process, key = self._scheduler.current.process.name, (shard.number, shard.generation)
+        self._scheduler.log(f"leads shard {key[0]} of {shard.shards} at generation {key[1]}")
+        other = self._leaders.setdefault(key, process)
+        if other != process:
+            self._scheduler.fail(ONE_LEADER, f"{other} and {process} both lead {key}")
+
+    def on_routing(self, leaders: Leaders, *_: object) -> None:
+        for shard, led in leaders.all().items():
+            generation = led.leader.generation
+            if generation < self._published.get((leaders, shard), 0):
+                self._scheduler.fail(ONE_LEADER, f"shard {shard} returns to an earlier leader")
+            self._published[leaders, shard] = generation
+
+    def on_fence(self, shard: ConcurrentShard, owners: Mapping[str, int]) -> None:
+        for partition, generation in owners.items():
+            key = shard, partition
+            self._fences[key] = max(generation, self._fences.get(key, 0))
+
+    def on_barrier(self, job: Job, number: int, *_: object) -> None:
+        workers = [seat.running for seat in self._cluster.worker_seats if seat.process is not None]
+        self._barrier = job, number, workers
+
+    def on_send(self, _: ShardClient, push: Push) -> None:
+        """Behind a barrier, a worker may only send what some shard has already."""
+        coordinator, scheduler = self._cluster.coordinator, self._scheduler
+        if self._barrier is None or coordinator is None:
+            return
+        job, number, workers = self._barrier
+        is_raised = job is coordinator.job and job.barrier._wanted and job.barrier._number == number
+        if is_raised and scheduler.current.process in workers:
+            for span in push.spans:
+                if span.end > self._furthest[span.partition]:
+                    scheduler.fail(BARRIER, f"a worker trains on {span} behind barrier {number}")
+
+    def on_arrival(self, push: Push) -> None:
+        for span in push.spans:
+            self._furthest[span.partition] = max(span.end, self._furthest[span.partition])
+
+    def is_fenced(self, shard: ConcurrentShard, push: Push) -> bool:
+        """Return whether the shard has acknowledged a fence against the sender."""
+        return any(
+            push.generation < self._fences.get((shard, one.partition), 0) for one in push.spans
+        )
+
+
+@contextmanager
+def checked(cluster: Cluster) -> Iterator[Checker]:
+    """Check the invariants of a cluster for as long as the context lasts."""
+    checker = Checker(cluster)
+    push = ConcurrentShard.push
+
+    def checked_push(shard: ConcurrentShard, sent: Push) -> Any:
+        is_fenced = checker.is_fenced(shard, sent)
+        checker.on_arrival(sent)
+        receipt = push(shard, sent)
+        if is_fenced:
+            cluster.scheduler.fail(FENCED, f"a push of generation {sent.generation} was accepted")
+        return receipt
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ConcurrentShard, "push", checked_push)
+        _observe(patch, ConcurrentShard, "lead", checker.on_lead)
+        _observe(patch, ConcurrentShard, "roll_back", checker.on_lead)
+        _observe(patch, ConcurrentShard, "fence", checker.on_fence)
+        _observe(patch, Leaders, "_replace_all", checker.on_routing)
+        _observe(patch, barrier, "_wait_still", checker.on_barrier)
+        _observe(patch, ShardClient, "begin_push", checker.on_send)
+        yield checker
+
+
+def _observe(
+    patch: pytest.MonkeyPatch, owner: object, name: str, after: Callable[..., None]
+) -> None:
+    """Call `after` with the same arguments whenever a function has returned."""
+    method = getattr(owner, name)
+
+    def observed(*args: Any) -> Any:
+        result = method(*args)
+        after(*args)
+        return result
+
+    patch.setattr(owner, name, observed)

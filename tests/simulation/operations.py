@@ -1,0 +1,139 @@
+"""Admin operations that the seed requests while the job runs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tests.simulation.invariants import BARRIER, DURABLE
+from trilith.ps.errors import PsError
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.names import BASES, MANIFESTS
+
+if TYPE_CHECKING:
+    from collections import Counter
+
+    from tests.simulation.cluster import Cluster
+    from tests.simulation.faults import Faults
+    from tests.simulation.invariants import Checker
+    from trilith.cluster.admin.job_target import JobTarget
+    from trilith.ps.store.manifest import Skips
+
+_PAUSE_S = 2.0
+# About how long an operation takes, and the calls and writes that are its steps.
+_OPERATION_S = 0.4
+_STEPS = {
+    "rollback": ("roll_back", "roll_back", "save", MANIFESTS),
+    "reshard": ("restore", "lead", BASES, MANIFESTS),
+    "failover": ("lead", "restore", "follow"),
+}
+
+
+class Operator:
+    """Requests operations, and remembers what the completed ones promised. Any of them may fail with a PsError.
+
+    counts: how many operations of each kind completed.
+    """
+
+    def __init__(
+        self, cluster: Cluster, checker: Checker, faults: Faults, counts: Counter[str]
+    ) -> None:
+        self.counts = counts
+        self._faults = faults
+        self._cluster = cluster
+        self._checker = checker
+        self._scheduler = cluster.scheduler
+        self._random = cluster.scheduler.random
+        self._active = self._names = 0
+        self._snapshots: list[str] = []
+        # The skipped ranges that the job must have; None after a rollback whose outcome is unknown.
+        self._skips: Skips | None = {}
+        self._rollbacks = 0
+
+    @property
+    def is_idle(self) -> bool:
+        return self._active == 0
+
+    def schedule(self, operations: int, within_s: float) -> None:
+        """Schedule some operations one after the other, the first for a random moment within this time."""
+
+        def run() -> None:
+            self._scheduler.sleep(within_s * self._random.random())
+            for _ in range(operations):
+                self._request()
+                self._scheduler.sleep(_PAUSE_S * self._random.random())
+            self._active -= 1
+
+        self._active += 1
+        self._scheduler.spawn("operator", run)
+
+    def check_promises(self) -> None:
+        """Check that the store still has the effects of the completed operations."""
+        scheduler, newest = self._scheduler, self._checker.newest
+        with scheduler.atomic():
+            pinned = Catalog(self._cluster.store).survey().pins
+        for name in self._snapshots:
+            if name not in pinned:
+                scheduler.fail(DURABLE, f"snapshot {name} is gone")
+        if newest is not None and self._skips not in (None, dict(newest.skips)):
+            scheduler.fail(DURABLE, f"the job skips {newest.skips} instead of {self._skips}")
+
+    def _request(self) -> None:
+        """Request a random operation. Often a fault is aimed at it."""
+        cluster = self._cluster
+        operation = self._random.choice(
+            [self._snapshot, self._failover, self._pause, *[self._rollback, self._reshard] * 2]
+        )
+        name, target = operation.__name__.strip("_"), cluster.target
+        if cluster.coordinator is None or target is None:
+            return
+        if self._random.random() < 0.4:
+            self._faults.schedule(_OPERATION_S, _STEPS.get(name, ()))
+        self._scheduler.log(f"operation: {name}")
+        try:
+            cluster.in_coordinator(name, lambda: operation(target)).result()
+        except PsError as error:
+            self._scheduler.log(f"operation: {name} failed: {error}")
+        else:
+            self.counts[name] += 1
+
+    def _snapshot(self, target: JobTarget) -> None:
+        self._names += 1
+        name = f"s{self._names}"
+        target.create_snapshot(name)
+        self._snapshots.append(name)
+        with self._scheduler.atomic():
+            catalog = Catalog(self._cluster.store)
+            manifest = catalog.read(catalog.find(name))
+        if not manifest.aligned:
+            self._scheduler.fail(BARRIER, f"the shards of snapshot {name} differ")
+        self._checker.check_checkpoint(manifest)
+
+    def _rollback(self, target: JobTarget) -> None:
+        checkpoints = target.checkpoints()
+        if not checkpoints:
+            self._snapshot(target)
+            checkpoints = target.checkpoints()
+        checkpoint = self._random.choice(checkpoints)
+        begin = checkpoint.positions.get("p", 0) + self._random.randrange(8)
+        skips = self._random.choice(
+            [{}, {"p": ((begin, begin + 5),)}, {"p": ((begin, begin + 9),)}]
+        )
+        self._rollbacks += 1
+        number, self._skips = self._rollbacks, None
+        is_alone = self._active == 1
+        report = target.rollback(checkpoint.epoch, skips, dry_run=False)
+        if number == self._rollbacks and is_alone:
+            self._skips = dict(report.skips)
+
+    def _reshard(self, target: JobTarget) -> None:
+        shards = len(target.status().shards)
+        target.reshard(self._random.choice([n for n in (1, 2, 3) if n != shards]), dry_run=False)
+
+    def _failover(self, target: JobTarget) -> None:
+        target.failover(self._random.randrange(2))
+
+    def _pause(self, target: JobTarget) -> None:
+        what = self._random.choice(["training", "publishing"])
+        target.pause(what)
+        self._scheduler.sleep(3.0 * self._random.random())
+        target.resume(what)

@@ -1,0 +1,86 @@
+"""Bugs that are planted in the product's code, to show that the simulation finds them."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from trilith.cluster.coordinator import barrier
+from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
+from trilith.cluster.coordinator.leadership import Leadership
+from trilith.cluster.coordinator.operations import resharding
+from trilith.ps.progress import Progress
+from trilith.ps.server import saving
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@dataclass(frozen=True)
+class Bug:
+    """An edit of one function: `wrong` replaces `right` in its source."""
+
+    description: str
+    function: Any
+    right: str
+    wrong: str
+
+
+BUGS = {
+    "finished": Bug(
+        "the job counts as finished although a leader was replaced while it stopped",
+        LastCheckpoint.commit,
+        "finished == job.leaders.routing_table.version and job.replaced is None",
+        "finished is not None",
+    ),
+    "election": Bug(
+        "a new leader reuses the generation of its predecessor",
+        Leadership._have_led,
+        "job.store.draw()",
+        "(before and before.leader.generation) or job.store.draw()",
+    ),
+    "commit": Bug(
+        "a checkpoint names a block that the store has failed to write",
+        saving.save,
+        "n_bytes = write_block(location, merged.block)",
+        "try:\n        n_bytes = write_block(location, merged.block)\n"
+        "    except Exception:\n        n_bytes = 0",
+    ),
+    "fencing": Bug(
+        "a shard accepts pushes from the former owner of a partition",
+        Progress.is_applied,
+        "if generation < owner:",
+        "if False:",
+    ),
+    "barrier": Bug(
+        "the barrier does not wait for workers to pause",
+        barrier._moving,
+        "heartbeat.barrier != number",
+        "False",
+    ),
+    "resharding": Bug(
+        "the new shards are published before their bases are committed",
+        resharding._commit,
+        "coordinator.checkpoints.commit_chains()",
+        "store.present()",
+    ),
+}
+
+
+@contextmanager
+def planted(name: str) -> Iterator[None]:
+    """Run the product with one of BUGS."""
+    bug = BUGS[name]
+    source = textwrap.dedent(inspect.getsource(bug.function))
+    assert source.count(bug.right) == 1, f"the code has changed: update the planted bug {name!r}"
+    edited = f"from __future__ import annotations\n{source.replace(bug.right, bug.wrong)}"
+    defined: dict[str, Any] = {}
+    exec(compile(edited, f"<bug {name}>", "exec"), {}, defined)  # noqa: S102
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(bug.function, "__code__", defined[bug.function.__name__].__code__)
+        yield

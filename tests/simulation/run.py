@@ -1,0 +1,191 @@
+"""One simulated run: a job whose size, faults, admin operations and thread interleaving all follow from a seed."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from tests.simulation.cluster import Setup, simulated_cluster
+from tests.simulation.faults import Faults
+from tests.simulation.invariants import BARRIER, CONVERGES, FINISHED, PROGRESS, checked
+from tests.simulation.operations import Operator
+from tests.simulation.scheduler import InvariantError
+from trilith.ps.errors import PsError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tests.simulation.cluster import Cluster
+    from tests.simulation.invariants import Checker
+
+# Faults and operations begin within this time, which is about how long the stream lasts.
+_BUSY_S = 5.0
+# Virtual seconds in which the job must recover. Three faults in a row, an expired lease and all timeouts take less.
+_RECOVERY_S = 400.0
+_CONVERGENCE_S = 60.0
+# The calls by which a job makes its last checkpoint.
+_STOP_STEPS = ("hello", "seal", "save")
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of a run. `digest` is a hash of its whole trace; `counts` says what happened how often."""
+
+    seed: int
+    violation: InvariantError | None
+    events: list[str]
+    digest: str
+    counts: Counter[str]
+
+
+def run(seed: int) -> Outcome:
+    """Run a job until it has finished, restarting it whenever it stops early."""
+    counts: Counter[str] = Counter()
+    setup, violation = _setup(random.Random(seed)), None  # noqa: S311
+    try:
+        with simulated_cluster(setup, seed) as cluster, checked(cluster) as checker:
+            scheduler = cluster.scheduler
+            scheduler.log(str(setup))
+            _Run(cluster, checker, counts).finish()
+    except InvariantError as error:
+        violation = error
+    counts.update(
+        {
+            "virtual seconds": round(scheduler.now_s),
+            "thread switches": scheduler.switches,
+            "checkpoints restored": checker.checkpoints,
+            "messages lost": cluster.network.lost,
+            "messages delayed": cluster.network.delayed,
+            "store operations failed": cluster.store.errors,
+        }
+    )
+    return Outcome(seed, violation, scheduler.events, scheduler.digest(), counts)
+
+
+def _setup(draw: random.Random) -> Setup:
+    is_local = draw.random() < 0.15
+    return Setup(
+        shards=draw.choice([1, 2, 2, 3]),
+        standbys=draw.choice([0, 1]),
+        workers=draw.choice([1, 1, 2, 2, 3]),
+        replicas=draw.choice([0, 1]),
+        lengths={name: draw.randint(12, 30) for name in "pqr"[: draw.choice([1, 2, 2, 3])]},
+        batch_size=draw.choice([5, 8]),
+        pace_s=draw.choice([0.3, 0.9]),
+        staleness=0 if is_local else draw.choice([0, 1]),
+        sync_interval_s=draw.choice([0.5, 1.0, 2.0]),
+        checkpoint_every_s=draw.choice([0.5, 1.0, 1.0, 3.0, 3_600.0]),
+        keep_checkpoints=draw.choice([1, 3, 1_000]),
+        prune_after_checkpoints=draw.choice([2, 30]),
+        compact_after_blocks=draw.choice([2, 300]),
+        log_blocks=draw.choice([2, 600]),
+        is_local=is_local,
+    )
+
+
+class _Run:
+    def __init__(self, cluster: Cluster, checker: Checker, counts: Counter[str]) -> None:
+        self._cluster = cluster
+        self._checker = checker
+        self._counts = counts
+        self._scheduler = cluster.scheduler
+        self._random = cluster.scheduler.random
+        self._faults = Faults(cluster, counts)
+        self._operator = Operator(cluster, checker, self._faults, counts)
+
+    def finish(self) -> None:
+        scheduler, draw = self._scheduler, self._random
+        scheduler.preempt_every = draw.choice([0, 10, 40, 200])
+        scheduler.preempt()
+        self._cluster.start()
+        for _ in range(draw.choice([0, 1, 2, 2, 3, 4])):
+            self._faults.schedule(_BUSY_S)
+        for _ in range(draw.choice([0, 1, 1, 1, 2])):
+            self._operator.schedule(draw.choice([1, 2, 3]), _BUSY_S)
+        ending = draw.choice([self._train, self._train, self._serve, self._serve, self._interrupt])
+        while not ending():
+            self._counts["restart of the job"] += 1
+            scheduler.log("the job is restarted")
+            self._cluster.shut_down()
+            self._cluster.start()
+            ending = self._serve_calmly
+        self._checker.check_finished()
+        self._checker.check_retained()
+        self._operator.check_promises()
+
+    # Each way to end a job returns whether the job reports that it finished.
+
+    def _train(self) -> bool:
+        """Stop as soon as the job has finished, as `trilith train` does. Faults may still be in progress."""
+        self._await(self._is_finished, "the job does not finish")
+        return self._stop(faults=self._random.choice([0, 1, 2]), to_end=True)
+
+    def _serve(self) -> bool:
+        """Stop once the replicas serve the whole stream."""
+        self._converge()
+        return self._stop(faults=self._random.choice([0, 1]))
+
+    def _serve_calmly(self) -> bool:
+        self._converge()
+        if not self._stop(faults=0):
+            self._scheduler.fail(PROGRESS, "the job cannot stop although there are no faults")
+        return True
+
+    def _interrupt(self) -> bool:
+        """Stop or kill the whole job at a random moment."""
+        self._scheduler.sleep(_BUSY_S * self._random.random())
+        if self._random.random() < 0.5:
+            return False
+        self._await(lambda: self._cluster.coordinator, "no coordinator starts")
+        return self._stop(faults=self._random.choice([0, 1]))
+
+    def _converge(self) -> None:
+        self._await(lambda: self._faults.is_calm and self._operator.is_idle, "an operation hangs")
+
+        def has_converged() -> bool:
+            coordinator = self._cluster.coordinator
+            return self._is_finished() and self._checker.replicas_hold(
+                coordinator.job.ownership.skips
+            )
+
+        self._await(self._is_finished, "the job does not finish")
+        if not self._scheduler.until(has_converged, _CONVERGENCE_S, 0.2):
+            self._scheduler.fail(CONVERGES, "a replica does not serve the whole stream")
+
+    def _stop(self, faults: int, *, to_end: bool = False) -> bool:
+        cluster, coordinator = self._cluster, self._cluster.coordinator
+        if coordinator is None:
+            return False
+        is_calm = not faults and self._faults.is_calm and self._operator.is_idle
+        for _ in range(faults):
+            self._faults.schedule(0.3, self._random.choice([(), _STOP_STEPS, _STOP_STEPS]))
+        self._scheduler.log("stop")
+        stopped = cluster.in_coordinator("stop", lambda: coordinator.stop(to_end=to_end))
+        self._await(stopped.done, "the stop hangs")
+        try:
+            manifest = stopped.result()
+        except PsError as error:
+            self._scheduler.log(f"the stop failed: {error}")
+            return False
+        if is_calm and manifest is not None and not manifest.aligned:
+            self._scheduler.fail(BARRIER, "the shards of the last checkpoint differ")
+        if to_end and not coordinator.is_finished:
+            self._scheduler.fail(FINISHED, "the job ends early without an error")
+        return coordinator.is_finished
+
+    def _is_finished(self) -> bool:
+        coordinator = self._cluster.coordinator
+        if coordinator is None or self._cluster.coordinator_seat.running.is_suspended:
+            return False
+        finished = self._cluster.in_coordinator("look", lambda: coordinator.is_finished)
+        try:
+            return finished.result() and coordinator is self._cluster.coordinator
+        except PsError:
+            return False
+
+    def _await(self, holds: Callable[[], object], otherwise: str) -> None:
+        if not self._scheduler.until(holds, _RECOVERY_S, 0.2):
+            self._scheduler.fail(PROGRESS, otherwise)
+        self._scheduler.raise_failure()
