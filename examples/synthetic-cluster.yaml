@@ -1,6 +1,6 @@
 # The same made-up click log on a Ray cluster: two shards with a hot copy each, two workers, two replicas.
 #
-# Data: none. A cluster on this machine: ray start --head; then
+# Data: none. Start a cluster on this machine as in docs/cluster.md#a-cluster; then
 #   trilith serve examples/synthetic-cluster.yaml --cluster auto
 #   trilith stop examples/synthetic-cluster.yaml
 # Without --cluster it runs in one process. What the cluster section says: docs/cluster.md.
