@@ -2,6 +2,7 @@
 # .venv makes it.
 
 PYTHON ?= python3
+MINUTES ?= 20
 VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
@@ -19,16 +20,18 @@ TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
 # Tests start hundreds of processes. Where nothing keeps their bytecode, each spends 1.5 s on compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test kernels faults check format stubs reference docs bench experiments wheel recipes smoke clean
+.PHONY: help demo test test-system kernels faults check constraints format stubs reference docs bench experiments wheel recipes smoke clean
 
 help:
 	@echo "make demo     a model that learns from a stream and answers over gRPC, in about a minute"
-	@echo "make test     all tests"
-	@echo "make faults   all fault tests: hundreds of kills and hangs, thousands of flipped bytes; and more examples for the laws"
+	@echo "make test     unit tests, the simulation of the control plane, and a few end-to-end tests"
+	@echo "make test-system  all other tests: Ray, browser, Kafka, S3, kills, other languages"
+	@echo "make faults   new simulation seeds and the long fault tests, for MINUTES=$(MINUTES); reports what it covered"
 	@echo "make check    lint, format, types, import order, generated stubs and reference"
 	@echo "make bench    the benchmarks, each within five minutes; python -m benchmarks --help chooses some"
 	@echo "make experiments  what papers claim, put to the test; writes the tables of docs/evidence.md"
 	@echo "make docs     the pages as a site, in runs/site"
+	@echo "make constraints  pin the newest versions of all development packages in constraints.txt"
 	@echo "make format   let ruff mend what it can"
 	@echo "make stubs    compile proto/ into the committed stubs"
 	@echo "make reference  docs/job-file.md from the schema of job files, and the dashboard for Grafana"
@@ -37,7 +40,7 @@ help:
 	@echo "make smoke    that wheel with the lowest and the newest libraries that it allows, in place of the last release's"
 	@echo "make clean    remove .venv, caches and runs"
 
-$(INSTALLED): pyproject.toml
+$(INSTALLED): pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "Trilith needs Python 3.11 or newer; set PYTHON=")'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(INSTALL) .
@@ -49,7 +52,7 @@ $(INSTALLED_DEV): $(INSTALLED)
 
 # Apart from the others: where pyarrow finds pandas it imports it, which costs each process half a second.
 $(PANDAS): $(INSTALLED_DEV)
-	$(BIN)/python -m pip install --quiet --no-deps --upgrade --target $@ "$$(grep -om1 'pandas>=[^"]*' pyproject.toml)"
+	$(BIN)/python -m pip install --quiet --no-deps --upgrade --constraint constraints.txt --target $@ pandas
 	touch $@
 
 # PyTorch's build for processors, first and by itself: from files that pip is told of (find-links), else from PyTorch's index.
@@ -60,7 +63,7 @@ $(INSTALLED_TORCH): $(INSTALLED)
 	touch $@
 
 $(INSTALLED_BENCH): $(INSTALLED_TORCH)
-	$(BIN)/python -m pip install --quiet --editable '.[bench]'
+	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[bench]'
 	touch $@
 
 $(EXPERIMENTS)/.installed: $(INSTALLED)
@@ -71,17 +74,18 @@ $(EXPERIMENTS)/.installed: $(INSTALLED)
 demo: $(INSTALLED)
 	$(BIN)/trilith demo --out runs/demo
 
-test: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS)
-	$(BIN)/python -m tests.parts
+test: $(INSTALLED_DEV) $(INSTALLED_TORCH)
+	$(BIN)/python -m tests.run unit
+
+test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS)
+	$(BIN)/python -m tests.run system
 
 # What tests call, compiled before they want it.
 kernels: $(INSTALLED_DEV)
 	$(BIN)/python -m tests.compiled
 
 faults: $(INSTALLED_DEV) $(INSTALLED_TORCH)
-	TRILITH_FAULTS=1 $(BIN)/python -m pytest tests/faults tests/properties tests/e2e/test_guard.py tests/e2e/test_ray_up.py \
-		tests/cluster/coordinator/test_crash_points.py tests/cluster/coordinator/test_everything_at_once.py
-	TRILITH_FAULTS=1 $(BIN)/python -m pytest -m "hypothesis or more" --ignore=tests/faults --ignore=tests/properties --ignore=tests/deploy
+	$(BIN)/python -m tests.faults --minutes $(MINUTES)
 
 check: $(INSTALLED_DEV)
 	$(BIN)/ruff check .
@@ -91,6 +95,9 @@ check: $(INSTALLED_DEV)
 	$(BIN)/python scripts/generate_stubs.py --check
 	$(BIN)/python scripts/generate_reference.py --check
 	$(BIN)/python scripts/generate_dashboard.py --check
+
+constraints: $(INSTALLED)
+	scripts/constraints.sh $(BIN)/python
 
 format: $(INSTALLED_DEV)
 	$(BIN)/ruff check --fix .

@@ -34,7 +34,7 @@ from rich.table import Table
 
 from benchmarks.harness import finish, median, parse_options, say, seconds
 from benchmarks.sizing import Costs, Machine, needs, saturations
-from tests.ray_head import quiet_head
+from tests.home import use_temporary_home
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
@@ -200,8 +200,8 @@ def three_nodes() -> Iterator[str]:
     from ray.cluster_utils import Cluster
 
     arguments = {"num_cpus": 8, "include_dashboard": False, "node_ip_address": "127.0.0.1"}
-    with quiet_head():
-        cluster = Cluster(initialize_head=True, head_node_args=arguments)
+    use_temporary_home()
+    cluster = Cluster(initialize_head=True, head_node_args=arguments)
     try:
         for _ in range(2):
             cluster.add_node(num_cpus=8)

@@ -42,8 +42,8 @@ import psutil
 import pyarrow as pa
 
 from benchmarks.harness import Options, finish, median, say
+from tests.home import use_temporary_home
 from tests.ports import free_port
-from tests.ray_head import quiet_head
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.names import NAMESPACE, member_name
 from trilith.cluster.fleet.ray.shipping import JobText
@@ -118,8 +118,8 @@ def one_node() -> Iterator[str]:
     from ray.cluster_utils import Cluster
 
     arguments = {"num_cpus": 8, "include_dashboard": False, "node_ip_address": "127.0.0.1"}
-    with quiet_head():
-        cluster = Cluster(initialize_head=True, head_node_args=arguments)
+    use_temporary_home()
+    cluster = Cluster(initialize_head=True, head_node_args=arguments)
     try:
         yield cluster.address
     finally:

@@ -1,24 +1,28 @@
-"""What all tests share: the settings of property tests, and a Ray cluster for those that want one."""
+"""What all tests share: their environment, their tiers, the settings of property tests, and a Ray cluster."""
 
 from __future__ import annotations
 
 import gc
 import os
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
+import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.home import use_temporary_home
 from tests.ports import refusing
 from tests.ray_cluster import cluster, shared_folder
+from tests.unit_tier import guarded, is_unit_test
 from tests.unsynced import sync_nothing
 
 if TYPE_CHECKING:
-    import pytest
+    from collections.abc import Iterator
 
 __all__ = ["cluster", "shared_folder"]
 
 # A property test depends neither on how fast the machine is nor on luck: its examples are the same in every
-# run. `make faults` draws others each time, and all of them; a run of `make test` has a sixth.
+# run. `make faults` draws others each time, and all of them; other runs have a sixth.
 ALL = "TRILITH_FAULTS" in os.environ
 SHARE = 6
 LEAST_EXAMPLES = 8
@@ -40,6 +44,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", NO_GCE_CHECK="true")
 os.environ["AWS_ENDPOINT_URL"] = f"http://{refusing()}"
 
+use_temporary_home()
 sync_nothing()
 
 # Tests that want a report say where.
@@ -49,9 +54,31 @@ os.environ["TRILITH_NO_REPORT"] = "1"
 os.environ.pop("COLUMNS", None)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
+    """Guard the fixtures of a unit test. An autouse fixture would miss those of a wider scope."""
+    with guarded() if is_unit_test(item) else nullcontext():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
+    with guarded() if is_unit_test(item) else nullcontext():
+        return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)  # before tests are selected by their markers
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Begin with what takes longest, so that in the end no process works alone for minutes."""
-    items.sort(key=lambda item: not {"e2e", "faults"}.intersection(item.path.parts))
+    """Add the markers that follow from others, and start with the long tests, so that no process ends up working alone."""
+    for item in items:
+        if "shared_folder" in item.fixturenames:  # which the Ray cluster needs
+            item.add_marker("ray")
+        if any(item.get_closest_marker(name) for name in ("ray", "slow")):
+            item.add_marker("system")
+    long = {"e2e", "faults", "simulation"}
+    items.sort(
+        key=lambda item: (not item.get_closest_marker("ray"), long.isdisjoint(item.path.parts))
+    )
     if not ALL:
         config.hook.pytest_deselected(items=[item for item in items if _is_more(item)])
         items[:] = [item for item in items if not _is_more(item)]

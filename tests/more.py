@@ -1,4 +1,4 @@
-"""Cases of a test that only `make faults` runs; those that stay in `make test` can show the same faults."""
+"""Cases of a test that only `make faults` runs; those that always run can show the same faults."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def more(cases: Iterable[object]) -> list[ParameterSet]:
-    """Values for pytest.mark.parametrize, beside those of `make test`; a tuple is one for each of several names."""
+    """Values for pytest.mark.parametrize, beside those that always run; a tuple is one for each of several names."""
     return [
         pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.more)
         for case in cases

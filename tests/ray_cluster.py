@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 
 from tests.ports import free_port
-from tests.ray_head import quiet_head
 
 # Before Ray is imported: a head on loopback, and the death of a machine noticed in seconds: what is
 # dead answers at once that nobody is there, what is only busy is given time.
@@ -52,8 +51,7 @@ def add_machine(cluster: Cluster, **options: object) -> None:
 def add_head(cluster: Cluster) -> None:
     """Have the first machine, without what Ray runs there for people and for clusters that grow."""
     options = {"include_dashboard": False, "include_log_monitor": False, "no_monitor": True}
-    with quiet_head():
-        add_machine(cluster, node_name="one", node_ip_address="127.0.0.1", **options)
+    add_machine(cluster, node_name="one", node_ip_address="127.0.0.1", **options)
 
 
 @pytest.fixture(scope="session")

@@ -69,6 +69,7 @@ def test_the_bootstrap_over_days_gives_the_usual_interval() -> None:
     )
 
 
+@pytest.mark.system
 def test_one_without_its_data_is_told_of_and_the_others_run(tmp_path: Path) -> None:
     done = subprocess.run(
         [
@@ -97,6 +98,7 @@ def test_one_without_its_data_is_told_of_and_the_others_run(tmp_path: Path) -> N
     assert (tmp_path / "forgetting.md").read_text("utf-8") == as_markdown(found)
 
 
+@pytest.mark.system
 def test_the_released_command_of_exploration_needs_no_data(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "experiments.bandit", "--quick", "--out", tmp_path],

@@ -18,6 +18,8 @@ from trilith.cluster.cli.app import app as trilith
 from trilith.ps import fingerprint
 from trilith.versioning import RELEASE, build_of, running
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[1]
 FIRST_S = 1_800_000_000
 

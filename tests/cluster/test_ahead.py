@@ -89,6 +89,7 @@ def show_and_click(web: Web, client: Client) -> list[str]:
     return web.ask("/v1/recommend", {"context": {"user": "u3"}, "k": 2}).body.get("items")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("kind", "is_image"),
     [("fm", False), *more([("logistic", False), ("dcn", False), ("deepfm", True)])],
@@ -120,6 +121,7 @@ def test_a_job_with_its_folder_compiles_nothing(tmp_path: Path, kind: str, is_im
     assert sorted(folder.iterdir()) == files
 
 
+@pytest.mark.system
 def test_kernels_are_compiled_for_all_calls_that_a_process_has_made(tmp_path: Path) -> None:
     """Here of learning, and of all tests that this process ran before. What fails is to be added to _CALLS."""
     train(shop_job(tmp_path, features=[USER], model={"kind": "logistic"}))
@@ -159,6 +161,7 @@ def test_a_variable_that_says_what_is_learned_is_asked_for(tmp_path: Path) -> No
         plan_alone(write_job(tmp_path, features=features))
 
 
+@pytest.mark.system
 def test_a_bad_job_and_a_folder_that_cannot_be_made_end_with_their_codes(start, tmp_path) -> None:
     job = write_job(tmp_path, model={"kind": "forest"})
     code, out, _ = start("warm-up", job, "--json").end()

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     # What is said of an item, or known of it: its brand, its price and its weight.
     Said = tuple[int | None, float | None, float | None]
 
+pytestmark = pytest.mark.system
+
 BRAND = {"name": "brand", "kind": "categorical", "attribute_of": "item"}
 PRICE = {"name": "price", "kind": "numeric", "attribute_of": "item"}
 WEIGHT = {"name": "weight", "kind": "numeric", "attribute_of": "item", "scale": 2, "missing": 6}

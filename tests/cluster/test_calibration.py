@@ -28,6 +28,7 @@ FEATURES = [
 BY_DEVICE = {"by": "device", "values": [0, 1, 2]}
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("grain", ["example", "batch"])
 def test_a_scaling_is_learned_with_the_weights_and_served_with_them(
     tmp_path: Path, grain: str

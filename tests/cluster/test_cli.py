@@ -51,6 +51,7 @@ def test_help_says_what_exit_codes_mean() -> None:
     assert "Exit codes" in result.output
 
 
+@pytest.mark.system
 def test_values_that_look_like_markup_are_printed_as_they_are(tmp_path: Path) -> None:
     values = ("[/]", "[bold]", ":bug:")
     lines = ["at,[b] who,clicked", *(f"{i},{values[i % 3]},{i % 2}" for i in range(300))]
@@ -70,6 +71,7 @@ def test_values_that_look_like_markup_are_printed_as_they_are(tmp_path: Path) ->
     assert "[b] who" in validated.stdout
 
 
+@pytest.mark.system
 def test_a_quiet_run_prints_its_result_alone(tmp_path: Path) -> None:
     job = write_job(tmp_path, store={"url": str(tmp_path / "store")})
     for _ in range(2):  # the second resumes
@@ -78,6 +80,7 @@ def test_a_quiet_run_prints_its_result_alone(tmp_path: Path) -> None:
         assert "2,000" in result.stdout
 
 
+@pytest.mark.system
 def test_train_writes_its_figures(tmp_path: Path) -> None:
     out = tmp_path / "out" / "figures.json"
     job = write_job(tmp_path, train={"batch_size": 256, "metrics": {"group_by": ["device"]}})
@@ -96,6 +99,7 @@ def test_train_writes_its_figures(tmp_path: Path) -> None:
     assert found["digest"] in result.output
 
 
+@pytest.mark.system
 def test_the_same_job_gives_the_same_digest(tmp_path: Path) -> None:
     def digest(**changes: Any) -> str:
         out = tmp_path / "figures.json"
@@ -109,6 +113,7 @@ def test_the_same_job_gives_the_same_digest(tmp_path: Path) -> None:
     assert digest() != digest(source={"format": "synthetic", "records": 2_000, "seed": 2})
 
 
+@pytest.mark.system
 def test_max_examples_ends_the_stream_early(tmp_path: Path) -> None:
     out = tmp_path / "figures.json"
     job = write_job(tmp_path)
@@ -116,6 +121,7 @@ def test_max_examples_ends_the_stream_early(tmp_path: Path) -> None:
     assert json.loads(out.read_text(encoding="utf-8"))["examples"] == 700
 
 
+@pytest.mark.system
 def test_bad_records_are_counted_and_kept(tmp_path: Path) -> None:
     write_csv(
         tmp_path,
@@ -172,6 +178,7 @@ def test_a_job_does_not_write_among_its_data(
     assert f"{key}: is among the files that source reads" in " ".join(result.output.split())
 
 
+@pytest.mark.system
 def test_a_csv_with_blanks_after_its_commas_is_read(tmp_path: Path) -> None:
     (tmp_path / "d.csv").write_text("user, click\nann, 1\nbob, 0\n")
     settings = {"label": {"column": "click"}, "features": [{"name": "user", "kind": "categorical"}]}
@@ -179,6 +186,7 @@ def test_a_csv_with_blanks_after_its_commas_is_read(tmp_path: Path) -> None:
     assert "2 records can be learned from: 50.0% positive" in trilith("job", "validate", job).output
 
 
+@pytest.mark.system
 def test_a_feature_that_no_record_has_a_value_for_is_exit_code_5(tmp_path: Path) -> None:
     features = [{"name": "tags", "kind": "categorical", "column": "item_tags"}]
     result = trilith("train", write_job(tmp_path, features=features))
@@ -193,6 +201,7 @@ def test_a_source_that_is_not_there_is_exit_code_3(tmp_path: Path) -> None:
     assert "no such file or folder" in result.output
 
 
+@pytest.mark.system
 def test_a_source_that_breaks_off_is_exit_code_3(tmp_path: Path) -> None:
     write_csv(tmp_path)
     whole = gzip.compress((tmp_path / "clicks.csv").read_bytes())
@@ -204,6 +213,7 @@ def test_a_source_that_breaks_off_is_exit_code_3(tmp_path: Path) -> None:
     assert "progressive AUC" in result.output  # of what was learned before
 
 
+@pytest.mark.system
 def test_a_table_that_is_full_is_exit_code_1(tmp_path: Path) -> None:
     result = trilith("train", write_job(tmp_path, tables={"default": {"capacity_rows": 10}}))
     assert result.exit_code == 1
@@ -215,6 +225,7 @@ def test_wrong_usage_is_exit_code_2(tmp_path: Path) -> None:
     assert trilith("train", write_job(tmp_path), "--max-examples", 0).exit_code == 2
 
 
+@pytest.mark.system
 def test_training_goes_on_from_its_store(tmp_path: Path) -> None:
     def figures(*arguments: object) -> dict[str, Any]:
         out = tmp_path / "figures.json"
@@ -240,6 +251,7 @@ def test_training_goes_on_from_its_store(tmp_path: Path) -> None:
     assert figures("--store", store, "--from", resumed[1])["digest"] == whole["digest"]
 
 
+@pytest.mark.system
 def test_a_store_that_cannot_be_gone_on_from_says_why(tmp_path: Path) -> None:
     job, store = write_job(tmp_path, train={"batch_size": 250}), tmp_path / "store"
     assert trilith("train", job, "--from", 3).exit_code == 2
@@ -267,6 +279,7 @@ def test_a_store_that_cannot_be_gone_on_from_says_why(tmp_path: Path) -> None:
     assert "Traceback" not in elsewhere.output
 
 
+@pytest.mark.system
 def test_nothing_is_compiled_for_a_start_that_is_refused(tmp_path: Path, monkeypatch: Any) -> None:
     from trilith.cluster import warmup
     from trilith.ps.clock import SystemClock
@@ -293,6 +306,7 @@ def test_nothing_is_compiled_for_a_start_that_is_refused(tmp_path: Path, monkeyp
     assert compiled == [1]
 
 
+@pytest.mark.system
 def test_a_store_another_process_writes_to_is_exit_code_4(tmp_path: Path) -> None:
     from trilith.ps.clock import SystemClock
     from trilith.ps.store.lease import acquire_lease
@@ -307,6 +321,7 @@ def test_a_store_another_process_writes_to_is_exit_code_4(tmp_path: Path) -> Non
     assert "is being written by another job" in result.output
 
 
+@pytest.mark.system
 def test_what_could_not_be_saved_is_exit_code_4(tmp_path: Path, monkeypatch: Any) -> None:
     from trilith.ps.errors import StoreUnavailableError
     from trilith.ps.store.writer import StoreWriter
@@ -321,6 +336,7 @@ def test_what_could_not_be_saved_is_exit_code_4(tmp_path: Path, monkeypatch: Any
     assert "progressive AUC" in result.output  # it has been learned, and is told
 
 
+@pytest.mark.system
 def test_validate_shows_what_a_job_comes_to(tmp_path: Path) -> None:
     write_csv(tmp_path, "yesterday,u1,a,1.0,1")
     result = trilith("job", "validate", write_job(tmp_path, **CSV_JOB))

@@ -58,6 +58,7 @@ def looping(folder: Path, **sections: Any) -> Iterator[tuple[LocalRun, Callable[
         yield run, wait_learned
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("model", [{"kind": "logistic"}, *more([TORCH])], ids=str)
 def test_the_model_learns_from_what_it_showed(tmp_path: Path, model) -> None:
     """Users click on item 1 whenever they see it, and on nothing else."""
@@ -88,6 +89,7 @@ def test_the_model_learns_from_what_it_showed(tmp_path: Path, model) -> None:
     assert liked > 0.5 > 0.2 > other
 
 
+@pytest.mark.system
 def test_the_loop_closes_over_a_broker(tmp_path: Path) -> None:
     """What is shown, clicked and learned from are topics; a click is a message of whoever has it."""
     pytest.importorskip("confluent_kafka")

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from trilith.cluster.command_line import without_secrets
 
 ROOT = Path(__file__).parents[2]
@@ -28,6 +30,7 @@ def test_tokens_and_credentials_are_hidden() -> None:
     assert without_secrets(plain) == plain
 
 
+@pytest.mark.system
 def test_the_process_shows_itself_without_them() -> None:
     command = [sys.executable, "-c", _SHOW, "train", "--store", "s3://AKIA:hunter2@bucket/x"]
     shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout

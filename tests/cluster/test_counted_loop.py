@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from trilith.serving.prediction import Prediction
     from trilith.worker.learners import Learner, Ready
 
+pytestmark = pytest.mark.system
+
 # (request, item) -> the statistics of that candidate, as bits.
 Bits = dict[tuple[str, int], bytes]
 

@@ -16,6 +16,8 @@ from trilith.cluster.cli.app import app
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 HOUR_S = 3_600
 
 

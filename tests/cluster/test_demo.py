@@ -76,6 +76,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]
     return demo_that_learned(tmp_path_factory.mktemp("demo"))
 
 
+@pytest.mark.system
 def test_the_demo_learns_serves_and_reports(demo: tuple[Path, dict[str, Any]]) -> None:
     out, summary = demo
     assert summary.keys() >= KEYS
@@ -90,6 +91,7 @@ def test_the_demo_learns_serves_and_reports(demo: tuple[Path, dict[str, Any]]) -
     assert "nothing was measured" not in html
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("look", ["light", "dark", "phone"])
 def test_its_report_draws_all_charts(
     demo: tuple[Path, dict[str, Any]], browser: Browser, look: Look

@@ -32,6 +32,8 @@ from trilith.ps.store.snapshots import delete_snapshot
 from trilith.serving.client import PredictClient
 from trilith.worker.events_service.client import EventsClient
 
+pytestmark = pytest.mark.system
+
 __all__ = ["start"]
 
 ASKED = {"context": {"user_id": 1}, "candidates": [{"item_id": 2}]}

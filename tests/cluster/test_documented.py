@@ -17,6 +17,8 @@ from tests.test_docs import PAGES, commands, text_of
 from trilith.cluster.cli.app import app
 from trilith.cluster.job import load_job, resolve
 
+pytestmark = pytest.mark.system
+
 _COMMAND = re.compile(r"^\$ trilith (.*examples/.*)\n((?:[^`$].*\n|\n)*)", re.MULTILINE)
 _ROW = re.compile(r"^│ (.+?) +│ +(0\.\d{4})[ │]", re.MULTILINE)
 _RUN = [

@@ -56,6 +56,7 @@ def learn(plan: Plan, records: int) -> str:
         return run.digest()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("model", MODELS)
 def test_what_a_store_began_with_holds_to_the_end(model: str, tmp_path: Path) -> None:
     whole = learn(plan_of(model, tmp_path / "whole", spelled_out=True), 2_000)

@@ -30,6 +30,7 @@ def tailed(folder: Path, *words: object) -> list[dict[str, object]]:
     return [json.loads(line) for line in result.stdout.splitlines()]
 
 
+@pytest.mark.system
 def test_lines_of_standard_input_are_appended(tmp_path: Path) -> None:
     with EventsServer(tmp_path) as server:
         to = ("--stream", "clicks", "--target", server.address)
@@ -46,6 +47,7 @@ def test_lines_of_standard_input_are_appended(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.system
 def test_numbers_of_records_count_no_blank_lines_and_objects_need_no_lines(tmp_path: Path) -> None:
     with EventsServer(tmp_path) as server:
         to = ("--stream", "clicks", "--target", server.address)
@@ -55,6 +57,7 @@ def test_numbers_of_records_count_no_blank_lines_and_objects_need_no_lines(tmp_p
         assert (result.exit_code, result.stderr) == (0, "clicks: 3 records appended\n")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", ["clicks.csv", "clicks.jsonl"])
 def test_files_of_any_format_are_appended(tmp_path: Path, name: str) -> None:
     text = {

@@ -27,6 +27,7 @@ def planned(folder: Path, section: Any) -> EventsServiceSection | None:
     return resolve(parse_job(job_text(events=section), file="job.yaml", folder=folder)).events
 
 
+@pytest.mark.system
 def test_a_job_opens_the_service_that_it_describes(tmp_path: Path) -> None:
     assert planned(tmp_path, None) is None
     (tmp_path / "token").write_text(TOKEN, encoding="utf-8")
@@ -57,6 +58,7 @@ def test_what_cannot_work_is_refused_at_its_key(
         planned(tmp_path, section)
 
 
+@pytest.mark.system
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
     plan = planned(tmp_path, {"tls": {"cert": "a.crt", "key": "a.key"}})
     assert plan is not None

@@ -13,6 +13,8 @@ from trilith.cluster.cli.app import app
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.cluster.job.resolve_runtime import Spread
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 DATA = Path(os.environ.get("TRILITH_DATA", ROOT.parent / "shared" / "data")).resolve()
 

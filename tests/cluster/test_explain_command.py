@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
     from trilith.serving.requests import FeatureValue
 
+pytestmark = pytest.mark.system
+
 __all__ = ["start"]
 
 EXAMPLE = "reader=anna,device=phone,recipe=r01,diets=vegan|low-carb,minutes=20"

@@ -27,6 +27,7 @@ SERVE = {"listen": "127.0.0.1:0", "uncertainty": True}
 RECORDS = 300_000
 
 
+@pytest.mark.system
 def test_true_probabilities_lie_in_their_intervals(tmp_path: Path) -> None:
     """In 80 % of them, rare ids or frequent ones. The model comes from a store, as that of a restarted replica does."""
     text = job_text(

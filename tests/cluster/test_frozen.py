@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.rows import BucketRange
 
+pytestmark = pytest.mark.system
+
 __all__ = ["start"]
 
 SERVING = r"serving small on (\S+:\d+), frozen at epoch (\d+)"

@@ -63,6 +63,7 @@ def test_a_value_that_the_feature_cannot_use_is_refused() -> None:
         resolve(parse_job(job_text(features=features)))
 
 
+@pytest.mark.system
 def test_an_order_is_that_of_the_items_and_not_of_the_page(tmp_path: Path) -> None:
     """What stands first is clicked nearly always; of what stands below, item 0 alone is. It is never shown first."""
     rng = np.random.default_rng(5)

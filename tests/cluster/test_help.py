@@ -73,6 +73,7 @@ def test_paragraphs_are_not_broken_where_the_source_is(name: str) -> None:
         assert "\n" not in paragraph or "Examples:" in paragraph
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("typed", "completed"),
     [

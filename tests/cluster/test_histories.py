@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F32
     from trilith.worker.stream.micro_batch import MicroBatch
 
+pytestmark = pytest.mark.system
+
 LAST, ITEM_SLOT, FIRST_S = 3, 2, 1_700_000_000
 HISTORY = {"name": "before", "kind": "history", "of": "item", "by": "user", "last": LAST}
 FEATURES = [

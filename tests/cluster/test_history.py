@@ -93,6 +93,7 @@ def learned(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str
     return progress, dict(status.positions), said
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("stages", "examples"),
     [
@@ -130,6 +131,7 @@ class Watched:
         return self._source.read(partition, begin)
 
 
+@pytest.mark.system
 def test_the_end_of_history_never_looks_like_the_end_of_the_stream(tmp_path: Path) -> None:
     present = resolve(load_job(write(tmp_path, stages=None)))
     past = resolve(load_job(write(tmp_path, stages=None, source=PAST))).source
@@ -143,6 +145,7 @@ def test_the_end_of_history_never_looks_like_the_end_of_the_stream(tmp_path: Pat
     assert not any(watched.looked_finished)
 
 
+@pytest.mark.system
 def test_it_goes_on_in_the_live_stream_with_its_own_boundary_and_without_history(
     tmp_path: Path,
 ) -> None:
@@ -158,6 +161,7 @@ def test_it_goes_on_in_the_live_stream_with_its_own_boundary_and_without_history
     assert before.keys() == after.keys()
 
 
+@pytest.mark.system
 def test_a_rollback_leads_back_into_history(tmp_path: Path) -> None:
     job = write(tmp_path, store={"url": "kept"}, source={**PRESENT, "follow": True})
     plan, stop = resolve(load_job(job)), threading.Event()
@@ -182,11 +186,13 @@ def test_a_rollback_leads_back_into_history(tmp_path: Path) -> None:
             thread.join(60)
 
 
+@pytest.mark.system
 def test_checking_a_job_says_where_its_history_ends(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["job", "validate", str(write(tmp_path))])
     assert f"history up to {until(80)[:10]}" in result.output
 
 
+@pytest.mark.system
 def test_a_history_that_is_not_there_is_told(tmp_path: Path) -> None:
     job = write(tmp_path)
     shutil.rmtree(tmp_path / "past")
@@ -194,6 +200,7 @@ def test_a_history_that_is_not_there_is_told(tmp_path: Path) -> None:
         learned(job)
 
 
+@pytest.mark.system
 def test_a_store_learned_without_stages_is_not_learned_again_with_them(tmp_path: Path) -> None:
     job = write(tmp_path, stages=None, store={"url": "kept"})
     learned(job)
@@ -273,6 +280,7 @@ def test_progress_is_told_in_words() -> None:
     assert str(HistoryProgress(None, None)) == "catching up with history"
 
 
+@pytest.mark.system
 def test_the_example_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (ROOT / "docs" / "history.md").read_text(encoding="utf-8")
     found = re.search(r"```yaml\n(.*?)```", page, re.DOTALL)

@@ -24,6 +24,8 @@ from trilith.worker.events_service.over_http import _why_barred
 from trilith.worker.events_service.settings import EventsServiceSection
 from trilith.worker.sources.log_source import LogSource
 
+pytestmark = pytest.mark.system
+
 PAGE = (Path(__file__).parents[2] / "docs" / "http.md").read_text()
 FEATURES = [{"name": name, "kind": "categorical"} for name in ("user", "item")]
 SERVE = {**LOOP["serve"], "http": "127.0.0.1:0", "impressions": {"item": "item"}}

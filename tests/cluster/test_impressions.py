@@ -16,6 +16,8 @@ from trilith.cluster.cli.app import app
 from trilith.cluster.errors import JobFileError
 from trilith.cluster.job import load_job, resolve
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 LOG = ROOT / "examples" / "data" / "headlines.jsonl"
 PAGES = [json.loads(line) for line in LOG.read_text(encoding="utf-8").splitlines()]

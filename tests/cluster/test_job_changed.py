@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from trilith.cluster.plan import Plan
     from trilith.serving.requests import FeatureValue
 
+pytestmark = pytest.mark.system
+
 USER = {"name": "user", "kind": "categorical", "column": "user_id"}
 ITEM = {"name": "item", "kind": "categorical", "column": "item_id"}
 PRICE = {"name": "price", "kind": "bucketised", "column": "item_price", "boundaries": [10, 50]}

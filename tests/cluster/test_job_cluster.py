@@ -147,6 +147,7 @@ def test_there_are_so_many_replicas_of_each_part(spread: Spread | None, replicas
     assert f"{replicas} replica(s), each with 1/3 of the rows" in cluster_facts(plan)
 
 
+@pytest.mark.system
 def test_the_schema_and_validate_show_the_section(tmp_path: Path) -> None:
     assert "cluster" in job_schema()["properties"]
     job = write_job(tmp_path, store={"url": "kept"}, cluster={"shards": 2, "workers": 3})

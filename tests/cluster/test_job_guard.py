@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+@pytest.mark.system
 def test_records_out_of_range_are_quarantined_with_their_reason(tmp_path: Path) -> None:
     prices = ["5", "-1", "", "2000", "cheap", "7"] * 20
     lines = [f"{n % 7},{price},{n % 2}" for n, price in enumerate(prices)]

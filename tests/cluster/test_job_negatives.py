@@ -30,6 +30,7 @@ def trained(folder: Path, **job: Any) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("correction", ["log_odds", "weight"])
 def test_metrics_are_those_of_the_whole_stream(tmp_path: Path, correction: str) -> None:
     whole = trained(tmp_path)
@@ -39,6 +40,7 @@ def test_metrics_are_those_of_the_whole_stream(tmp_path: Path, correction: str) 
     assert found["calibration"] == pytest.approx(1, abs=0.2)
 
 
+@pytest.mark.system
 def test_a_log_of_clicks_is_learned_from_with_drawn_negatives(tmp_path: Path) -> None:
     rng = np.random.default_rng(4)
     users = rng.integers(0, 50, CLICKS)

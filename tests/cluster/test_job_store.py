@@ -275,6 +275,7 @@ def test_a_wrong_number_of_shards_is_refused() -> None:
         by_example.shard_specs(2)
 
 
+@pytest.mark.system
 def test_validate_shows_store_admin_and_standbys(tmp_path: Path) -> None:
     job = write_job(tmp_path, store={"url": "kept"}, train={"standbys": 1})
     result = CliRunner().invoke(app, ["job", "validate", str(job)])

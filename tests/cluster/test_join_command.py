@@ -42,6 +42,7 @@ def joined(folder: Path, stream: str) -> list[Any]:
     return [chunk.columns for part in source.partitions() for chunk in source.read(part, 0)]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("parts", [1, 3])
 def test_the_command_joins_streams_of_the_log(tmp_path: Path, parts: int) -> None:
     write_streams(tmp_path / "events")
@@ -75,6 +76,7 @@ def test_a_part_that_does_not_exist_is_refused(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.system
 def test_a_job_that_joins_nothing_says_what_is_missing(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["join", str(write_job(tmp_path))])
     assert result.exit_code == 2

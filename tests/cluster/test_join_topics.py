@@ -34,6 +34,7 @@ def send(servers: str, topic: str, each: Sequence[Impression] | Sequence[Action]
         produce(servers, topic, values, partition)
 
 
+@pytest.mark.system
 def test_topics_are_joined_once_however_often_the_joiner_starts(tmp_path: Path) -> None:
     with broker() as servers:
         for topic, partitions in (("impressions", 2), ("actions", 2), ("examples", 1)):

@@ -8,6 +8,7 @@ import logging
 import sys
 from typing import TYPE_CHECKING, Any
 
+import pytest
 from typer.testing import CliRunner
 
 from tests.cluster.jobs import write_job
@@ -22,6 +23,7 @@ def objects(text: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in text.splitlines()]
 
 
+@pytest.mark.system
 def test_the_progress_of_a_run_has_all_its_figures(tmp_path: Path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
     result = CliRunner(env={"TRILITH_LOG": "json"}).invoke(app, ["train", str(job)])

@@ -45,6 +45,7 @@ def clicks(count: int) -> list[dict[str, Any]]:
     return [row for chunk in chunks for row in chunk.columns.to_pylist()]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("model", ["logistic", "fm"])
 def test_the_same_records_from_anywhere_give_the_same_model(
     tmp_path: Path, servers: str, model: str
@@ -74,6 +75,7 @@ def test_the_same_records_from_anywhere_give_the_same_model(
     assert found[0] == found[1] == found[2]
 
 
+@pytest.mark.system
 def test_a_later_run_goes_on_where_the_topic_was_left(tmp_path: Path, servers: str) -> None:
     make_topic(servers, "later", 2)
     lines = [json.dumps(record).encode() for record in clicks(300)]
@@ -117,6 +119,7 @@ def test_a_source_that_cannot_work_is_refused(
         resolve(parse_job(text, file="job.yaml", folder=tmp_path))
 
 
+@pytest.mark.system
 def test_a_column_that_no_message_has_is_refused(tmp_path: Path, servers: str) -> None:
     make_topic(servers, "named", 1)
     produce(servers, "named", [b'{"user_id": 1, "item": 2, "click": 1}'])

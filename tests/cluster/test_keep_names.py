@@ -16,6 +16,8 @@ from trilith.cluster.admin.cli.app import app
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 LONG = "Å" * 40
 # The first half of the log has old users only; their time is over before the end.
 USERS = [f"old{n}" for n in range(20)] + ["anna", "12.0", LONG]

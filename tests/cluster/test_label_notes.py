@@ -14,6 +14,8 @@ from trilith.cluster.cli.app import app
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 RECORDS = 600
 
 

@@ -43,6 +43,7 @@ def job(folder: Path, **changes: Any) -> Path:
     return file
 
 
+@pytest.mark.system
 def test_counts_are_learned_reported_scored_and_explained(tmp_path: Path) -> None:
     file, out = job(tmp_path), tmp_path / "figures.json"
     report = tmp_path / "report.html"
@@ -117,6 +118,7 @@ def shop(folder: Path, **changes: Any) -> Path:
     return file
 
 
+@pytest.mark.system
 def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
     file, out = shop(tmp_path), tmp_path / "figures.json"
     result = run("train", file, "--json", out, "--report", tmp_path / "report.html")

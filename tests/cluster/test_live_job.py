@@ -54,6 +54,7 @@ def run_until(job: Path, steps: dict[int, Callable[[], None]], last: int) -> Run
         return run.run(stop)
 
 
+@pytest.mark.system
 def test_appended_lines_and_new_files_are_learned_and_a_later_run_goes_on(tmp_path: Path) -> None:
     log = tmp_path / "events" / "a.jsonl"
     log.parent.mkdir()

@@ -129,6 +129,7 @@ def load(*words: object) -> Result:
     return CliRunner().invoke(app, ["load", *map(str, words)])
 
 
+@pytest.mark.system
 def test_a_load_ends_with_its_figures_and_a_report(target: str, tmp_path: Path) -> None:
     page = tmp_path / "load.html"
     result = load(target, "--rate", 100, "-d", "300ms", "--deadline", "60s", "--report", page, "--json")  # fmt: skip
@@ -140,6 +141,7 @@ def test_a_load_ends_with_its_figures_and_a_report(target: str, tmp_path: Path) 
     assert "Age of the weights" in page.read_text()
 
 
+@pytest.mark.system
 def test_a_load_that_cannot_be_asked_is_refused_before_it_begins(
     target: str, tmp_path: Path
 ) -> None:

@@ -38,6 +38,7 @@ def learned(job: Path) -> dict[str, Any]:
         return result(run, run.run())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("model", ["logistic", "fm"])
 def test_a_model_learns_the_same_from_a_file_and_from_a_log(tmp_path: Path, model: str) -> None:
     source = SyntheticClicks(ClickStreamSpec(5_000, seed=3))
@@ -67,6 +68,7 @@ def test_a_model_learns_the_same_from_a_file_and_from_a_log(tmp_path: Path, mode
     assert found[0] == found[1]
 
 
+@pytest.mark.system
 def test_a_model_learns_the_same_through_the_events_service(tmp_path: Path) -> None:
     source = SyntheticClicks(ClickStreamSpec(3_000, seed=3))
     file = write_job(
@@ -130,6 +132,7 @@ def test_a_log_that_is_followed_is_read_once(tmp_path: Path) -> None:
         resolve(job, follow=True)
 
 
+@pytest.mark.system
 def test_who_trains_on_a_log_is_told_that_it_may_go_on(tmp_path: Path) -> None:
     with writer(tmp_path / "clicks") as log:
         log.append(pa.RecordBatch.from_pydict({"user_id": [1, 2], "click": [1, 0]}))
@@ -154,6 +157,7 @@ def test_a_log_has_no_url(tmp_path: Path) -> None:
         resolve(parse_job(text, file="job.yaml", folder=tmp_path))
 
 
+@pytest.mark.system
 def test_a_log_keeps_what_the_oldest_checkpoint_would_read_again(tmp_path: Path) -> None:
     source = SyntheticClicks(ClickStreamSpec(4_000, seed=3))
     with writer(tmp_path / "clicks") as log:

@@ -18,6 +18,8 @@ from trilith.serving.client import PredictClient
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 
 def test_a_candidate_takes_over_and_gives_back_while_users_ask(tmp_path: Path) -> None:
     candidate = learned(tmp_path, "candidate", model={"kind": "fm", "dim": 4})

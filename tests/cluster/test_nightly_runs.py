@@ -47,6 +47,7 @@ def train(folder: Path, *options: str, **settings: Any) -> tuple[int, int]:
     return found["examples"], found["rows"]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("passes", [1, 2])
 def test_late_rows_that_are_appended_between_runs_are_learned_once(
     tmp_path: Path, passes: int

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.arrays import F64
 
+pytestmark = pytest.mark.system
+
 RECORDS = 20_000
 IDS = ("user_id", "item_id", "device")
 

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 FEATURES = [
     {"name": "user", "kind": "categorical", "column": "user_id"},
     {"name": "item", "kind": "categorical", "column": "item_id"},

@@ -22,12 +22,15 @@ from trilith.worker.events_service.client import EventsClient
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 __all__ = ["start"]
 
 _ENDLESS = {"format": "synthetic", "records": None}
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
+@pytest.mark.quick
 def test_serve_answers_until_it_is_stopped(
     start: type[Process], tmp_path: Path, number: signal.Signals
 ) -> None:
@@ -50,6 +53,7 @@ def test_serve_answers_until_it_is_stopped(
     assert "Traceback" not in err
 
 
+@pytest.mark.quick
 def test_serve_learns_from_the_events_that_it_takes(start: type[Process], tmp_path: Path) -> None:
     job = write_job(
         tmp_path,
@@ -106,6 +110,7 @@ def test_an_interrupted_training_says_how_far_it_came(start: type[Process], tmp_
     assert "Traceback" not in err
 
 
+@pytest.mark.quick
 def test_a_killed_training_goes_on_where_its_store_is(start: type[Process], tmp_path: Path) -> None:
     """Killed twice, then let run: the same digest as without a store."""
 

@@ -61,6 +61,7 @@ def test_gradients_are_central_differences(tmp_path) -> None:
     )
 
 
+@pytest.mark.system
 def test_a_module_beside_the_job_learns_as_the_same_model_built_in(tmp_path) -> None:
     shutil.copy(RANKERS, tmp_path)
     alike = {
@@ -79,6 +80,7 @@ def test_a_module_beside_the_job_learns_as_the_same_model_built_in(tmp_path) -> 
     assert other < 0.6
 
 
+@pytest.mark.system
 def test_a_run_that_goes_on_with_other_shards_ends_as_one_that_never_stopped(tmp_path) -> None:
     def dense_after(store, *runs):
         for count, shards in runs:
@@ -97,6 +99,7 @@ def test_a_run_that_goes_on_with_other_shards_ends_as_one_that_never_stopped(tmp
     assert whole["buffer.layers.1.num_batches_tracked"] == [1, 12], "all but the batch of one"
 
 
+@pytest.mark.system
 def test_onnx_runtime_answers_as_pytorch_in_a_server_and_after_an_export(
     tmp_path, monkeypatch
 ) -> None:
@@ -123,6 +126,7 @@ def test_pytorch_answers_for_a_module_that_cannot_be_exported_and_the_log_says_s
     assert "Does cannot be exported to ONNX: " in caplog.text
 
 
+@pytest.mark.system
 def test_a_rollback_brings_back_the_answers_of_then(tmp_path) -> None:
     source = source_of(
         tmp_path, "own", model=TORCH, source={"format": "synthetic", "records": 10**8}
@@ -148,6 +152,7 @@ def test_a_rollback_brings_back_the_answers_of_then(tmp_path) -> None:
         until(lambda: answer() == then, "it answers as it did")
 
 
+@pytest.mark.system
 def test_a_module_that_the_servers_name_is_promoted_without_a_failed_request(tmp_path) -> None:
     candidate = learned(tmp_path, "next", model=TORCH)
     own = plan_of(

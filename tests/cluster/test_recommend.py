@@ -40,6 +40,8 @@ from trilith.serving.errors import RequestRefusedError
 from trilith.serving.recommend.messages import recommend_request
 from trilith.serving.recommend.recommender import Recommender
 
+pytestmark = pytest.mark.system
+
 SERVE = {
     "listen": "127.0.0.1:0",
     "sync_interval": "50ms",

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 pytest.importorskip("confluent_kafka")
 BEGIN = datetime(2024, 1, 3, 10, tzinfo=UTC)
 LABEL = {"column": "click"}

@@ -74,6 +74,7 @@ def test_charts_say_what_they_are_and_have_every_point() -> None:
     assert bars["data"] == [[[0.0, 1.0], [3, 5]]]
 
 
+@pytest.mark.system
 def test_charts_are_drawn_with_gaps_bands_levels_and_marks(
     browser: Browser, tmp_path: Path
 ) -> None:

@@ -18,6 +18,8 @@ from trilith.serving.client import PredictClient
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 __all__ = ["start"]
 
 HEADER, *RECORDS = DATA.read_text(encoding="utf-8").splitlines()

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
     from types import ModuleType
 
+pytestmark = pytest.mark.system
+
 RECORDS = 20_000
 TRILITH, ADMIN = "trilith.cluster.cli", "trilith.cluster.admin.cli"
 _DEADLINE_S = 120.0

@@ -23,6 +23,8 @@ from trilith.serving.requests import packed_request
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 PAGES, SHOWN, ARTICLES = 600, 5, 60
 NOW_US = 1_700_000_000_000_000
 YAML = re.compile(r"```yaml\n(.*?)```", re.DOTALL)

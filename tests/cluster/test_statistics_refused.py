@@ -58,6 +58,7 @@ def test_what_cannot_be_is_refused(changes: dict[str, Any], said: str) -> None:
     assert said in str(caught.value)
 
 
+@pytest.mark.system
 def test_a_store_says_which_counts_it_has(tmp_path: Path) -> None:
     """Other windows are refused by name; to stop counting, or to begin, is not."""
     store = tmp_path / "store"
@@ -70,6 +71,7 @@ def test_a_store_says_which_counts_it_has(tmp_path: Path) -> None:
     assert check_plan(plan_of(store, None), ResumeSpec()).plan is not None
 
 
+@pytest.mark.system
 def test_a_job_begins_to_count_with_the_store_it_has(tmp_path: Path) -> None:
     store = tmp_path / "store"
     with LocalRun(plan_of(store, None), clock=ManualClock(1), serve=False) as run:

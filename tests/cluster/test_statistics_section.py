@@ -61,6 +61,7 @@ def test_what_is_no_outcome_is_refused_with_those_there_are() -> None:
     assert "did you mean click?; allowed: views, click, purchase" in str(caught.value)
 
 
+@pytest.mark.system
 def test_a_job_that_measures_clicks_alone_learns_and_answers() -> None:
     plan = plan_of({"of": ["item"], "windows": ["1h"], "count": ["click"]})
     assert plan.examples.features.layout.numbers == (
@@ -73,6 +74,7 @@ def test_a_job_that_measures_clicks_alone_learns_and_answers() -> None:
         assert len(answer.probabilities) == 2
 
 
+@pytest.mark.system
 def test_a_job_learns_from_mean_ratings_and_requests_carry_none(tmp_path: Path) -> None:
     lines = ["at,user,film,rating,hours"]
     for n in range(600):

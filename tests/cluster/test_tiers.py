@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.ps.arrays import F32
 
+pytestmark = pytest.mark.system
+
 FTRL = {"default": {"optimizer": {"kind": "ftrl", "alpha": 0.1}}}
 
 

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 BEGIN_S = 1_710_406_800
 MOMENTS = [datetime.fromtimestamp(BEGIN_S + i * HOUR_S, UTC) for i in range(60)]
 

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
     from typer.testing import Result
 
+pytestmark = pytest.mark.system
+
 
 DAYS, A_DAY = 8, 200
 SECRET = "a-token-of-sixteen"  # noqa: S105  # nobody's

@@ -5,6 +5,8 @@ from __future__ import annotations
 import signal
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.cluster.processes import Process, start
 from tests.cluster.served_models import is_ready, plan_of, source_of, visited
 from tests.cluster.serving import serving
@@ -32,6 +34,7 @@ def state_of(model: ServedModel) -> str:
     return "" if model.trainer is None else model.trainer.state
 
 
+@pytest.mark.system
 def test_the_death_of_the_job_behind_the_model_that_answers_is_told(
     tmp_path: Path, start: type[Process]
 ) -> None:

@@ -47,6 +47,7 @@ EXPLODED = {
 }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "changes",
     [{}, {"model": {"kind": "counting"}, "train": {"passes": 2, "shards": 2}}, EXPLODED],
@@ -65,6 +66,7 @@ def test_events_that_come_again_teach_nothing(tmp_path: Path, changes: dict[str,
     assert found[0] == found[1]
 
 
+@pytest.mark.system
 def test_a_run_that_is_stopped_and_goes_on_knows_what_it_has_learned(tmp_path: Path) -> None:
     """With a window that ends within the log, so that what is forgotten when is part of it."""
     write_log(tmp_path, again=True)
@@ -78,6 +80,7 @@ def test_a_run_that_is_stopped_and_goes_on_knows_what_it_has_learned(tmp_path: P
     assert parts[1:] == whole[1:]
 
 
+@pytest.mark.system
 def test_a_store_goes_on_with_the_setting_and_without(tmp_path: Path) -> None:
     write_log(tmp_path, again=True)
     plain = {"format": "jsonl", "path": "log"}
@@ -88,6 +91,7 @@ def test_a_store_goes_on_with_the_setting_and_without(tmp_path: Path) -> None:
     assert counts[0] == 0 < counts[1] == counts[2]
 
 
+@pytest.mark.system
 def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
     write_log(tmp_path, again=True)
     result = run("train", job(tmp_path), "--json", tmp_path / "found.json")

@@ -15,6 +15,8 @@ from trilith.ps.store.opening import open_location
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 FEATURES = [{"name": "user", "kind": "categorical"}]
 
 

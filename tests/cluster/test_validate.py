@@ -51,6 +51,7 @@ def job_on(folder: Path, **changes: Any) -> Path:
     return write_job(folder, **settings)
 
 
+@pytest.mark.system
 def test_the_data_is_described_from_its_first_record_to_its_last(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     for day in range(5):
@@ -67,6 +68,7 @@ def test_the_data_is_described_from_its_first_record_to_its_last(tmp_path: Path)
     assert (price["missing"], price["least"], price["most"]) == (0.1, 1, 49)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("place", [0, 1, 2])
 def test_what_training_refuses_is_refused_wherever_it_is(tmp_path: Path, place: int) -> None:
     (tmp_path / "logs").mkdir()
@@ -82,6 +84,7 @@ def test_what_training_refuses_is_refused_wherever_it_is(tmp_path: Path, place: 
     assert run("job", "validate", job, "--json").exit_code == 5
 
 
+@pytest.mark.system
 def test_another_kind_of_file_is_looked_at_too(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     for day in range(9):

@@ -50,6 +50,7 @@ def test_what_is_no_vector_costs_its_record_alone(bad) -> None:
     assert found.dense.tolist() == [[1, 2], [0, 0], [3, 4]]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("batch_size", "shards"), [(7, 1), (100, 3)])
 def test_examples_and_requests_have_the_vector_last_said_of_their_item(
     tmp_path, batch_size, shards
@@ -72,6 +73,7 @@ def test_examples_and_requests_have_the_vector_last_said_of_their_item(
     assert [one.feature for one in explained.contributions] == ["user", "item", "look"]
 
 
+@pytest.mark.system
 def test_a_page_has_a_vector_for_each_item_and_one_for_all(tmp_path) -> None:
     page = {
         "ts": 1_700_000_000,
@@ -88,6 +90,7 @@ def test_a_page_has_a_vector_for_each_item_and_one_for_all(tmp_path) -> None:
     assert seen == [[1, 0, 0, 0, 1], [0, 1, 0, 0, 1]]
 
 
+@pytest.mark.system
 def test_an_item_that_nobody_has_seen_is_no_stranger(tmp_path) -> None:
     shown = records(3_000, items=10**6)
     without, with_vectors = (
@@ -133,6 +136,7 @@ def encoder(tmp_path) -> str:
     return str(tmp_path / "words")
 
 
+@pytest.mark.system
 @pytest.mark.usefixtures("encoder")
 def test_each_text_is_encoded_once(tmp_path, monkeypatch) -> None:
     encoded, encode, seen = [], TextEncoder._encoded, []

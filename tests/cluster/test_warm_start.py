@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from trilith.cluster.plan import Plan
     from trilith.ps.block.block import Block, TableDelta
 
+pytestmark = pytest.mark.system
+
 USER = {"name": "user", "kind": "categorical", "column": "user_id"}
 ITEM = {"name": "item", "kind": "categorical", "column": "item_id"}
 TAGS = {"name": "tags", "kind": "multi_valued", "column": "item_tags", "separator": "|"}

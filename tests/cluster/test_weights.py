@@ -35,6 +35,7 @@ def figures(folder: Path, name: str, rows: list[str], weight: dict[str, str] | N
     return json.loads(out.read_text(encoding="utf-8"))
 
 
+@pytest.mark.system
 def test_a_weight_counts_as_so_many_records(tmp_path: Path) -> None:
     rows = [(f"u{at % 7}", 3 if at % 3 == 0 else at % 2, int(at % 3 == 0)) for at in range(100)]
     once = [f"{user},{weight},{click}" for user, weight, click in rows]

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F32
     from trilith.worker.stream.events import EventChunk
 
+pytestmark = pytest.mark.system
+
 # Event time passes much faster than the test does, so that no pause of the machine's is one of the stream.
 WINDOW = 500
 GUARD = GuardSection(window_s=WINDOW, warm_up_s=14 * WINDOW)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
+import pytest
 
 from tests.cluster.admin.commands import run as admin
 from tests.cluster.fleet.local.operated import bases_read, caught_up, result, rows_of
@@ -85,6 +86,7 @@ def window_auc(run: LocalRun, begin: int, end: int) -> float:
     return float(np.mean([auc for auc in chosen if auc is not None]))
 
 
+@pytest.mark.system
 def test_poison_is_rolled_back_and_the_metric_recovers(tmp_path: Path) -> None:
     source = Poisoned(end=POISONED[1])
     job = Job(

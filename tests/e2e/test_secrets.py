@@ -7,6 +7,7 @@ import urllib.request
 from typing import TYPE_CHECKING, Any
 
 import psutil
+import pytest
 from typer.testing import CliRunner
 
 from tests.cluster.guarded import SERVICES, GuardedJob
@@ -48,6 +49,7 @@ def look(address: str, **access: Any) -> object:
 CALLS: dict[str, Callable[..., object]] = {"serve": predict, "events": append, "admin": look}
 
 
+@pytest.mark.system
 def test_a_token_opens_one_service_and_no_secret_gets_out(tmp_path: Path) -> None:
     job = GuardedJob(tmp_path)
     at = {service: f"127.0.0.1:{free_port()}" for service in SERVICES}

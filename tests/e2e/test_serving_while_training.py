@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from trilith.serving.requests import FeatureValue
     from trilith.worker.stream.micro_batch import MicroBatch
 
+pytestmark = pytest.mark.system
+
 RAW = [*FEATURES.columns]
 JOBS = {
     "logistic by example": Job(grain="example", ttl_s=5, admission=AdmitAfter(2)),

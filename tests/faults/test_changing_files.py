@@ -81,6 +81,7 @@ def end(job: Path) -> dict[str, Any]:
     return outcome
 
 
+@pytest.mark.system
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("shards", "follow"), [(1, False), (3, False), (3, True)])
 def test_what_stays_readable_is_learned_once(

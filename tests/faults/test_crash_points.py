@@ -1,6 +1,6 @@
 """Die between any two numbered steps of each protocol, and go on: as if nothing had happened.
 
-Each crash is the end of a process, so `make test` has a third of them. Those of the coordinator happen within one process as well
+Each crash is the end of a process, so `make test-system` has a third of them. Those of the coordinator happen within one process as well
 (tests/cluster/coordinator/test_crash_points.py), all of them each time.
 """
 
@@ -21,6 +21,8 @@ from trilith.ps.store.opening import open_location
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
+
+pytestmark = pytest.mark.system
 
 ALL = "TRILITH_FAULTS" in os.environ
 OCCURRENCES = (1, 2) if ALL else (1,)

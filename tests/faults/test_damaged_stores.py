@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from trilith.ps.shard import ShardSpec
     from trilith.ps.store.location import Location
 
+pytestmark = pytest.mark.system
+
 ALL = "TRILITH_FAULTS" in os.environ
 DAMAGES = 10_500 if ALL else 48
 MEMORY_BYTES = 64 << 20

@@ -82,6 +82,7 @@ def status_of_raw(address: str, request: bytes) -> str:
     return ""
 
 
+@pytest.mark.system
 @pytest.mark.timeout(3_600)
 def test_no_request_over_http_is_a_fault_of_the_server(tmp_path, caplog, record_property) -> None:
     caplog.set_level(logging.ERROR)

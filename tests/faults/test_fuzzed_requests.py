@@ -103,6 +103,7 @@ def refusal_in(answer: bytes) -> str:
     return str(error)
 
 
+@pytest.mark.system
 @pytest.mark.timeout(3_600)
 def test_no_request_is_a_fault_of_the_server_or_costs_it_memory(
     process: Forked, record_property: Callable[[str, object], None]

@@ -20,6 +20,8 @@ from tests.processes import wait_until_gone
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+pytestmark = pytest.mark.system
+
 ALL = "TRILITH_FAULTS" in os.environ
 # How many processes that answer, that fork the others, and that apply blocks.
 KILLS = (

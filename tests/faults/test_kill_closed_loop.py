@@ -31,6 +31,7 @@ KILLS = 30 if ALL else 3
 PEACE_S = 300.0 if ALL else 2.0
 
 
+@pytest.mark.system
 @pytest.mark.timeout(3_600 if ALL else 300)
 @pytest.mark.parametrize("counts", [True, False] if ALL else [True])
 def test_every_impression_is_learned_once_with_its_label(tmp_path: Path, *, counts: bool) -> None:

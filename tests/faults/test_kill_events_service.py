@@ -22,6 +22,7 @@ LONGEST_LIFE_S = 0.2
 DEADLINE_S = 60.0
 
 
+@pytest.mark.system
 @pytest.mark.timeout(900)
 def test_every_acknowledged_record_is_there_once_and_in_order(
     tmp_path: Path, record_property: Callable[[str, object], None]

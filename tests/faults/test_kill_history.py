@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 ALL = "TRILITH_FAULTS" in os.environ
 KILLS = 60 if ALL else 3
 # Of one job; then it may come to its end.

@@ -24,6 +24,7 @@ IMPRESSIONS = 12_000 if ALL else 3_000
 LONGEST_LIFE_S = 0.3
 
 
+@pytest.mark.system
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("policy", SPECS)
 def test_a_killed_joiner_writes_each_example_once_with_its_labels(
@@ -45,6 +46,7 @@ def test_a_killed_joiner_writes_each_example_once_with_its_labels(
     assert joined_to_the_end(tmp_path, policy) == expected_of(policy, flow)
 
 
+@pytest.mark.system
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mark", marks_in("worker/joiner/process.py"), ids=str)
 @pytest.mark.parametrize("occurrence", [1, 2, 5] if ALL else [2])

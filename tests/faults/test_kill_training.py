@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 ALL = "TRILITH_FAULTS" in os.environ
 RUNS = range(3 if ALL else 1)
 KILLS = 20 if ALL else 5

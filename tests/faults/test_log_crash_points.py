@@ -38,6 +38,7 @@ def test_every_protocol_has_its_steps_marked() -> None:
     assert len(STEPS) == 4 + 3 + 4
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize("mark", STEPS, ids=str)
 def test_a_crash_before_any_step_loses_and_doubles_nothing(

@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.feather as feather
 import pyarrow.parquet as pq
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -203,6 +204,7 @@ def digest_of_one_file() -> str:
     return shard.digest()
 
 
+@pytest.mark.system
 @given(
     kind=st.sampled_from(list(READERS)),
     seed=st.integers(0, 2**32 - 1),

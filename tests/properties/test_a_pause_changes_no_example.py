@@ -154,6 +154,7 @@ def catch_up(process: JoinerProcess, world: World) -> None:
 KINDS = ("process", "partition", "broker", "nobody")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("run", [0, 1, *more(range(2, 12))])
 def test_a_pause_of_any_length_changes_no_example(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: int

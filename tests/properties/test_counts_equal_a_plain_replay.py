@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from tests.worker.counted import Paging
     from trilith.ps.block.block import Block
     from trilith.ps.messages import Push, PushReceipt
+
+pytestmark = pytest.mark.system
 
 # Seconds between a page and the one before: at once, within windows, after many of them, and late.
 GAPS = st.sampled_from([0, 0, 1, 2, 7, 19, 45, 61, 400, -3, -25])

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F32
     from trilith.worker.stream.micro_batch import MicroBatch
 
+pytestmark = pytest.mark.system
+
 LEARNED: list[dict[str, Any]] = [
     {"name": "user", "kind": "categorical", "column": "user_id"},
     {"name": "age", "kind": "numeric", "column": "user_age", "missing": 30, "scale": 50},

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+@pytest.mark.system
 @pytest.mark.skipif(not HAS_MALLINFO, reason="needs glibc 2.33 or later")
 def test_freed_memory_does_not_grow_with_the_threads_that_seal_and_save(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.ps.actor_memory", str(tmp_path)]

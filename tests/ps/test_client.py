@@ -248,6 +248,7 @@ def test_a_pull_without_dense_variables_asks_owners_of_its_fids_alone() -> None:
     assert pulled.dense == {}
 
 
+@pytest.mark.system
 def test_calls_under_way_are_collected_by_another_thread_in_any_order() -> None:
     rng = np.random.default_rng(1)
     handles, _ = late_shards(3)

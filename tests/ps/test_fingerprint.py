@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from trilith.ps.fingerprint import code_fingerprint, describe, sources_hash
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -19,6 +21,7 @@ def tree(root: Path, files: dict[str, str]) -> Path:
     return root
 
 
+@pytest.mark.system
 def test_the_same_code_has_the_same_fingerprint_in_any_process() -> None:
     code = "from trilith.ps.fingerprint import code_fingerprint; print(code_fingerprint())"
     told = subprocess.run(

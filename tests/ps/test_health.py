@@ -86,6 +86,7 @@ def test_who_has_hung_up_is_told_nothing_any_more() -> None:
     assert gone.said == []
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("what", ["comes", "is told", "is told of the end"])
 def test_a_message_on_its_way_holds_up_nobody_who_leaves(what: str) -> None:
     """gRPC says that a message is out in the thread in which it tells of those who leave."""
@@ -114,6 +115,7 @@ def told(health: Health) -> Callable[[], None]:
     return lambda: health.announce(serving=True)
 
 
+@pytest.mark.system
 def test_what_is_said_last_is_true_however_messages_overtake_each_other() -> None:
     health = Health(["a"])
     call = Call(health, hanging=True)
@@ -143,6 +145,7 @@ def server() -> Iterator[tuple[Health, str]]:
     threads.shutdown()
 
 
+@pytest.mark.system
 @pytest.mark.timeout(120)
 def test_clients_that_come_and_go_stop_nobody(server: tuple[Health, str]) -> None:
     health, target = server
@@ -171,6 +174,7 @@ def test_clients_that_come_and_go_stop_nobody(server: tuple[Health, str]) -> Non
     assert told_times == [50] * len(told_times)
 
 
+@pytest.mark.system
 def test_a_service_that_is_not_there_is_not_found(server: tuple[Health, str]) -> None:
     _, target = server
     with grpc.insecure_channel(target) as channel:

@@ -7,15 +7,13 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import numpy as np
+import pytest
 from numba.core.dispatcher import Dispatcher
 
 from trilith.ps.kernels.jit import kernel
-
-if TYPE_CHECKING:
-    import pytest
 
 ROOT = Path(__file__).parents[2]
 _SUM = """
@@ -36,6 +34,7 @@ def _double(x: np.ndarray[Any, np.dtype[np.float64]]) -> None:
 double = kernel(_double)
 
 
+@pytest.mark.system
 def test_kernels_are_cached_in_a_temporary_folder_where_no_other_can_be_written(
     tmp_path: Path,
 ) -> None:
@@ -74,6 +73,7 @@ print(x.sum(), len(calls))
 """
 
 
+@pytest.mark.system
 def test_of_processes_that_want_the_same_kernel_one_compiles_it(tmp_path: Path) -> None:
     started = [
         subprocess.Popen(

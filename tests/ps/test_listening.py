@@ -9,6 +9,8 @@ import pytest
 from tests.ports import free_port
 from trilith.ps.listening import HeldPort, PortUnavailableError
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0"])  # noqa: S104
 def test_a_held_port_is_refused_to_others_until_it_is_released(host: str) -> None:

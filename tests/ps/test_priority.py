@@ -24,6 +24,7 @@ def niceness() -> int:
     return os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("give_way", [run_behind_training, run_behind_answers])
 def test_a_thread_gives_way_and_no_other_does(give_way: Callable[[], None]) -> None:
     before, seen = niceness(), []

@@ -91,6 +91,7 @@ def test_one_large_epoch_has_nothing_large_made_ready() -> None:
     assert resident_bytes(log[-1], 4 * SIZE) <= 2 * SIZE
 
 
+@pytest.mark.system
 def test_other_threads_may_drop_what_was_lent() -> None:
     memory = RecycledMemory()
     lent = [memory.lend(SIZE) for _ in range(8)]

@@ -23,6 +23,8 @@ from trilith.worker.log.streams import LogStreams
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 # The impressions of the first 90 minutes whose click also falls within them.
 CLICKED = range(0, 85, 3)
 # The item is the second feature of the loop.

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 # These members depend on the run or are meant for people, so only their types must match.
 VARIABLE = {"staleness_s", "generation", "epoch", "message"}
 

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from trilith.serving.prediction import Prediction
     from trilith.serving.query import Query
 
+pytestmark = pytest.mark.system
+
 MANY = {"item_id": list(range(40, 60)), "price": [2.5] * 20}
 # Requests for these go the direct way.
 PLAIN = FeatureSpec(tuple(one for one in SPEC.features if not isinstance(one, MultiValued)))

@@ -19,6 +19,8 @@ from trilith.serving.client import PredictClient
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+pytestmark = pytest.mark.system
+
 
 def fail(*_: object) -> None:
     raise ValueError("of another release")

@@ -14,6 +14,8 @@ from trilith.serving.client import PredictClient, RetrySettings
 from trilith.serving.config import ServingConfig
 from trilith.serving.errors import ConfigError, NoReplicaError, PredictTimeoutError
 
+pytestmark = pytest.mark.system
+
 ITEMS = [{"item_id": 1}]
 
 

@@ -31,6 +31,8 @@ from trilith.serving.errors import NoReplicaError, PredictError, PredictTimeoutE
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+pytestmark = pytest.mark.system
+
 ITEMS = [{"item_id": 1}]
 
 

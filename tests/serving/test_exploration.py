@@ -172,6 +172,7 @@ def test_the_more_is_known_the_surer_is_an_answer() -> None:
     assert found.slate.candidates.tolist() == [1, 2, 0, 3]
 
 
+@pytest.mark.system
 def test_without_evidence_only_epsilon_greedy_explores() -> None:
     world = make_world()
     with (
@@ -189,6 +190,7 @@ def test_without_evidence_only_epsilon_greedy_explores() -> None:
         assert client.predict(CONTEXT, items).slate is None
 
 
+@pytest.mark.system
 def test_impressions_are_what_was_chosen_and_how_probably() -> None:
     shard = shard_of(Kalman(fields=2))
     teach(shard, fids(1), 3)

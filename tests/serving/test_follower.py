@@ -141,6 +141,7 @@ def test_a_shard_that_fails_does_not_delay_the_others() -> None:
     assert cursor.epoch == 8
 
 
+@pytest.mark.system
 def test_the_thread_survives_errors_and_reports_them() -> None:
     replica, feed = _replica(), _feed()
     feed.broken = OSError("the store is away")
@@ -157,6 +158,7 @@ def test_the_thread_survives_errors_and_reports_them() -> None:
     assert not follower.status().running
 
 
+@pytest.mark.system
 def test_a_shard_that_changes_its_leader_is_no_fault_until_nobody_leads_it() -> None:
     told: list[str | None] = []
     is_told = threading.Event()
@@ -175,6 +177,7 @@ def test_a_shard_that_changes_its_leader_is_no_fault_until_nobody_leads_it() -> 
     assert "NotLeadingError" in str(told[-1])
 
 
+@pytest.mark.system
 def test_a_woken_follower_applies_a_block_at_once() -> None:
     replica, feed = _replica(), _feed()
     with Follower(replica, feed, poll_s=3600.0) as follower:
@@ -185,6 +188,7 @@ def test_a_woken_follower_applies_a_block_at_once() -> None:
     assert _value(replica) == 9.0
 
 
+@pytest.mark.system
 def test_stopping_cuts_a_long_retry_short() -> None:
     feed = _feed()
     feed.broken = OSError("away")

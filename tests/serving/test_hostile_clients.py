@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     from trilith.serving.server import PredictServer
 
+pytestmark = pytest.mark.system
+
 PREDICT = "/trilith.serving.v1.Predict/Predict"
 REFLECT = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 # A string that is no UTF-8, a length beyond the end, and no field at all; and what is said of them.

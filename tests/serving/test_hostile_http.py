@@ -16,6 +16,8 @@ from tests.serving.test_http import USUAL, served
 from tests.serving.world import DEADLINE_S
 from trilith.ps.net import http_connections, http_intake
 
+pytestmark = pytest.mark.system
+
 HEAD = b"POST /v1/predict HTTP/1.1\r\nHost: x\r\n"
 BODY = json.dumps(USUAL).encode()
 WHOLE = HEAD + b"Content-Length: %d\r\n\r\n" % len(BODY) + BODY

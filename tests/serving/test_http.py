@@ -25,6 +25,8 @@ from trilith.serving.errors import BusyError, ConfigError, RequestRefusedError, 
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore
 from trilith.serving.starting import http_url
 
+pytestmark = pytest.mark.system
+
 WITH_HTTP = ServingConfig(http_port=0)
 USUAL = {"context": CONTEXT, "candidates": TWO}
 

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
     from trilith.serving.prediction import Prediction
 
+pytestmark = pytest.mark.system
+
 CONTEXT = {"user_id": 7, "position": 5}
 
 

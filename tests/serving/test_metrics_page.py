@@ -6,6 +6,7 @@ import socket
 import urllib.request
 from contextlib import ExitStack
 
+import pytest
 from prometheus_client import CollectorRegistry, Counter
 
 from trilith.serving.metrics import MetricsPage
@@ -13,6 +14,7 @@ from trilith.serving.metrics import MetricsPage
 DEADLINE_S = 60.0
 
 
+@pytest.mark.system
 def test_connections_that_say_nothing_keep_nobody_from_the_page() -> None:
     registry = CollectorRegistry()
     Counter("seen", "Of a test.", registry=registry).inc()

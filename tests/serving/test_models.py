@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 
     from trilith.serving.answers import ModelAnswers
 
+pytestmark = pytest.mark.system
+
 CANDIDATE = "candidate-2"
 
 

@@ -89,6 +89,7 @@ def _asked(predictor: Predictor) -> Prediction:
     return predictor.predict(read_query(request, QueryRules(predictor.fields, 100), NOW_US))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("own", [None, Part(2, 3)])
 def test_answers_are_those_of_a_whole_replica(kind: str, own: Part | None) -> None:
@@ -125,6 +126,7 @@ def test_a_part_that_cannot_be_is_refused(text: str) -> None:
         Part.parse(text)
 
 
+@pytest.mark.system
 def test_rows_are_whole_and_no_older_than_the_answers_version(model: PartedModel) -> None:
     """While parts apply blocks, each at its own pace."""
     with PartServers(model, 2) as servers:
@@ -159,6 +161,7 @@ def test_rows_are_whole_and_no_older_than_the_answers_version(model: PartedModel
     assert len(seen) > 1
 
 
+@pytest.mark.system
 def test_no_request_fails_while_a_copy_is_left(model: PartedModel) -> None:
     """One of two is killed in the middle of anything; once both are away, the answer says which part."""
     with PartServers(model, 2) as servers, PartChild() as child:
@@ -179,6 +182,7 @@ def test_no_request_fails_while_a_copy_is_left(model: PartedModel) -> None:
             _asked(predictor)
 
 
+@pytest.mark.system
 def test_a_part_without_room_is_busy_not_away(
     model: PartedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,6 +209,7 @@ def test_a_part_without_room_is_busy_not_away(
         first.join()
 
 
+@pytest.mark.system
 def test_a_server_opens_though_a_part_goes_while_it_tries_the_model_out(
     model: PartedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -225,6 +230,7 @@ def test_a_server_opens_though_a_part_goes_while_it_tries_the_model_out(
         assert not tries
 
 
+@pytest.mark.system
 def test_a_server_of_another_part_or_model_is_not_read(model: PartedModel) -> None:
     with PartServers(model, 2) as servers:
         servers.apply(model.blocks(1))
@@ -273,6 +279,7 @@ def test_the_version_of_an_answer_is_the_oldest_of_each_shard() -> None:
     assert oldest([_version((1, 5), (1, 5)), _version((2, 4))]) == _version((2, 4))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("tables", "said"),
     [

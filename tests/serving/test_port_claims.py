@@ -12,6 +12,8 @@ from trilith.serving.config import ServingConfig
 from trilith.serving.port_claims import shared_within
 from trilith.serving.shared_port import SharedPort
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def held():

@@ -147,6 +147,7 @@ def test_an_answer_that_is_not_finite_is_an_error() -> None:
         _predict(world, item_id=1)
 
 
+@pytest.mark.system
 def test_threads_that_predict_at_once_get_the_same_answers() -> None:
     expected = [_predict(WORLD, item_id=i) for i in range(20)]
     wrong: list[int] = []

@@ -57,6 +57,7 @@ def test_a_slow_receiver_is_not_waited_for() -> None:
     ours.end()
 
 
+@pytest.mark.system
 def test_a_process_in_which_something_runs_is_not_forked() -> None:
     """Threads, and gRPC's are some, do not survive it: whoever holds a lock then would hold it for ever."""
     over = threading.Event()
@@ -70,6 +71,7 @@ def test_a_process_in_which_something_runs_is_not_forked() -> None:
         thread.join()
 
 
+@pytest.mark.system
 def test_a_port_is_shared_by_the_processes_of_one_replica_only() -> None:
     first = SharedPort("127.0.0.1", 0)
     with pytest.raises(PortUnavailableError, match="another replica"):

@@ -270,6 +270,7 @@ def test_applying_a_block_twice_changes_nothing(
     assert r.stats().blocks_ignored == len(repeated)
 
 
+@pytest.mark.system
 def test_a_reader_never_sees_half_a_row_while_blocks_are_applied() -> None:
     r = replica(store=lambda: TableStore(TableSpec(TABLE, 4, Sgd()), seed=0))
     every = np.arange(5_000, dtype=np.uint64)

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.shard_spec import ShardSpec
 
+pytestmark = pytest.mark.system
+
 
 def test_a_process_follows_reports_and_serves(leaders: Leaders) -> None:
     coordinator = FakeCoordinator(leaders)

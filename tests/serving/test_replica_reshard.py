@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pytest
 
 from tests.conditions import until
 from tests.serving.learning import EVERY
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 
     from tests.ps.net.leaders import Leaders
     from trilith.serving.replica_process import ReplicaProcess
+
+pytestmark = pytest.mark.system
 
 
 class Reader:

@@ -122,6 +122,7 @@ def test_a_full_store_refuses_new_rows_and_still_takes_known_ones() -> None:
     assert len(store) == 500
 
 
+@pytest.mark.system
 def test_a_row_that_is_read_while_it_is_written_is_of_one_write() -> None:
     """All columns of a row are the number of its write; the index grows meanwhile."""
     spec = TableSpec("rows", 33, Sgd(), capacity_rows=100_000)

@@ -51,6 +51,8 @@ if TYPE_CHECKING:
     from trilith.serving.prediction import Prediction
     from trilith.serving.query import Query
 
+pytestmark = pytest.mark.system
+
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from trilith.serving.query import Query
     from trilith.serving.requests import FeatureValue
 
+pytestmark = pytest.mark.system
+
 
 def test_both_forms_give_the_same_answer_for_many_candidates(client: PredictClient) -> None:
     n = 3_000

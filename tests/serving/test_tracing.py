@@ -40,6 +40,7 @@ def ended(exporter: InMemorySpanExporter) -> Sequence[ReadableSpan]:
     return exporter.get_finished_spans()
 
 
+@pytest.mark.system
 def test_a_prediction_is_part_of_its_callers_trace(provider: TracerProvider, world: World) -> None:
     exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
@@ -69,6 +70,7 @@ def test_a_prediction_is_part_of_its_callers_trace(provider: TracerProvider, wor
     assert {span.name for span in ended(exporter)} == {PREDICT, "page"}
 
 
+@pytest.mark.system
 def test_without_a_tracer_nothing_is_wrapped() -> None:
     assert isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
     with grpc.insecure_channel("127.0.0.1:1") as channel:

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from tests.worker.counted import Paging
     from trilith.worker.stream.preparation import Prepared
 
+pytestmark = pytest.mark.system
+
 PAGINGS = ("explode", "impression", "none")
 USER = {"name": "user", "kind": "categorical", "slot": 1}
 ITEM = {"name": "item", "kind": "categorical", "slot": 2}

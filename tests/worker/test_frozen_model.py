@@ -113,6 +113,7 @@ def test_a_copy_from_before_a_rollback_predicts_nothing_after_it() -> None:
     assert frozen.ask(later.batch) is None
 
 
+@pytest.mark.system
 def test_comparing_changes_nothing_that_is_learned() -> None:
     batches = prepared(*(records(begin, begin + STEP) for begin in range(0, 9_600, STEP)))
     digests, summaries = [], []

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F32
     from trilith.worker.stream.micro_batch import MicroBatch
 
+pytestmark = pytest.mark.system
+
 
 def with_rejected(good: MicroBatch, *offsets: int) -> MicroBatch:
     return good.reject(dict.fromkeys([offset - good.begin for offset in offsets], "torn"))

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 STALENESS = (0, 1, 3)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("seed", "staleness"),
     [

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from trilith.worker.loop import WorkerLoop
     from trilith.worker.state import WorkerState
 
+pytestmark = pytest.mark.system
+
 SOURCE = Ids({"a": 300, "b": 200}, [11])
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.ps.handle import ShardHandle
     from trilith.ps.messages import Push, PushReceipt
+
+pytestmark = pytest.mark.system
 
 DAY_S = 86_400
 UNIQUE = UniqueEvents("event", DAY_S, name_in_source=name_in_source)

@@ -48,6 +48,8 @@ if TYPE_CHECKING:
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import Prepared
 
+pytestmark = pytest.mark.system
+
 COUNT = TableSpec(TABLE, 1, Sgd(1.0), capacity_rows=1_000)
 
 

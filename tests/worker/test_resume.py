@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
     from trilith.worker.stream.events import Source
 
+pytestmark = pytest.mark.system
+
 
 SIZES = {"a": 41, "b": 23, "c": 30}
 

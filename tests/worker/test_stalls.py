@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
     from trilith.worker.stream.events import EventChunk
 
+pytestmark = pytest.mark.system
+
 NIGHT_S = 8 * 3_600.0
 
 

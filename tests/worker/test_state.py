@@ -88,6 +88,7 @@ def run(worker: LonelyWorker, begin: int, batch: int, batches: int) -> None:
     worker.learn(*ahead[:batches])
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("by_example", [False, True])
 @given(batch=st.integers(1, 30), stops=st.lists(st.integers(0, 12), max_size=3))
 @settings(max_examples=20)
@@ -110,6 +111,7 @@ def test_a_worker_that_resumes_ends_as_one_that_never_stopped(
     assert state.late > 0
 
 
+@pytest.mark.system
 def test_going_back_forgets_what_came_after() -> None:
     quarantine = Quarantine()
     worker = worker_on(make_shard(), quarantine=quarantine)
@@ -121,6 +123,7 @@ def test_going_back_forgets_what_came_after() -> None:
     assert worker_on(make_shard(), early, quarantine=quarantine).state == early
 
 
+@pytest.mark.system
 def test_what_a_younger_shard_is_sent_again_counts_for_nothing() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
@@ -132,6 +135,7 @@ def test_what_a_younger_shard_is_sent_again_counts_for_nothing() -> None:
     assert younger.state.examples > before.examples
 
 
+@pytest.mark.system
 def test_settings_that_changed_cost_those_metrics_and_no_more() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
@@ -142,6 +146,7 @@ def test_settings_that_changed_cost_those_metrics_and_no_more() -> None:
     assert other.examples == state.examples
 
 
+@pytest.mark.system
 def test_metrics_that_cannot_be_read_begin_afresh_alone() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)

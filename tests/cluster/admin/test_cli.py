@@ -57,6 +57,7 @@ def test_help_says_what_exit_codes_mean() -> None:
         assert f"│ {command} " in result.output
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "error",
     [
@@ -87,6 +88,7 @@ def test_no_target_is_exit_code_2(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "Give --target HOST:PORT or --target STORE, or set TRILITH_TARGET" in result.stderr
 
 
+@pytest.mark.system
 def test_no_server_is_exit_code_3(server: AdminServer) -> None:
     server.stop()
     result = run("status", "-t", server.address, "--timeout", 5, "--json")
@@ -95,6 +97,7 @@ def test_no_server_is_exit_code_3(server: AdminServer) -> None:
     assert "no job answers" in result.stderr
 
 
+@pytest.mark.system
 def test_the_token_comes_from_a_variable_or_a_file(job: RecordingJob, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(f"{TOKEN}\n", encoding="utf-8")
@@ -111,6 +114,7 @@ def test_the_token_comes_from_a_variable_or_a_file(job: RecordingJob, tmp_path: 
         assert "No such file" in missing.stderr
 
 
+@pytest.mark.system
 def test_tls_with_a_given_authority(job: RecordingJob, tmp_path: Path) -> None:
     cert, key = make_certificate(tmp_path)
     settings = AdminSection(tls=Tls(cert, key), tokens=(TokenSource(TOKEN),))
@@ -121,6 +125,7 @@ def test_tls_with_a_given_authority(job: RecordingJob, tmp_path: Path) -> None:
         assert run(*at, "--timeout", 5, **token).exit_code == 3
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "arguments",
     [["status"], ["status", "--json"], ["tables"], ["snapshot", "list"], ["--help"]],

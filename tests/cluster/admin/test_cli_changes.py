@@ -13,6 +13,8 @@ from tests.cluster.admin.job import POSITIONS, RecordingJob
 if TYPE_CHECKING:
     from trilith.cluster.admin.server import AdminServer
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def attended(monkeypatch: pytest.MonkeyPatch) -> None:

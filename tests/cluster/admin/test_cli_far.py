@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
     from tests.cluster.admin.job import RecordingJob
 
+pytestmark = pytest.mark.system
+
 
 class FrozenFileSystem(MemoryFileSystem):  # type: ignore[misc]
     """Does not answer before `thawed` is set."""

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from tests.cluster.admin.job import RecordingJob
     from trilith.cluster.admin.server import AdminServer
 
+pytestmark = pytest.mark.system
+
 
 def test_the_job_that_holds_the_lease_is_asked(
     server: AdminServer, job: RecordingJob, tmp_path: Path

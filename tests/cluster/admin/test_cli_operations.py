@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.reports import Operation, ReshardReport
 
+pytestmark = pytest.mark.system
+
 
 class WaitingJob(RecordingJob):
     """A job whose resharding waits until somebody cancels it."""

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from tests.cluster.admin.job import RecordingJob
     from trilith.cluster.admin.server import AdminServer
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("columns", [80, 100, 160])
 def test_the_figures_of_status_fit_a_small_terminal(

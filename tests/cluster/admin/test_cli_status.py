@@ -20,6 +20,8 @@ from trilith.model.fids import fid
 if TYPE_CHECKING:
     from trilith.cluster.admin.server import AdminServer
 
+pytestmark = pytest.mark.system
+
 
 def test_status_for_people(server: AdminServer) -> None:
     result = run("status", "-t", server.address)

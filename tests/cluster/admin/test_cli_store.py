@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from trilith.cluster.admin.server import AdminServer
 
 
+@pytest.mark.system
 def test_a_folder_that_is_not_a_store_is_neither_read_nor_changed(tmp_path: Path) -> None:
     for command in (
         ["list"],
@@ -178,6 +179,7 @@ def test_damage_is_exit_code_5_and_names_the_file(tmp_path: Path) -> None:
     assert run("snapshot", "export", 3, copy, "-t", tmp_path).exit_code == 5
 
 
+@pytest.mark.system
 def test_the_store_of_a_running_job_is_read_in_this_process(
     server: AdminServer, job: RecordingJob, tmp_path: Path
 ) -> None:

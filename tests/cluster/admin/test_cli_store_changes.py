@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+@pytest.mark.system
 def test_reshard_makes_a_checkpoint_of_the_same_model(tmp_path: Path) -> None:
     manifests = make_store(tmp_path, epochs=3)
     result = run("reshard", "--shards", 3, "--yes", "--json", "-t", tmp_path)

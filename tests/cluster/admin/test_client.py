@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import JobStatus
     from trilith.serving.server import PredictServer
 
+pytestmark = pytest.mark.system
+
 CONTEXT = {"user_id": 3, "position": 1}
 ITEMS = [{"item_id": 1}]
 

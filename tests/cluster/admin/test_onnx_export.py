@@ -10,6 +10,8 @@ import pytest
 from tests.cluster.exported import check_export, export
 from tests.cluster.shop import BEFORE, FEATURES, ITEM, USER, shop_job, train
 
+pytestmark = pytest.mark.system
+
 PLAIN = [
     USER,
     {**ITEM, "admission": {"after": 2}},

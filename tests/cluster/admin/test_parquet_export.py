@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.arrays import F32, F64, I64
 
+pytestmark = pytest.mark.system
+
 FEATURES = [
     {"name": "user", "kind": "categorical", "column": "user_id", "ttl": "30s"},
     {"name": "item", "kind": "categorical", "column": "item_id"},

@@ -55,6 +55,8 @@ from trilith.ps.errors import (
 from trilith.ps.faults import KINDS
 from trilith.ps.store.serving_record import ModelSource
 
+pytestmark = pytest.mark.system
+
 FACTS: dict[Any, Any] = {str: "with a rémedy", int: 7, float: 1.5, list[str]: ["one", "two"]}
 
 

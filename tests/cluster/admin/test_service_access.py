@@ -51,6 +51,7 @@ def test_repr_hides_token_and_key() -> None:
     assert "private" not in repr(settings)
 
 
+@pytest.mark.system
 def test_a_call_without_the_token_is_refused(job: RecordingJob) -> None:
     with AdminServer(job, AdminSection(tokens=TOKENS)) as server:
         for token, message in ((None, "none was sent"), ("wrong", "the token is wrong")):
@@ -64,6 +65,7 @@ def test_a_call_without_the_token_is_refused(job: RecordingJob) -> None:
             assert client.status() == STATUS
 
 
+@pytest.mark.system
 def test_beyond_loopback_it_takes_a_token_and_tls(job: RecordingJob, tmp_path: Path) -> None:
     cert, key = make_certificate(tmp_path)
     settings = AdminSection(EVERYWHERE, tls=Tls(cert, key), tokens=TOKENS)
@@ -85,6 +87,7 @@ def test_beyond_loopback_it_takes_a_token_and_tls(job: RecordingJob, tmp_path: P
     assert job.calls == [("status",)]
 
 
+@pytest.mark.system
 def test_a_wrong_certificate_is_an_error(job: RecordingJob) -> None:
     server = AdminServer(job, AdminSection(tls=Tls(b"no", b"pem")))
     with pytest.raises(AdminStartError, match="certificate or key cannot be used"):
@@ -92,6 +95,7 @@ def test_a_wrong_certificate_is_an_error(job: RecordingJob) -> None:
     server.stop()
 
 
+@pytest.mark.system
 def test_the_token_is_checked_before_the_request_is_taken_in(job: RecordingJob) -> None:
     method = "/trilith.admin.v1.Admin/GetStatus"
     over = threading.Event()

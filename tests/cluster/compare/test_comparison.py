@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
     from trilith.cluster.job_document import KeyPath
 
+pytestmark = pytest.mark.system
+
 MODELS = "model={kind: logistic},{kind: fm, dim: 2},{kind: deepfm, dim: 2, hidden: [4]}"
 WITH_TORCH = f"model={{kind: fm}},{json.dumps(TORCH)},{json.dumps({**TORCH, 'dim': 2})}"
 # Figures that tell how long a run took.

@@ -65,6 +65,7 @@ def run(
     return compare(chosen, SystemClock(), stop, processes=processes, **options)
 
 
+@pytest.mark.system
 def test_they_come_to_what_they_come_to_in_one_process(
     tmp_path: Path, processes: LearnerProcesses
 ) -> None:
@@ -82,6 +83,7 @@ def test_they_come_to_what_they_come_to_in_one_process(
     wait_until_gone(processes.pids)
 
 
+@pytest.mark.system
 def test_a_killed_one_ends_the_comparison(tmp_path: Path, processes: LearnerProcesses) -> None:
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})
 
@@ -94,6 +96,7 @@ def test_a_killed_one_ends_the_comparison(tmp_path: Path, processes: LearnerProc
     wait_until_gone(processes.pids)
 
 
+@pytest.mark.system
 def test_what_is_known_stays_where_it_is_stopped(
     tmp_path: Path, processes: LearnerProcesses
 ) -> None:
@@ -124,6 +127,7 @@ class BrokenOff:
         raise SourceError(partition, chunk.span.end, "the disk is gone")
 
 
+@pytest.mark.system
 def test_errors_come_out_as_they_were(tmp_path: Path, processes: LearnerProcesses) -> None:
     """Of the stream, which the command reads, and of learners."""
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 100_000})

@@ -66,6 +66,7 @@ def test_the_job_file_keeps_its_comments_and_order() -> None:
     ]
 
 
+@pytest.mark.system
 def test_it_writes_a_better_job_within_its_budget(tmp_path: Path) -> None:
     """From a rate at which nothing is learned, to any that learns."""
     job = write_job(

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F64
     from trilith.serving.requests import FeatureValue
 
+pytestmark = pytest.mark.system
+
 DOCS = Path(__file__).parents[3] / "docs" / "python.md"
 
 

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 SHARDS = 2
 # For whatever must happen; on a machine with much else to do it takes its time.
 PATIENCE_S = 120.0
-# Two thousand examples a second for each worker: more than any test waits for.
-REST_S = 0.03
+# Six thousand examples a second for each worker. After every barrier, a worker rests for a whole chunk of 8,192 records.
+REST_S = 0.01
 # Each look at a job has its coordinator add up what all workers measured.
 _LOOK_S = 0.1
 

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
 
+@pytest.mark.system
 def test_a_coordinator_that_takes_over_misses_who_is_not_there_and_says_why() -> None:
     def make() -> ActorHandle:
         raise ValueError("ml-2 is gone, which has the job's streams")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 import urllib.request
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -21,31 +22,55 @@ from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
     from pathlib import Path
 
     from tests.cluster.fleet.running import RunningCounts
     from trilith.ps.store.manifest import Skips
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 # So many that each partition is well beyond what a rollback leaves out of one.
 SKIPPED, SEVERAL = 500, 5_000
+
+
+class SharedJob:
+    """One job for the tests of a fleet, because a start on Ray takes long. A test that ends it calls discard()."""
+
+    def __init__(self, start: Callable[[], AbstractContextManager[RunningCounts]]) -> None:
+        self._start = start
+        self._stack = ExitStack()
+        self._job: RunningCounts | None = None
+
+    def get(self) -> RunningCounts:
+        self._job = self._job or self._stack.enter_context(self._start())
+        return self._job
+
+    def discard(self) -> None:
+        self._job = None
+        self._stack.close()
 
 
 @pytest.fixture(
     scope="module",
     params=[pytest.param(fleet, marks=getattr(pytest.mark, fleet)) for fleet in ("local", "ray")],
 )
-def running_job(
+def shared_job(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[RunningCounts]:
-    """One job for all tests of a fleet."""
-    folder = tmp_path_factory.mktemp(request.param)
-    if request.param == "local":
-        with in_this_process(folder) as job:
-            yield job
-    else:
-        with on_a_cluster(folder, request.getfixturevalue("cluster")) as job:
-            yield job
+) -> Iterator[SharedJob]:
+    cluster = request.getfixturevalue("cluster") if request.param == "ray" else None
+
+    def start() -> AbstractContextManager[RunningCounts]:
+        folder = tmp_path_factory.mktemp(request.param)
+        return in_this_process(folder) if cluster is None else on_a_cluster(folder, cluster)
+
+    shared = SharedJob(start)
+    yield shared
+    shared.discard()
+
+
+@pytest.fixture
+def running_job(shared_job: SharedJob) -> RunningCounts:
+    return shared_job.get()
 
 
 @pytest.fixture
@@ -255,7 +280,7 @@ def test_status_tells_of_every_part(job: RunningCounts) -> None:
 
 def test_what_cannot_be_is_refused(job: RunningCounts, request: pytest.FixtureRequest) -> None:
     target = job.target
-    if request.node.callspec.params["running_job"] == "ray":
+    if request.node.callspec.params["shared_job"] == "ray":
         for dry_run in (True, False):
             with pytest.raises(JobBusyError, match=r"no room for more shards.*free: .* has .* CPU"):
                 target.reshard(100, dry_run=dry_run)
@@ -270,8 +295,12 @@ def test_what_cannot_be_is_refused(job: RunningCounts, request: pytest.FixtureRe
     assert target.prune(dry_run=True).dry_run
 
 
-def test_a_stop_saves_all_and_either_fleet_goes_on_from_there(running_job: RunningCounts) -> None:
-    """The last of this file: by none of the above is anything lost, or counted twice."""
+def test_a_stop_saves_all_and_either_fleet_goes_on_from_there(
+    shared_job: SharedJob, request: pytest.FixtureRequest
+) -> None:
+    """It also shows that the earlier tests on this job have lost nothing, and counted nothing twice."""
+    running_job = shared_job.get()
+    request.addfinalizer(shared_job.discard)
     running_job.target.resume("training")
     running_job.learn()
     running_job.stop()

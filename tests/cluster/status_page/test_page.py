@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.incidents import Incidents
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
+pytestmark = pytest.mark.system
+
 __all__ = ["browser"]
 
 PATIENCE_S = 120.0

@@ -63,6 +63,7 @@ def test_rules_ask_for_what_a_job_exports() -> None:
     assert len(names) > 1
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("stall", [None, Stall(NOON_S, NOON_S + 120)])
 def test_prometheus_raises_an_alert_of_a_stall_and_of_nothing_else(
     stall: Stall | None, tmp_path: Path

@@ -1,6 +1,6 @@
 """Have the process that takes and joins events hang, on a cluster: each impression is learned once, with its label.
 
-In make test it hangs once, in tests/cluster/fleet/ray/test_closed_loop.py.
+In make test-system it hangs once, in tests/cluster/fleet/ray/test_closed_loop.py.
 """
 
 from __future__ import annotations
@@ -74,6 +74,7 @@ class Visitors:
                 self.shown += TOP
 
 
+@pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
 @pytest.mark.skipif("TRILITH_FAULTS" not in os.environ, reason="TRILITH_FAULTS=1 runs it")

@@ -47,6 +47,7 @@ def share(rng: np.random.Generator) -> list[Blow]:
     return [Blow("seats", beside="coordinator"), Blow("node"), Blow("worker", "hangs", "replica")]
 
 
+@pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """One run after another takes a job over on a cluster while it is asked: no call fails, however the deploy goes.
 
-For `make faults`; `make test` has one deploy, in tests/cluster/fleet/ray/test_closed_loop.py.
+For `make faults`; `make test-system` has one deploy, in tests/cluster/fleet/ray/test_closed_loop.py.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ def _has_answered(world: World, more_than: int) -> bool:
     return world.load.answered > more_than
 
 
+@pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
 @pytest.mark.skipif("TRILITH_FAULTS" not in os.environ, reason="TRILITH_FAULTS=1 runs it")

@@ -135,6 +135,7 @@ def test_a_log_without_capacity_is_refused() -> None:
         BlockLog(max_blocks=0)
 
 
+@pytest.mark.system
 def test_a_waiting_reader_that_is_woken_waits_on_for_its_block() -> None:
     log = BlockLog()
     answers: list[bool] = []
@@ -157,6 +158,7 @@ def test_a_block_added_before_the_wait_is_not_missed() -> None:
     assert log.wait_for(Cursor(2, 0), timeout_s=0.0)
 
 
+@pytest.mark.system
 def test_closing_wakes_waiting_readers() -> None:
     log = BlockLog()
     answers: list[bool] = []
@@ -169,6 +171,7 @@ def test_closing_wakes_waiting_readers() -> None:
     assert answers == [False]
 
 
+@pytest.mark.system
 def test_readers_at_every_pace_see_every_block_once_or_a_gap() -> None:
     log = BlockLog(max_blocks=50)
     seen: list[list[int]] = [[] for _ in range(3)]

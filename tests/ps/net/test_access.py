@@ -13,6 +13,7 @@ from trilith.ps.net.access import DataAccess
 from trilith.ps.net.data_server import ShardDataServer
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("token", ["", "another word", TOKEN + "x", TOKEN[:-1]])
 def test_without_the_token_nobody_gets_in(
     held: ConcurrentShard, server: ShardDataServer, token: str
@@ -24,6 +25,7 @@ def test_without_the_token_nobody_gets_in(
     assert held.pushed == []
 
 
+@pytest.mark.system
 def test_a_certificate_of_another_job_opens_nothing(held: ConcurrentShard) -> None:
     ours, others = (DataAccess.draw(SystemClock(), encrypt=True).tls for _ in range(2))
     with ShardDataServer(held, token=TOKEN, tls=ours) as server:

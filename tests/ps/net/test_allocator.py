@@ -10,6 +10,7 @@ import pytest
 from tests.ps.mallinfo import HAS_MALLINFO
 
 
+@pytest.mark.system
 @pytest.mark.skipif(not HAS_MALLINFO, reason="needs glibc 2.33 or later")
 def test_a_trimmed_heap_keeps_nothing_and_then_keeps_freed_memory_again() -> None:
     command = [sys.executable, "-m", "tests.ps.net.heap_memory"]

@@ -18,6 +18,8 @@ from trilith.ps.net.grpc_server import GrpcServer, GrpcSettings
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+pytestmark = pytest.mark.system
+
 
 class Calls:
     """This thread takes them in."""

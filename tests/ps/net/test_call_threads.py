@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import pytest
 
 from trilith.ps.net.call_threads import CallThreads
 
-if TYPE_CHECKING:
-    import pytest
+pytestmark = pytest.mark.system
 
 DEADLINE_S = 60.0
 

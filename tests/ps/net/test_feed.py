@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.serving.replica import Replica
 
+pytestmark = pytest.mark.system
+
 # What may happen, and how often as others do.
 _OFTEN = {
     "learn": 3,

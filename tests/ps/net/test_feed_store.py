@@ -18,6 +18,8 @@ from trilith.serving.follower import Follower
 if TYPE_CHECKING:
     from tests.ps.net.leaders import Leaders
 
+pytestmark = pytest.mark.system
+
 
 def test_bases_come_from_the_store_and_blocks_from_the_leaders(leaders: Leaders) -> None:
     leaders.learn(5)

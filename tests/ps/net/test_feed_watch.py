@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import pytest
 
 from tests.conditions import until
 from trilith.ps.block.block import Block, Cursor
@@ -10,8 +10,7 @@ from trilith.ps.errors import NotLeadingError
 from trilith.ps.net import feed_watch
 from trilith.ps.net.feed_watch import Watch
 
-if TYPE_CHECKING:
-    import pytest
+pytestmark = pytest.mark.system
 
 
 class Moved:

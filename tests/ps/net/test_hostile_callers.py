@@ -21,6 +21,8 @@ from trilith.ps.net import connection, data_server
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[3]
 
 

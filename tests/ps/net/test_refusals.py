@@ -56,6 +56,7 @@ def served(gate: threading.Event, refused: list[grpc.StatusCode]) -> Iterator[As
             server.stop(DEADLINE_S)
 
 
+@pytest.mark.system
 def test_a_call_that_would_be_answered_too_late_is_refused_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -77,6 +78,7 @@ def test_a_refusal_is_known_as_one_behind_tracing() -> None:
     assert tracing.intercept_service(lambda _: REFUSAL, details) is REFUSAL
 
 
+@pytest.mark.system
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux knows batch work")
 def test_threads_that_read_from_the_network_get_their_policy_back() -> None:
     def batched() -> set[int]:

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from trilith.ps.net.data_server import ShardDataServer
     from trilith.ps.net.remote import RemoteShard
 
+pytestmark = pytest.mark.system
+
 
 @given(shards=st.integers(1, 3), seed=st.integers(0, 2**32 - 1), steps=st.integers(1, 6))
 @settings(max_examples=12)

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.ps.net.remote import RemoteShard
 
+pytestmark = pytest.mark.system
+
 
 def test_one_that_no_longer_leads_still_hands_out_its_blocks(
     held: ConcurrentShard, handle: RemoteShard

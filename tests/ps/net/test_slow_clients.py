@@ -70,6 +70,7 @@ class Awaited:
         self.is_ended.set()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("count", "time_s"), [(MANY, BODY_S), (MANY + 1, SHORT_BODY_S)])
 def test_a_request_has_less_time_where_many_are_awaited(count: int, time_s: float) -> None:
     clock = ManualClock()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from trilith.ps.clock import ManualClock
 from trilith.ps.net import stream_window
 from trilith.ps.net.call_threads import CallThreads
@@ -94,6 +96,7 @@ def test_calls_of_unknown_connections_are_kept_until_nothing_waits() -> None:
     assert taken == {"": 0}
 
 
+@pytest.mark.system
 def test_no_more_streams_come_while_callers_go_before_they_are_taken_in() -> None:
     clock, taken = ManualClock(), dict[str, int]()
     threads = CallThreads(1, 1, "calls")

@@ -30,6 +30,8 @@ from trilith.ps.net.remote import RemoteShard
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+pytestmark = pytest.mark.system
+
 
 T = TypeVar("T")
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import threading
 
+import pytest
+
 from tests.conditions import until
 from trilith.ps.server.fair_lock import FairLock
 
 
+@pytest.mark.system
 def test_turns_come_in_the_order_they_were_asked_for() -> None:
     turns, order = FairLock(), list[int]()
     turns.acquire()
@@ -41,6 +44,7 @@ def test_who_gives_up_is_passed_over() -> None:
     turns.release()
 
 
+@pytest.mark.system
 def test_two_never_hold_it() -> None:
     turns, inside, most = FairLock(), [0], [0]
 

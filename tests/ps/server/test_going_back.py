@@ -39,6 +39,7 @@ def roll_back(world: World, to: int) -> RolledBack:
     )
 
 
+@pytest.mark.system
 @given(
     saves=st.integers(2, 5),
     to=st.integers(0, 3),

@@ -61,6 +61,7 @@ def learn_again(server: ShardServer, steps: int) -> None:
         assert push(server, 1, step)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("mark", SAVING, ids=str)
 def test_a_leader_may_die_before_any_step_of_sealing_and_saving(world: World, mark: Mark) -> None:
     leader = world.started("a")
@@ -99,6 +100,7 @@ def test_sealing_and_saving_may_be_interrupted_and_repeated(world: World, mark: 
     assert reader.digest() == leader.digest()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("mark", COMMANDS, ids=lambda mark: f"{mark}-line-{mark.line}")
 def test_following_leading_and_going_back_may_be_interrupted_and_repeated(
     world: World, mark: Mark

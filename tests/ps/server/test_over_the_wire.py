@@ -51,6 +51,7 @@ def servers(tmp_path: Path) -> Iterator[list[ShardServer]]:
         yield made
 
 
+@pytest.mark.system
 def test_a_worker_and_a_standby_elsewhere(servers: list[ShardServer]) -> None:
     leader, standby = servers
     leader.restore(1, SPEC, 1, None)

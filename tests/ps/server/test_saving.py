@@ -93,6 +93,7 @@ def test_a_store_that_fails_is_made_up_for(
     assert not verify(world.location).problems
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("committed", [False, True])
 def test_between_a_save_and_its_commit_everybody_may_die(world: World, committed: bool) -> None:
     """The leader, and the coordinator: nobody knows whether the commit was made but the store."""
@@ -112,6 +113,7 @@ def test_between_a_save_and_its_commit_everybody_may_die(world: World, committed
     assert standby.positions() == {"p": 6}
 
 
+@pytest.mark.system
 def test_a_standby_that_fell_behind_the_store_says_so(world: World) -> None:
     """It began with a base of the leader, beyond the store: then the store is what to go on from."""
     leader = world.started("a", ShardServerLimits(log_blocks=1))
@@ -125,6 +127,7 @@ def test_a_standby_that_fell_behind_the_store_says_so(world: World) -> None:
         standby.save(1, world.stands)
 
 
+@pytest.mark.system
 def test_a_standby_knows_of_itself_what_the_store_has(world: World) -> None:
     """It looks where the store is before it merges blocks between which it may stand."""
     leader = world.started("a")
@@ -143,6 +146,7 @@ def test_a_standby_knows_of_itself_what_the_store_has(world: World) -> None:
     assert world.restored().digest() == standby.digest()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("reachable", [True, False])
 def test_a_standby_follows_on_whether_the_store_can_be_seen_or_not(
     world: World, reachable: bool, monkeypatch: pytest.MonkeyPatch
@@ -168,6 +172,7 @@ def test_a_standby_follows_on_whether_the_store_can_be_seen_or_not(
     assert world.restored().digest() == standby.digest()
 
 
+@pytest.mark.system
 def test_a_slow_store_holds_up_neither_seals_nor_pushes(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,8 @@ from trilith.ps.store.verify import verify
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block
 
+pytestmark = pytest.mark.system
+
 ACTS = st.lists(
     st.sampled_from(["push", "push", "seal", "save", "standby", "die", "change over"]),
     min_size=4,

@@ -33,6 +33,7 @@ def put(location: Location, *manifests: Manifest) -> None:
         location.write(manifest_name(one.at), [encode_manifest(one)])
 
 
+@pytest.mark.system
 def test_checkpoints_are_listed_newest_last_with_their_sizes(location: Location) -> None:
     put(
         location,
@@ -57,6 +58,7 @@ def test_checkpoints_are_listed_newest_last_with_their_sizes(location: Location)
     assert [checkpoint.bytes_to_read for checkpoint in checkpoints] == [10, 30, 50, 30]
 
 
+@pytest.mark.system
 def test_a_catalog_sees_new_and_deleted_checkpoints(location: Location) -> None:
     catalog = Catalog(location)
     assert catalog.checkpoints() == []
@@ -67,6 +69,7 @@ def test_a_catalog_sees_new_and_deleted_checkpoints(location: Location) -> None:
     assert [checkpoint.at.epoch for checkpoint in catalog.checkpoints()] == [2]
 
 
+@pytest.mark.system
 def test_a_manifest_is_read_in_full(location: Location) -> None:
     put(location, make_manifest(1), make_manifest(2), make_manifest(2, generation=2))
     catalog = Catalog(location)
@@ -78,6 +81,7 @@ def test_a_manifest_is_read_in_full(location: Location) -> None:
     assert newest.worker == b"\0worker"
 
 
+@pytest.mark.system
 def test_an_epoch_without_a_checkpoint_names_the_nearest(location: Location) -> None:
     with pytest.raises(NoCheckpointError, match="none at all"):
         Catalog(location).read_epoch(3)
@@ -88,6 +92,7 @@ def test_an_epoch_without_a_checkpoint_names_the_nearest(location: Location) -> 
         Catalog(location).read(Cursor(12, 1))
 
 
+@pytest.mark.system
 def test_a_damaged_manifest_is_skipped_and_reported(location: Location) -> None:
     put(location, make_manifest(1), make_manifest(2), make_manifest(3))
     name = manifest_name(Cursor(3, 1))
@@ -101,6 +106,7 @@ def test_a_damaged_manifest_is_skipped_and_reported(location: Location) -> None:
         catalog.read(Cursor(3, 1))
 
 
+@pytest.mark.system
 def test_a_snapshot_replaces_its_missing_manifest(location: Location) -> None:
     put(location, make_manifest(1), make_manifest(2))
     location.write(
@@ -118,6 +124,7 @@ def test_a_snapshot_replaces_its_missing_manifest(location: Location) -> None:
     assert list(catalog.faults()) == ["snapshots/good.snapshot"]
 
 
+@pytest.mark.system
 def test_the_newest_cursor_is_the_highest_of_any_file(location: Location) -> None:
     catalog = Catalog(location)
     assert catalog.newest_cursor() == Cursor(0, 0)
@@ -131,6 +138,7 @@ def test_the_newest_cursor_is_the_highest_of_any_file(location: Location) -> Non
     assert catalog.newest_cursor() == Cursor(9, 8)
 
 
+@pytest.mark.system
 def test_a_late_commit_of_a_fenced_writer_is_older(location: Location) -> None:
     late = make_manifest(12, [chain(0, None, [12])])
     put(

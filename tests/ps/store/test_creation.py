@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import Location
 
+pytestmark = pytest.mark.system
+
 CONDITIONS = ["heed", "ignore", "refuse"]
 
 

@@ -264,6 +264,7 @@ def test_occurrences_equal_the_kernels_counts(after: int) -> None:
             assert occurrences(state, int(fids[at])) == add(copy, fids[at : at + 1])[0] - 1
 
 
+@pytest.mark.system
 def test_inspection_loads_no_kernels() -> None:
     code = "import sys, trilith.ps.store.inspection, trilith.ps.store.diff; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

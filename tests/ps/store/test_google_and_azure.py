@@ -128,6 +128,7 @@ def served() -> Iterator[tuple[int, list[str]]]:
         thread.join()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("client", "scheme", "condition"), [("gcsfs", "gs", "0"), ("adlfs", "az", "*")]
 )

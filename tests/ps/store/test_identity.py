@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from trilith.ps.clock import ManualClock
     from trilith.ps.store.location import Location
 
+pytestmark = pytest.mark.system
+
 
 def test_the_first_writer_makes_it_a_store(location: Location, clock: ManualClock) -> None:
     assert read_identity(location) is None

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import Location
 
+pytestmark = pytest.mark.system
+
 
 def test_fencing_tokens_rise_from_one(location: Location, clock: ManualClock) -> None:
     for expected in (1, 2, 3):

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import Location
 
+pytestmark = pytest.mark.system
+
 
 ROOT = Path(__file__).parents[3]
 

@@ -22,6 +22,8 @@ from trilith.ps.store.opening import open_location
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[3]
 
 

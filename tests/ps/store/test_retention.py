@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 START_US = 1_700_000_000_000_000
 FILE_BYTES = 10
 

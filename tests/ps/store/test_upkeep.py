@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import FileInfo, Location
 
+pytestmark = pytest.mark.system
+
 DEADLINE_S = 60.0
 KEEP_ALL = UpkeepPolicy(
     compact_after=CompactSection(blocks=1 << 30, share=1e9), prune_checkpoints=1 << 30

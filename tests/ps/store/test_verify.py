@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import Location
 
+pytestmark = pytest.mark.system
+
 
 def fill(location: Location) -> None:
     """Two shards, five epochs; a base at 3, at which commits 4 and 5 begin."""

@@ -68,6 +68,7 @@ def test_columns_that_lack_some_times(column: Any) -> None:
     assert times(read_records(request, NOW_US)) == [THEN_US, NOW_US]
 
 
+@pytest.mark.system
 def test_a_record_that_was_given_to_a_client_happened_then_however_late_it_arrives(
     tmp_path: Path,
 ) -> None:

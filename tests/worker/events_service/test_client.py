@@ -22,6 +22,8 @@ from trilith.worker.events_service.service import EventsService
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 
 def test_records_of_many_threads_arrive_once_and_in_order(tmp_path: Path) -> None:
     with EventsServer(tmp_path) as server, EventsClient(server.address) as client:

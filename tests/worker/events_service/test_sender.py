@@ -17,6 +17,8 @@ from trilith.worker.events_service.sender import Sender, SenderSettings
 if TYPE_CHECKING:
     from trilith.worker.events_pb2 import AppendRequest
 
+pytestmark = pytest.mark.system
+
 
 class NoAnswer(grpc.RpcError):
     """As gRPC raises it where a deadline has passed."""

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
     from trilith.worker.stream.events import EventChunk
 
+pytestmark = pytest.mark.system
+
 DEADLINE_S = 60.0
 TOKEN = "a-token-of-the-test"  # noqa: S105
 SMALL_SEGMENTS = LogSettings(segment_bytes=2_000, retention=Retention(size_bytes=4_000))

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 DEADLINE_S = 60.0
 NOW_US = 1_700_000_000_000_000
 TOKEN = "a-token-of-the-test"  # noqa: S105

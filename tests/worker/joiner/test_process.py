@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 LABELS = (
     LabelSpec("click", "click", 1_000),
     LabelSpec("purchase", "purchase", 5_000, delay=True),

@@ -37,6 +37,8 @@ from trilith.worker.kafka.source import KafkaSource, KafkaView
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def topics() -> Iterator[Topics]:

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from trilith.worker.stream.events import EventChunk
 
+pytestmark = pytest.mark.system
+
 confluent_kafka = pytest.importorskip("confluent_kafka")
 # Clients wait for so long after an error.
 SOON = {

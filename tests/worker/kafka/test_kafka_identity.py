@@ -54,6 +54,7 @@ def test_a_topic_that_is_deleted_and_made_again_is_another_one(
             read_on()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("skip_lost", [False, True])
 def test_a_log_that_was_cut_off_is_waited_for_or_stops_a_job(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, skip_lost: bool

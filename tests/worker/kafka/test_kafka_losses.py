@@ -59,6 +59,7 @@ def test_messages_that_are_gone_stop_a_job_or_are_counted(
     assert [chunk.span.begin for chunk in chunks[1:]] == [chunk.span.end for chunk in chunks[:-1]]
 
 
+@pytest.mark.system
 def test_a_topic_that_was_made_anew_is_not_taken_for_the_old_one(forgetful: KafkaTopic) -> None:
     with pytest.raises(SourceError, match="another one of the same name"):
         list(source(forgetful, skip_lost=True).read(f"{forgetful.topic}/0", 500))
@@ -72,6 +73,7 @@ def test_a_job_that_begins_now_begins_with_what_is_left(forgetful: KafkaTopic) -
     assert first.offsets[0] == 0
 
 
+@pytest.mark.system
 def test_a_silent_broker_holds_nobody_up_and_is_read_on_once_it_answers() -> None:
     with broker_process() as (process, servers):
         make_topic(servers, "clicks", 1)

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from trilith.worker.kafka.payload import PayloadFormat
     from trilith.worker.stream.events import EventChunk
 
+pytestmark = pytest.mark.system
+
 PRODUCE, TOO_LARGE = 0, 10
 confluent = struct.pack(">bI", 0, 17)
 apicurio = struct.pack(">bQ", 0, 17)

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from trilith.worker.stream.events import EventChunk
 
+pytestmark = pytest.mark.system
+
 _TOPICS = count()
 AWAY = (503, {"error_code": 50301, "message": "away"})
 FORBIDDEN = (403, {"error_code": 40301, "message": "denied"})

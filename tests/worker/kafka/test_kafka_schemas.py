@@ -30,6 +30,8 @@ from tests.worker.kafka.schema_topics import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def topics() -> Iterator[Topics]:

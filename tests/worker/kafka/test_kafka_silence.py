@@ -34,6 +34,7 @@ def until(done: Callable[[], bool]) -> None:
         assert time.monotonic() < deadline_s
 
 
+@pytest.mark.system
 def test_a_broker_that_is_away_ends_no_window() -> None:
     with mock_cluster(brokers=2) as cluster:
         sources = {}

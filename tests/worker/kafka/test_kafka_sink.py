@@ -17,6 +17,8 @@ from trilith.worker.kafka.source import KafkaSource, KafkaView
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.system
+
 pytest.importorskip("confluent_kafka")
 
 

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from trilith.worker.stream.events import EventChunk
 
+pytestmark = pytest.mark.system
+
 pytest.importorskip("confluent_kafka")
 names = map("topic-{}".format, itertools.count())
 

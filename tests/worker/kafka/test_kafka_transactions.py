@@ -20,6 +20,8 @@ from trilith.worker.kafka.source import KafkaSource, KafkaView
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.system
+
 confluent_kafka = pytest.importorskip("confluent_kafka")
 PRODUCE, FIND_COORDINATOR, INIT_PRODUCER_ID = 0, 10, 22
 TOO_LARGE, NOT_COORDINATOR, NOT_AUTHORIZED = 10, 15, 53

@@ -64,6 +64,7 @@ def test_a_log_is_the_list_of_what_was_appended(
     assert read(folder, begin) == list(range(begin, end))
 
 
+@pytest.mark.system
 def test_appends_of_many_threads_are_each_there_once_and_in_order(tmp_path: Path) -> None:
     with writer(tmp_path, LogSettings(segment_bytes=20_000)) as log:
 
@@ -84,12 +85,14 @@ def test_appends_of_many_threads_are_each_there_once_and_in_order(tmp_path: Path
         assert own == list(range(name * 1_000, name * 1_000 + 25))
 
 
+@pytest.mark.system
 def test_a_log_has_one_writer(tmp_path: Path) -> None:
     with writer(tmp_path), pytest.raises(LogInUseError, match=f"written by process {os.getpid()}"):
         writer(tmp_path)
     writer(tmp_path).close()
 
 
+@pytest.mark.system
 def test_a_reader_sees_records_once_they_are_durable(tmp_path: Path) -> None:
     with writer(tmp_path, LogSettings(sync_every_s=3_600)) as log:
         log.append(numbered(0, 3))

@@ -12,6 +12,8 @@ from trilith.worker.log.turns import Turns
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+pytestmark = pytest.mark.system
+
 
 def test_work_of_many_threads_is_done_once_and_one_group_at_a_time() -> None:
     done: list[tuple[int, int]] = []

@@ -24,6 +24,8 @@ from trilith.worker.sources.log_source import LogSource
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 SERVE = """
 import sys
 from pathlib import Path

@@ -143,6 +143,7 @@ def of_one_file(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("write", "order_by"), [(feast, None), *more([(databricks, "event_timestamp")])]
 )
@@ -152,6 +153,7 @@ def test_a_delta_table_teaches_what_one_file_of_its_rows_does(
     assert learned(plan_of(tmp_path, write(tmp_path / "stats"), order_by)) == of_one_file
 
 
+@pytest.mark.system
 def test_so_does_that_of_sagemaker_by_the_path_that_it_tells(
     tmp_path: Path, of_one_file: dict[str, Any], offline_store: Path
 ) -> None:

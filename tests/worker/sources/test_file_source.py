@@ -176,6 +176,7 @@ def test_names_sort_as_people_count() -> None:
     assert sorted(names, key=natural_key) == ["a", "day-1", "day-2", "day-2b", "day-10"]
 
 
+@pytest.mark.system
 def test_what_a_client_of_an_object_store_raises_is_a_source_error_without_secrets(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

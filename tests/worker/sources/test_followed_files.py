@@ -112,6 +112,7 @@ def s3() -> Iterator[str]:
         s3fs.S3FileSystem.clear_instance_cache()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("pattern", ["folder", "pattern/*.csv"])
 def test_a_store_is_asked_once_a_second_for_new_and_longer_objects(s3: str, pattern: str) -> None:
     """Others write there: this process must not trust the listings that its client keeps."""

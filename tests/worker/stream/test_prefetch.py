@@ -14,6 +14,8 @@ from trilith.worker.stream.prefetch import IDLE, Prefetcher
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.system
+
 
 @given(st.lists(st.integers()), st.integers(1, 4))
 def test_prefetching_changes_neither_items_nor_order(items: list[int], depth: int) -> None:

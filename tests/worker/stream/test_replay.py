@@ -74,6 +74,7 @@ def test_the_same_is_replayed_however_the_stream_is_cut() -> None:
         assert earlier_of(replayed([BEGIN, *cuts, END])) == expected, (seed, cuts)
 
 
+@pytest.mark.system
 def test_what_is_replayed_is_learned_from_and_counts_nowhere() -> None:
     def learned(batches: Sequence[Prepared]) -> tuple[LonelyWorker, str]:
         shard = make_shard()
@@ -87,6 +88,7 @@ def test_what_is_replayed_is_learned_from_and_counts_nowhere() -> None:
     assert worker.state.examples == plain.state.examples
 
 
+@pytest.mark.system
 def test_the_first_batch_is_predicted_as_without_replay() -> None:
     plain, other = LonelyWorker([make_shard()]), LonelyWorker([make_shard()])
     plain.learn(*prepared(records(BEGIN, END)))

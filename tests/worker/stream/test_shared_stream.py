@@ -12,6 +12,8 @@ from trilith.worker.stream.shared_stream import SharedStream
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+pytestmark = pytest.mark.system
+
 _PATIENCE_S = 60.0
 
 

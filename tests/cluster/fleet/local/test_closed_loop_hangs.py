@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 from dataclasses import replace
-from typing import TYPE_CHECKING
+
+import pytest
 
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
@@ -13,10 +14,8 @@ from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.ps.clock import ManualClock
 from trilith.worker.errors import SourceError
 
-if TYPE_CHECKING:
-    import pytest
 
-
+@pytest.mark.system
 def test_a_joiner_that_cannot_open_its_streams_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(closed_loop, "_OPEN_S", 0.01)
     clock, asked, answers = ManualClock(), threading.Event(), threading.Event()

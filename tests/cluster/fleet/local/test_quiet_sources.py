@@ -6,6 +6,8 @@ import threading
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.cluster.fleet.local.operated import Operated, positions
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
@@ -17,10 +19,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
-    import pytest
-
     from trilith.cluster.progress import RunProgress
     from trilith.worker.stream.events import EventChunk, Source
+
+pytestmark = pytest.mark.system
 
 _LONG_S = 60.0
 _STREAM = SyntheticClicks(

@@ -21,6 +21,8 @@ from trilith.ps.store.resume import ResumeSpec
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 
 JOBS = {
     "logistic by example": Job(grain="example"),

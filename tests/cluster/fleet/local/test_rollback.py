@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import Checkpoint, RollbackReport
     from trilith.cluster.fleet.local.run import LocalRun
 
+pytestmark = pytest.mark.system
+
 BAD = {"synthetic-0": ((700, 1_100),), "synthetic-1": ((900, 901),)}
 JOBS = {
     "counting": Job("counting", shards=2),

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from trilith.worker.stream.events import EventChunk, Source
     from trilith.worker.stream.micro_batch import MicroBatch
 
+pytestmark = pytest.mark.system
+
 
 def finished(job: Job, clock: Clock | None = None) -> tuple[dict[str, Any], RunProgress]:
     with LocalRun(plan_of(job), clock=clock or ManualClock(), serve=False) as run:

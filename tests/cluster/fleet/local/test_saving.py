@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.status import StoreStatus
 
+pytestmark = pytest.mark.system
+
 
 def store_status(run: LocalRun) -> StoreStatus:
     status = run.target.status().store

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import FailoverReport
     from trilith.cluster.fleet.local.run import LocalRun
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (4, 2)])
 def test_resharding_changes_nothing_of_what_is_learned(

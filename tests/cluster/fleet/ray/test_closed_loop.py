@@ -71,6 +71,7 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> list[DataAccess]:
     return found
 
 
+@pytest.mark.system
 def test_every_impression_is_learned_once(
     cluster: Cluster,
     tmp_path: Path,

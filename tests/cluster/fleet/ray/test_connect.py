@@ -14,6 +14,8 @@ from tests.ports import refusing
 from trilith.cluster.errors import ClusterUnreachableError
 from trilith.cluster.fleet.ray.connect import connected
 
+pytestmark = pytest.mark.system
+
 
 def refusal(address: str, deadline_s: float = 10.0) -> str:
     """What is said, within the deadline and with nothing of Ray's left behind."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pytest
 
 from tests.cluster.jobs import write_job
 from tests.conditions import until
@@ -51,6 +52,7 @@ class GrowingLog:
         return round(float(times[-1]) * 1_000_000)
 
 
+@pytest.mark.system
 def test_replicas_are_held_while_data_are_bad(cluster: Cluster, tmp_path: Path) -> None:
     log, admin = GrowingLog(tmp_path / "clicks.jsonl"), f"127.0.0.1:{free_port()}"
     log.grow()

@@ -5,8 +5,12 @@ from __future__ import annotations
 import socket
 import threading
 
+import pytest
+
 from trilith.cluster.fleet.ray.head import head_watched
 from trilith.ps.clock import SystemClock
+
+pytestmark = pytest.mark.system
 
 PATIENCE_S = 30.0
 

@@ -29,6 +29,7 @@ LOG = {"format": "jsonl", "path": "log"}
 MIDDLE = "2023-11-15T00:43:20"
 
 
+@pytest.mark.system
 @pytest.mark.timeout(300)
 def test_each_event_is_learned_once_in_history_or_live(cluster: Cluster, tmp_path: Path) -> None:
     once, again = tmp_path / "once", tmp_path / "again"

@@ -71,6 +71,7 @@ def chunks(source: Source, partition: str, begin: int) -> list[tuple[int, int, d
     return found
 
 
+@pytest.mark.system
 @pytest.mark.usefixtures("_connected")
 @pytest.mark.parametrize(
     ("partition", "begin"),
@@ -96,6 +97,7 @@ def test_chunks_are_those_of_the_plain_reader_from_anywhere(
         assert chunks(source, partition, begin) == chunks(plain, partition, begin)
 
 
+@pytest.mark.system
 @pytest.mark.usefixtures("_connected")
 def test_a_reader_that_stops_early_leaves_nothing_that_hinders_the_next(folder: Path) -> None:
     source = files(folder, RayDataParquetReader(chunk_rows=10))
@@ -106,6 +108,7 @@ def test_a_reader_that_stops_early_leaves_nothing_that_hinders_the_next(folder: 
     assert len(chunks(source, "c.parquet", 0)) == 1
 
 
+@pytest.mark.system
 @pytest.mark.usefixtures("_connected")
 def test_files_that_cannot_be_read_are_told_of_by_name(folder: Path, tmp_path: Path) -> None:
     whole = (folder / "a.parquet").read_bytes()

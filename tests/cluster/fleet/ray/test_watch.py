@@ -8,6 +8,8 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from tests.conditions import until
 from trilith.cluster.fleet.ray import watch
 from trilith.cluster.fleet.ray.watch import Member, Watch
@@ -16,8 +18,9 @@ from trilith.ps.clock import SystemClock
 if TYPE_CHECKING:
     from pathlib import Path
 
-    import pytest
     from ray.cluster_utils import Cluster
+
+pytestmark = pytest.mark.system
 
 
 @dataclass(frozen=True, slots=True)
