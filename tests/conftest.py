@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -65,6 +66,13 @@ def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     with guarded() if is_unit_test(item) else nullcontext():
         return (yield)
+
+
+@pytest.fixture(autouse=True)
+def _forget_s3_clients() -> None:
+    """fsspec caches clients by their arguments, but each test's server and credentials come from the environment."""
+    if "s3fs" in sys.modules:
+        sys.modules["s3fs"].S3FileSystem.clear_instance_cache()
 
 
 @pytest.hookimpl(tryfirst=True)  # before tests are selected by their markers

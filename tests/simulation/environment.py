@@ -24,7 +24,7 @@ from trilith.ps.net.allocator import trim_heap
 from trilith.ps.store.lease_record import LeaseHolder
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from types import ModuleType
 
 _REPLACED = {
@@ -66,14 +66,14 @@ def _replace(patch: pytest.MonkeyPatch, scheduler: Scheduler, seed: int) -> None
         "trim_heap": lambda: None,
     }
     for module, name in _uses(len(sys.modules)):
-        patch.setattr(module, name, substitutes[name])
+        _substitute(patch, module, name, substitutes[name])
 
     def holder(who: str, admin: str | None = None, *, is_replaced: bool = False) -> LeaseHolder:
         """Describe a process on another machine, whose lease ends only by release or expiry."""
         nonce = f"{names.getrandbits(64):016x}{'-replaced' if is_replaced else ''}"
         return LeaseHolder(who, scheduler.current.process.name, 1, "", "", 0, nonce, admin)
 
-    def reject(real: object, *_: object) -> None:
+    def reject(real: object, *_: object, **__: object) -> None:
         scheduler.fail("no crash", f"a real {type(real).__name__} would escape the simulation")
         scheduler.raise_failure()
 
@@ -82,15 +82,36 @@ def _replace(patch: pytest.MonkeyPatch, scheduler: Scheduler, seed: int) -> None
         perf_counter=scheduler.monotonic_s,
         thread_time=scheduler.monotonic_s,
     )
-    patch.setattr(clock, "time", time)
-    patch.setattr(LeaseHolder, "of_this_process", staticmethod(holder))
-    patch.setattr(priority, "_give_way", lambda _: None)
-    patch.setattr(threading.Thread, "start", reject)
-    patch.setattr(threading.Condition, "wait", reject)
+    _substitute(patch, clock, "time", time)
+    _substitute(patch, LeaseHolder, "of_this_process", holder)
+    _substitute(patch, priority, "_give_way", lambda _: None)
+    _substitute(patch, threading.Thread, "start", reject)
+    _substitute(patch, threading.Condition, "wait", reject)
     logger = logging.getLogger("trilith")
     patch.setattr(logger, "handlers", [_TraceHandler(scheduler)])
     patch.setattr(logger, "propagate", False)
     patch.setattr(logger, "level", logging.WARNING)
+
+
+def _substitute(patch: pytest.MonkeyPatch, owner: object, name: str, simulated: Any) -> None:
+    """Replace a function or a module for this thread only. Real threads that earlier tests have left keep the real one."""
+    real, ident = getattr(owner, name), threading.get_ident()
+
+    def choose() -> Any:
+        return simulated if threading.get_ident() == ident else real
+
+    def call(*args: Any, **named: Any) -> Any:
+        return choose()(*args, **named)
+
+    patch.setattr(owner, name, call if callable(real) else _ModuleProxy(choose))
+
+
+class _ModuleProxy:
+    def __init__(self, choose: Callable[[], Any]) -> None:
+        self._choose = choose
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._choose(), name)
 
 
 @cache
@@ -111,8 +132,11 @@ class _TraceHandler(logging.Handler):
     def __init__(self, scheduler: Scheduler) -> None:
         super().__init__(logging.WARNING)
         self._scheduler = scheduler
+        self._ident = threading.get_ident()
 
     def handle(self, record: logging.LogRecord) -> Any:
+        if record.thread != self._ident:
+            return
         self._scheduler.log(record.getMessage())
         if record.exc_info and record.exc_info[1] is not None:
             self._scheduler.fail("no crash", describe(record.exc_info[1]))
