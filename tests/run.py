@@ -32,7 +32,7 @@ def run_system() -> bool:
         tempfile.TemporaryFile("w+") as output,
         subprocess.Popen(on_ray, cwd=ROOT, stdout=output, stderr=subprocess.STDOUT) as ray,
     ):
-        others = [*PYTEST, "-n3", *BY_FILE, "-m", f"{SYSTEM} and not ray"]
+        others = [*PYTEST, "-n2", *BY_FILE, "-m", f"{SYSTEM} and not ray"]
         codes = [subprocess.call(others, cwd=ROOT)]
         print("waiting for the tests on Ray", flush=True)
         codes.append(ray.wait())

@@ -47,9 +47,9 @@ def progress(what: str) -> Iterator[Step]:
             outer.what = before
         return
     step, done = Step(what), threading.Event()
-    _current.append(step)
     printer = threading.Thread(target=_print, args=(step, done), name="progress", daemon=True)
     printer.start()
+    _current.append(step)
     try:
         yield step
     finally:

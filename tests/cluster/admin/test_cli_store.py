@@ -51,6 +51,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.system
 class TestOneStore:
     """A store of four checkpoints, the second a snapshot; no job runs, no test changes it."""
 
@@ -154,6 +155,7 @@ class TestOneStore:
         assert after == before
 
 
+@pytest.mark.system
 def test_damage_is_exit_code_5_and_names_the_file(tmp_path: Path) -> None:
     make_store(tmp_path, epochs=3)
     block = tmp_path / block_name(1, Cursor(3, 1))
@@ -199,6 +201,7 @@ def test_the_store_of_a_running_job_is_read_in_this_process(
     assert "needs a block store" in result.stderr
 
 
+@pytest.mark.system
 def test_a_store_can_be_read_while_a_job_without_an_admin_service_runs(tmp_path: Path) -> None:
     writer = SmallJob(tmp_path)
     writer.epoch()

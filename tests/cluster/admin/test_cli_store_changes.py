@@ -23,6 +23,8 @@ from trilith.ps.store.snapshots import create_snapshot
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.system
 def test_reshard_makes_a_checkpoint_of_the_same_model(tmp_path: Path) -> None:

@@ -144,8 +144,8 @@ def test_a_new_shard_that_dies_as_resharding_ends_is_restored(
 
     world.cluster.network.observers.append(die_after_leading)
     first = seat.running
-    world.target.reshard(3, dry_run=False)
-    assert len(world.finish_and_check().shards) == 3
+    world.target.reshard(1, dry_run=False)
+    assert len(world.finish_and_check().shards) == 1
     assert seat.running is not first
 
 
