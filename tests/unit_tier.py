@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 import itertools
 import multiprocessing.process
+import os
 import sys
 import threading
 import time
@@ -43,7 +44,8 @@ _guards: list[list[str]] = []
 
 
 def is_unit_test(item: pytest.Item) -> bool:
-    return not any(item.get_closest_marker(name) for name in ("system", "more"))
+    """Return whether a test is guarded. Under `make faults` none is, because the long versions may do more."""
+    return "TRILITH_FAULTS" not in os.environ and not item.get_closest_marker("system")
 
 
 @contextmanager

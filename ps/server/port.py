@@ -124,7 +124,8 @@ class ShardPort(Protocol):
         """End the current epoch as this one, and hand its block to all who follow.
 
         If this coordinator has requested this epoch or a later one before: no effect. If the shard has used the
-        number by itself, the epoch gets the next one. Returns the newest sealed cursor. Pushes go on while rows are gathered. Raises NotLeadingError.
+        number by itself, the epoch gets the next one. Returns the newest sealed cursor. Pushes go on
+        while rows are gathered. Raises NotLeadingError.
         """
         ...
 

@@ -8,19 +8,68 @@ from __future__ import annotations
 import argparse
 import os
 import random
+import signal
+import subprocess
 import sys
+import tempfile
 import time
+from contextlib import suppress
+from pathlib import Path
 
-os.environ["TRILITH_FAULTS"] = "1"
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-import pytest
+import psutil
 
-from tests.faults.budget import Budget
+from tests.faults.budget import NOT_STARTED, STATE_VARIABLE, Budget
 from tests.simulation.sweep import sweep
 
 _SIMULATION_SHARE = 0.25
+# One test may take this share of the rest. Some would take an hour, and leave no time for the others.
+_SHARE_OF_ONE = 0.1
 _SEEDS = 1 << 32
+# How long a session may take to clean up after the budget, and to exit after its last test.
+_CLEANUP_S, _EXIT_S = 120.0, 10.0
+
+
+def run_session(file: Path) -> Budget:
+    """Run pytest until it ends or a test is cut short, and end all processes that it has left."""
+    by_s = Budget.load(file).by_s + _CLEANUP_S
+    session = subprocess.Popen(
+        [sys.executable, "-m", "pytest", "--tb=short", "-p", "tests.faults.budget"],
+        env={**os.environ, "TRILITH_FAULTS": "1", STATE_VARIABLE: str(file)},
+        start_new_session=True,
+    )
+    started: set[psutil.Process] = set()
+    try:
+        while session.poll() is None and not Budget.load(file).has_ended and time.time() < by_s:
+            with suppress(psutil.NoSuchProcess):
+                started.update(psutil.Process(session.pid).children(recursive=True))
+            time.sleep(1.0)
+        with suppress(subprocess.TimeoutExpired):
+            session.wait(_EXIT_S)
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(session.pid, signal.SIGKILL)
+        for process in started:  # some have left the process group
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        session.wait()
+    return Budget.load(file)
+
+
+def run_tests(by_s: float, seed: int) -> tuple[Budget, bool]:
+    """Run sessions until a Unix time. Returns the outcomes, and whether all sessions ended normally."""
+    budget = Budget(by_s, _SHARE_OF_ONE * (by_s - time.time()), seed)
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "budget.json")
+        while True:
+            before, budget.has_ended = dict(budget.outcomes), False
+            budget.save(file)
+            budget = run_session(file)
+            if not budget.has_ended or budget.outcomes == before:
+                return budget, False
+            if time.time() >= by_s or NOT_STARTED not in budget.outcomes.values():
+                return budget, True
 
 
 def main() -> None:
@@ -33,12 +82,13 @@ def main() -> None:
     if options.minutes <= 0:
         parser.error("--minutes must be above 0")
     seed = random.SystemRandom().randrange(_SEEDS) if options.seed is None else options.seed
-    budget_s, began_s = 60.0 * options.minutes, time.monotonic()
+    budget_s, began_s = 60.0 * options.minutes, time.time()
     simulated = sweep(range(seed, seed + _SEEDS), _SIMULATION_SHARE * budget_s)
-    left_s = budget_s - (time.monotonic() - began_s)
-    code = pytest.main([], plugins=[Budget(max(left_s, 1.0), seed)])
-    print(simulated)
-    sys.exit(bool(code or simulated.violations))
+    tested, has_ended = run_tests(began_s + budget_s, seed)
+    print(tested.report(), simulated, sep="\n\n")
+    if not has_ended:
+        print("pytest crashed, hung or ran no test: see its output above")
+    sys.exit(not has_ended or "failed" in tested.outcomes.values() or bool(simulated.violations))
 
 
 if __name__ == "__main__":
