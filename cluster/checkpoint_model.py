@@ -17,6 +17,7 @@ from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.description import describe
 from trilith.ps.store.differences import differences
 from trilith.ps.store.reset_filter import filter_for
+from trilith.ps.store.restore import resliced_dense, taken_over
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.whole_shard import read_whole_shard
 from trilith.serving.evidence import keeps_evidence
@@ -129,12 +130,13 @@ def _bases(
     location: Location, manifest: Manifest, specs: tuple[ShardSpec, ...], buckets: BucketRange
 ) -> Iterator[Block]:
     """The weights of every shard, in order, as the job has them: what is new to it is as at its start."""
-    taken_over = filter_for(manifest, specs)
+    reset_filter = filter_for(manifest, specs)
+    resliced = resliced_dense(location, manifest, reset_filter)
     with_state = keeps_evidence(specs)
     for chain, spec in zip(
         sorted(manifest.shards, key=lambda chain: chain.shard), specs, strict=True
     ):
         read = read_whole_shard(location, manifest, chain, with_state=with_state, buckets=buckets)
-        block = taken_over.block(read)
-        begun = DenseStore([one for one in spec.dense if one.name not in block.dense], spec.seed)
-        yield replace(block, model=spec.model, dense={**block.dense, **begun.export()})
+        block = taken_over(read, spec, reset_filter, resliced)
+        begun = DenseStore([one for one in spec.dense if one.key not in block.dense], spec.seed)
+        yield replace(block, dense={**block.dense, **begun.export()})

@@ -149,7 +149,7 @@ def source_columns(examples: ExampleSpec, train: TrainSection) -> tuple[str, ...
 
 def spread(specs: Sequence[ShardSpec], shards: int) -> tuple[ShardSpec, ...]:
     """Specifications of all shards of a model, for another number of shards. Raises SpecError."""
-    dense = tuple(variable for spec in specs for variable in spec.dense)
+    dense = tuple({variable.name: variable for spec in specs for variable in spec.dense}.values())
     tables = tuple(
         table
         if table.capacity_rows is None

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from trilith.ps.buckets import dense_owner, even_shard_map
+from trilith.ps.dense_slices import Slice, is_large, join_weights, slice_of
 from trilith.ps.errors import PsError, ShapeError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.routing import group_by_shard
@@ -15,7 +16,7 @@ from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients
 from trilith.ps.stream import oldest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.ps.arrays import F32, I64, U64
     from trilith.ps.handle import Pending, ShardHandle
@@ -45,6 +46,7 @@ class _PullOfAll:
 
     routes: Mapping[str, _Route]
     parts: Sequence[tuple[int, Pending[Pulled]]]
+    joined: Callable[[dict[str, F32]], dict[str, F32]]
 
     def result(self) -> Pulled:
         rows: dict[str, F32] = {}
@@ -57,7 +59,7 @@ class _PullOfAll:
                     rows[table] = np.empty((len(route.fids), found.shape[1]), dtype=np.float32)
                 rows[table][route.order[route.of(number)]] = found
             dense |= pulled.dense
-        return Pulled({table: rows[table] for table in self.routes}, dense)
+        return Pulled({table: rows[table] for table in self.routes}, self.joined(dense))
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +88,8 @@ class RoutingClient:
         self.shards = tuple(shards)
         self._map = even_shard_map(len(self.shards))
         self._dense_owners: dict[str, int] = {}
+        # The variables that the shards hold in slices; None until a pull has returned dense variables.
+        self._sliced: frozenset[str] | None = None
 
     def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
         """No side effect, so it may be repeated."""
@@ -119,7 +123,7 @@ class RoutingClient:
             }
             if part or dense:
                 parts.append((number, shard.begin_pull(part, dense=dense)))
-        return _PullOfAll(routes, parts)
+        return _PullOfAll(routes, parts, self._joined)
 
     def begin_push(self, push: Push) -> Pending[PushReceipt]:
         """A caller who sends on after one was refused drops them all."""
@@ -130,9 +134,7 @@ class RoutingClient:
         for name, grad in push.dense.items():
             check_gradient(f"dense variable {name!r}", grad)
         rows = self._split_rows(push.rows)
-        dense: list[dict[str, F32]] = [{} for _ in self.shards]
-        for name, grad in push.dense.items():
-            dense[self._owner(name)][name] = grad
+        dense = self._split_dense(push.dense)
         of_batch = push.spans, push.event_ts_us, push.ingest_us, push.generation
         return _PushToAll(
             [
@@ -163,6 +165,27 @@ class RoutingClient:
         reached = [shard.positions() for shard in self.shards]
         partitions = sorted({partition for positions in reached for partition in positions})
         return tuple({name: each.get(name, 0) for name in partitions} for each in reached)
+
+    def _joined(self, held: dict[str, F32]) -> dict[str, F32]:
+        """Join the slices among pulled variables. The first pull shows which variables are sliced."""
+        if self._sliced is None and held:
+            self._sliced = frozenset(one.name for one in map(slice_of, held) if one is not None)
+        return join_weights(held) if self._sliced else held
+
+    def _split_dense(self, grads: Mapping[str, F32]) -> list[dict[str, F32]]:
+        """Return each shard's gradients by key. Slices are views of the whole gradient."""
+        if self._sliced is None and any(is_large(grad.size) for grad in grads.values()):
+            self.pull_dense()
+        split: list[dict[str, F32]] = [{} for _ in self.shards]
+        for name, grad in grads.items():
+            if self._sliced and name in self._sliced:
+                flat = grad.reshape(-1)
+                for number, own in enumerate(split):
+                    one = Slice(name, grad.shape, number, len(split))
+                    own[one.key] = flat[one.elements]
+            else:
+                split[self._owner(name)][name] = grad
+        return split
 
     def _owner(self, name: str) -> int:
         if name not in self._dense_owners:

@@ -10,6 +10,7 @@ import numpy as np
 import xxhash
 
 from trilith.ps.block.block import DenseDelta
+from trilith.ps.dense_slices import slice_of
 from trilith.ps.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.initializers import Initializer
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from trilith.ps.arrays import F32
+    from trilith.ps.dense_slices import Slice
     from trilith.ps.optimizers import Optimizer
 
 
@@ -36,6 +38,7 @@ class DenseSpec:
     init_scale: uniform in (-init_scale, init_scale), by (seed, name, position) alone; None: zeros.
     An optimizer that works by row takes the whole variable for one row. parts: of each axis, in order;
     None: the axis is one whole; (): all of them are. initial: float32[shape], where it starts instead.
+    held: the slice that this shard holds; None: the whole variable. All other fields describe the whole variable.
     """
 
     name: str
@@ -44,10 +47,13 @@ class DenseSpec:
     init_scale: float | None = None
     parts: tuple[Parts | None, ...] = ()
     initial: F32 | None = field(default=None, compare=False, repr=False)
+    held: Slice | None = None
 
     def __post_init__(self) -> None:
         if not self.name:
             raise SpecError("a dense variable has an empty name; name it")
+        if slice_of(self.name) is not None:
+            raise SpecError(f"dense variable {self.name!r} is named like a slice; rename it")
         if any(extent < 1 for extent in self.shape):
             raise SpecError(
                 f"dense variable {self.name!r} has shape {self.shape}; make every extent 1 or more"
@@ -59,6 +65,11 @@ class DenseSpec:
     def size(self) -> int:
         """How many numbers the variable holds; a scalar, shape (), holds one."""
         return math.prod(self.shape)
+
+    @property
+    def key(self) -> str:
+        """The name under which the shard holds the variable or its slice."""
+        return self.name if self.held is None else self.held.key
 
 
 class _Variable:
@@ -103,15 +114,26 @@ class _Variable:
         return DenseDelta(weights=self.weights.copy(), state=self.state.copy())
 
 
+def _new_variable(spec: DenseSpec, seed: int) -> _Variable:
+    """Initialize a variable, or a flat one with the initial values of its slice."""
+    whole = _Variable(spec, seed)
+    if spec.held is None:
+        return whole
+    begun = spec.held.cut(DenseDelta(whole.weights, whole.state))
+    part = _Variable(DenseSpec(spec.name, begun.weights.shape, spec.optimizer), seed)
+    np.concatenate([begun.weights, begun.state], out=part.words)
+    return part
+
+
 class DenseStore:
     """The dense variables of one shard; the store owns every array, what it returns are copies."""
 
     def __init__(self, specs: Iterable[DenseSpec], seed: int) -> None:
         self._variables: dict[str, _Variable] = {}
         for spec in specs:
-            if spec.name in self._variables:
+            if spec.key in self._variables:
                 raise SpecError(f"two dense variables are named {spec.name!r}; rename one")
-            self._variables[spec.name] = _Variable(spec, seed)
+            self._variables[spec.key] = _new_variable(spec, seed)
 
     @property
     def specs(self) -> tuple[DenseSpec, ...]:

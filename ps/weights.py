@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ps.dense_slices import join_weights
 from trilith.ps.features import EVENTS, LIVE
 from trilith.ps.messages import Pulled
 from trilith.ps.table import Table
@@ -59,7 +60,9 @@ class FrozenWeights:
             name: _Rows(table, [shard.tables[name] for shard in shards])
             for name, table in empty.items()
         }
-        self._dense = {name: value for shard in shards for name, value in shard.dense.items()}
+        self._dense = join_weights(
+            {key: one for shard in shards for key, one in shard.dense.items()}
+        )
 
     def pull(self, fids: Mapping[str, U64]) -> Pulled:
         """Rows by table, fids uint64[n] -> float32[n, width], the caller's own; all dense variables."""

@@ -6,6 +6,7 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from trilith.ps.dense_slices import join_on_read
 from trilith.ps.net.allocator import trim_heap
 from trilith.serving.errors import NotReadyError
 from trilith.serving.freshness import ModelVersion, ShardVersion, StalenessSummary, StalenessWindow
@@ -272,7 +273,8 @@ class Replica:
         """Replace what readers see, in one step. Returns the callbacks due if that made it ready."""
         before = self._published
         present = shards.present()
-        dense = {name: weights for shard in present for name, weights in shard.dense.items()}
+        held = {key: weights for shard in present for key, weights in shard.dense.items()}
+        dense = join_on_read(held, before.dense)
         is_whole = len(present) == len(shards) and self._needed <= dense.keys()
         if is_whole and self._whole_s is None:
             self._whole_s = self._clock.monotonic_s()

@@ -181,7 +181,8 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
     variables = dense_facts(plan)
     for variable in variables:
         shape = " × ".join(map(str, variable.shape))
-        dense.add_row(variable.name, shape, f"{variable.size:,}", str(variable.shard))
+        owner = str(variable.shard) if variable.slices == 1 else f"all {variable.slices}"
+        dense.add_row(variable.name, shape, f"{variable.size:,}", owner)
     if variables:
         total = sum(variable.size for variable in variables)
         line("dense", f"{total:,} floats, {variables[0].optimizer}")

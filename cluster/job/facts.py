@@ -57,13 +57,14 @@ class TableFacts:
 
 @dataclass(frozen=True, slots=True)
 class DenseFacts:
-    """One dense variable."""
+    """One dense variable. shard: its owner; 0 if it is sliced. slices: how many shards hold a part of it."""
 
     name: str
     shape: tuple[int, ...]
     size: int
     optimizer: str
     shard: int
+    slices: int
 
 
 def feature_facts(plan: Plan) -> list[FeatureFacts]:
@@ -136,9 +137,11 @@ def dense_facts(plan: Plan) -> list[DenseFacts]:
             variable.size,
             describe_optimizer(variable.optimizer),
             shard.shard,
+            1 if variable.held is None else variable.held.shards,
         )
         for shard in plan.shards
         for variable in shard.dense
+        if variable.held is None or variable.held.shard == 0
     ]
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.ps.block.block import TableDelta
 from trilith.ps.block.header import fold_onto_base
+from trilith.ps.dense_slices import join_deltas
 from trilith.ps.errors import CorruptFileError, ShapeError
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.block_file import read_block_sized
@@ -16,7 +17,7 @@ from trilith.ps.store.rows import BUCKETS, BucketRange, bucket_ranges, in_bucket
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from trilith.ps.block.block import Block, Cursor
+    from trilith.ps.block.block import Block, Cursor, DenseDelta
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
 
@@ -115,6 +116,11 @@ class CheckpointReader:
         if shard not in self._headers:
             self._headers[shard] = self.chains[shard][0].header()
         return self._headers[shard]
+
+    def dense(self) -> dict[str, DenseDelta]:
+        """Return the whole dense variables of all shards by name."""
+        headers = filter(None, map(self.header, range(len(self.chains))))
+        return join_deltas({key: one for header in headers for key, one in header.dense.items()})
 
     def rows(
         self, first_bucket: int, end_bucket: int, tables: Collection[str] | None = None

@@ -79,7 +79,7 @@ class DenseFit:
                 continue
             extents = zip(before.shape, spec.shape, axes, strict=True)
             if not all(_is_whole(*along) for along in extents):
-                self._fits[spec.name] = spec, axes
+                self._fits[spec.name] = replace(spec, held=None), axes
 
     @property
     def changed(self) -> frozenset[str]:

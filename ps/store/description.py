@@ -38,12 +38,16 @@ class TableDescription:
 
 @dataclass(frozen=True, slots=True)
 class DenseDescription:
-    """A dense variable. state_size: floats of optimizer state. parts: see ps.dense.DenseSpec."""
+    """A dense variable. state_size: floats of optimizer state. parts: see ps.dense.DenseSpec.
+
+    sliced: if the checkpoint has several shards, each holds a slice (ps.dense_slices). Releases up to 499ec90 never sliced.
+    """
 
     shape: tuple[int, ...]
     state_size: int
     optimizer: str
     parts: tuple[Parts | None, ...] = ()
+    sliced: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -94,7 +94,7 @@ def diff_checkpoints(
             tables[name] = _compared(so_far, old.get(name), new.get(name))
         if on_progress is not None:
             on_progress(window.end, 1024)
-    old_dense, new_dense = (_dense(reader) for reader in readers)
+    old_dense, new_dense = (reader.dense() for reader in readers)
     return CheckpointDiff(
         before_epoch=before.at.epoch,
         after_epoch=after.at.epoch,
@@ -156,16 +156,6 @@ def _distance(left: np.ndarray, right: np.ndarray) -> np.ndarray:
     far[np.isnan(far)] = np.inf
     far[left.view(np.uint32) == right.view(np.uint32)] = 0.0
     return far
-
-
-def _dense(reader: CheckpointReader) -> dict[str, DenseDelta]:
-    headers = (reader.header(shard) for shard in range(len(reader.chains)))
-    return {
-        name: value
-        for header in headers
-        if header is not None
-        for name, value in header.dense.items()
-    }
 
 
 def _dense_diff(name: str, old: DenseDelta | None, new: DenseDelta | None) -> DenseDiff:

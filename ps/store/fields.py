@@ -94,12 +94,12 @@ class Fields:
         found = self._next()
         return None if found is None else Fields(self._name, found, what)
 
-    def entries(self, what: str, length: int) -> Iterator[Fields]:
-        """The next field, a list of lists of that length."""
+    def entries(self, what: str, length: int | None) -> Iterator[Fields]:
+        """The next field, a list of lists of that length; None: of any length."""
         among = self.inner(what)
         return (among.inner(what, length) for _ in range(among.length))
 
-    def named(self, what: str, length: int) -> Iterator[tuple[str, Fields]]:
+    def named(self, what: str, length: int | None) -> Iterator[tuple[str, Fields]]:
         """The next field, a list of lists that begin with strictly ascending names."""
         last: str | None = None
         for entry in self.entries(what, length):

@@ -188,10 +188,7 @@ def _description_fields(description: ModelDescription) -> list[object]:
             [name, t.width, t.state_width, t.optimizer, t.initializer, sorted(t.slots.items())]
             for name, t in sorted(description.tables.items())
         ],
-        [
-            [name, list(variable.shape), variable.state_size, variable.optimizer, variable.parts]
-            for name, variable in sorted(description.dense.items())
-        ],
+        [_dense_fields(name, variable) for name, variable in sorted(description.dense.items())],
         None
         if description.features is None
         else [
@@ -207,6 +204,25 @@ def _description_fields(description: ModelDescription) -> list[object]:
             for one in description.features
         ],
     ]
+
+
+def _dense_fields(name: str, variable: DenseDescription) -> list[object]:
+    """Add the last field only for sliced variables, so that earlier releases reject just those checkpoints."""
+    fields = [name, list(variable.shape), variable.state_size, variable.optimizer, variable.parts]
+    return [*fields, True] if variable.sliced else [*fields]
+
+
+def _read_dense(variable: Fields, *, has_parts: bool) -> DenseDescription:
+    length = 5 if has_parts else 4
+    if variable.length not in (length, length + 1):
+        raise variable.malformed(f"is not a list of {length} or {length + 1}")
+    return DenseDescription(
+        shape=_read_shape(variable.inner("shape")),
+        state_size=variable.integer(),
+        optimizer=variable.text(),
+        parts=_read_parts(variable.inner("parts")) if has_parts else (),
+        sliced=variable.length > length and variable.flag(),
+    )
 
 
 def _read_description(fields: Fields) -> ModelDescription:
@@ -225,13 +241,8 @@ def _read_description(fields: Fields) -> ModelDescription:
             for name, table in fields.named("table", 6)
         },
         dense={
-            name: DenseDescription(
-                shape=_read_shape(variable.inner("shape")),
-                state_size=variable.integer(),
-                optimizer=variable.text(),
-                parts=_read_parts(variable.inner("parts")) if is_named else (),
-            )
-            for name, variable in fields.named("dense variable", 5 if is_named else 4)
+            name: _read_dense(variable, has_parts=is_named)
+            for name, variable in fields.named("dense variable", None)
         },
         features=_read_features(fields.optional_inner("features")) if is_named else None,
     )

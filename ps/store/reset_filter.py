@@ -1,7 +1,7 @@
 """Reset filter: what a job that changed takes over of a checkpoint's blocks.
 
 Tables, slots and dense variables that it resets are removed; dense variables that it has in another form
-are fitted (ps.store.dense_fit). Names are TABLE, TABLE.SLOT, or a dense variable's, as in
+are fitted (ps.store.dense_fit) and sliced again (ps.dense_slices). Names are TABLE, TABLE.SLOT, or a dense variable's, as in
 ps.store.description.
 """
 
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ps.dense_slices import join_deltas, name_of, split_deltas
 from trilith.ps.features import NAMES
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.differences import names_dropped, rows_reset
@@ -31,9 +32,24 @@ _SLOT_SHIFT = np.uint64(48)
 class ResetFilter:
     """Removes the named tables, slots and dense variables, and fits the other dense variables."""
 
-    def __init__(self, names: Collection[str] = (), fit: DenseFit | None = None) -> None:
+    def __init__(
+        self,
+        names: Collection[str] = (),
+        fit: DenseFit | None = None,
+        *,
+        sliced: Collection[str] | None = None,
+        reslices: bool = False,
+    ) -> None:
+        """Create a filter.
+
+        sliced: the dense variables that the job slices; None: those that the checkpoint slices.
+        reslices: whether weights move between shards even if their number stays. Then a shard's own blocks do not
+            contain its dense variables; use headers() for them.
+        """
         self._names = frozenset(names)
         self._fit = fit
+        self._sliced = sliced
+        self.reslices = reslices
         self._slots: dict[str, list[int]] = {}
         for name in sorted(self._names):
             table, _, slot = name.rpartition(".")
@@ -47,7 +63,8 @@ class ResetFilter:
     @property
     def changes_anything(self) -> bool:
         """Whether a block may differ from what is taken over of it."""
-        return bool(self._names) or (self._fit is not None and bool(self._fit.changed))
+        is_fitted = self._fit is not None and bool(self._fit.changed)
+        return bool(self._names) or is_fitted or self.reslices
 
     def shape(self, table: str, width: int, state_width: int) -> tuple[int, int]:
         """Weights and floats of state that a row of a table has in rows()."""
@@ -75,11 +92,26 @@ class ResetFilter:
             dense={
                 n: value if self._fit is None else self._fit(n, value)
                 for n, value in block.dense.items()
-                if n not in self
+                if name_of(n) not in self
             },
             filters={n: lines for n, lines in block.filters.items() if n not in self},
             tallies={n: tally for n, tally in block.tallies.items() if n not in self},
         )
+
+    def headers(self, stored: Sequence[Block], manifest: Manifest, shards: int) -> list[Block]:
+        """Apply block() to the headers of all shards of a checkpoint, and slice their variables for `shards` shards.
+
+        The first header of the result has all dense variables and slices; ps.buckets.dense_owner() assigns them.
+        """
+        if not stored:
+            return []
+        sliced = _sliced_in(manifest.description) if self._sliced is None else self._sliced
+        whole = join_deltas({key: one for header in stored for key, one in header.dense.items()})
+        first = self.block(replace(stored[0], dense=whole))
+        return [
+            replace(first, dense=split_deltas(first.dense, sliced, shards)),
+            *(self.block(replace(header, dense={})) for header in stored[1:]),
+        ]
 
 
 NO_RESET = ResetFilter()
@@ -101,7 +133,15 @@ def filter_for(
     dropped |= names_dropped(stored, dropped, kept)
     if not kept and NAMES in stored.tables:
         dropped |= {NAMES}
-    return ResetFilter(dropped, DenseFit(stored, specs, names))
+    fit = DenseFit(stored, specs, names)
+    before = _sliced_in(stored)
+    now = {one.name for spec in specs for one in spec.dense if one.held is not None}
+    moved = ((before ^ now) | (before & fit.changed)) & (stored.dense.keys() - dropped)
+    return ResetFilter(dropped, fit, sliced=now, reslices=len(manifest.shards) > 1 and bool(moved))
+
+
+def _sliced_in(description: ModelDescription) -> set[str]:
+    return {name for name, variable in description.dense.items() if variable.sliced}
 
 
 def resettable(description: ModelDescription) -> set[str]:

@@ -16,9 +16,9 @@ from trilith.ps.store.reset_filter import filter_for
 from trilith.ps.store.rows import BucketRange, bucket_ranges, in_buckets
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-    from trilith.ps.block.block import Block
+    from trilith.ps.block.block import Block, DenseDelta
     from trilith.ps.shard import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
@@ -68,13 +68,43 @@ def restore_shards(
         models = {manifest.at.generation: manifest.model}
         readers = [ChainReader(location, chains[spec.shard], models) for spec in specs]
         progress = _Progress(readers, on_progress)
+        resliced = resliced_dense(location, manifest, reset_filter)
         return [
-            _restored(reader, spec, reset_filter, progress)
+            _restored(reader, spec, reset_filter, resliced, progress)
             for reader, spec in zip(readers, specs, strict=True)
         ]
     except (CorruptFileError, FileMissingError, ForeignFileError) as error:
         damaged.add(error.name)
         raise
+
+
+def resliced_dense(
+    location: Location, manifest: Manifest, reset_filter: ResetFilter
+) -> Mapping[str, DenseDelta] | None:
+    """Read the dense variables of all shards by key, if the job slices them differently than the checkpoint.
+
+    Return None, and read nothing, if each shard finds its own in its chain.
+    """
+    if not reset_filter.reslices:
+        return None
+    models = {manifest.at.generation: manifest.model}
+    read = (ChainReader(location, chain, models).header() for chain in manifest.shards)
+    stored = [header for header in read if header is not None]
+    headers = reset_filter.headers(stored, manifest, len(manifest.shards))
+    return {key: one for header in headers for key, one in header.dense.items()}
+
+
+def taken_over(
+    block: Block,
+    spec: ShardSpec,
+    reset_filter: ResetFilter,
+    resliced: Mapping[str, DenseDelta] | None,
+) -> Block:
+    """Convert a block of a shard's own chain for the job. resliced: the result of resliced_dense()."""
+    if resliced is None:
+        return replace(reset_filter.block(block), model=spec.model)
+    own = {one.key: resliced[one.key] for one in spec.dense if one.key in resliced}
+    return replace(reset_filter.block(replace(block, dense={})), model=spec.model, dense=own)
 
 
 def _refuse(damaged: set[str], manifest: Manifest) -> None:
@@ -85,7 +115,11 @@ def _refuse(damaged: set[str], manifest: Manifest) -> None:
 
 
 def _restored(
-    chain: ChainReader, spec: ShardSpec, reset_filter: ResetFilter, progress: _Progress
+    chain: ChainReader,
+    spec: ShardSpec,
+    reset_filter: ResetFilter,
+    resliced: Mapping[str, DenseDelta] | None,
+    progress: _Progress,
 ) -> Shard:
     """One shard, restored from its own chain."""
     shard = Shard(spec)
@@ -100,9 +134,9 @@ def _restored(
                 shard.load(loaded.table, reset_filter.rows(loaded.table, loaded.rows), fresh=True)
                 progress.add(loaded.section.size_bytes)
             committed.result()
-        shard.adopt(replace(reset_filter.block(base.header), model=spec.model))
+        shard.adopt(taken_over(base.header, spec, reset_filter, resliced))
     for block, size_bytes in chain.sized_blocks():
-        shard.apply(replace(reset_filter.block(block), model=spec.model))
+        shard.apply(taken_over(block, spec, reset_filter, resliced))
         progress.add(size_bytes)
     return shard
 
@@ -121,6 +155,7 @@ class _Resharding:
     ) -> None:
         manifest.check_aligned()
         self._manifest = manifest
+        self._count = count
         self._reset_filter = reset_filter
         ranges = bucket_ranges(count)
         self._shards = [(Shard(spec), ranges[spec.shard]) for spec in specs]
@@ -134,20 +169,23 @@ class _Resharding:
     def restore(self) -> list[Shard]:
         """The shards, at the manifest's cursor."""
         self._reserve()
-        headers: list[tuple[Block, BucketRange]] = []
+        stored: dict[BucketRange, Block] = {}
         for chain, old in self._chains:
             header = self._load(chain)
             if header is not None:
-                headers.append((self._reset_filter.block(header), old))
+                stored[old] = header
+        headers = self._reset_filter.headers([*stored.values()], self._manifest, self._count)
         for shard, own in self._shards if headers else ():
-            names = {variable.name for variable in shard.spec.dense}
+            keys = {variable.key for variable in shard.spec.dense}
             header = combined_header(
-                [header for header, _ in headers],
+                headers,
                 shard.spec.shard,
                 self._manifest.at,
                 self._manifest.positions,
-                owns_dense=names.__contains__,
-                filters_of=[header for header, old in headers if old.touches(own)],
+                owns_dense=keys.__contains__,
+                filters_of=[
+                    one for one, old in zip(headers, stored, strict=True) if old.touches(own)
+                ],
             )
             shard.adopt(replace(header, model=shard.spec.model))
         return [shard for shard, _ in self._shards]

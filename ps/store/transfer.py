@@ -150,7 +150,7 @@ class TransferFilter(ResetFilter):
     def __init__(
         self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Collection[str]
     ) -> None:
-        super().__init__()
+        super().__init__(sliced={one.name for one in specs[0].dense if one.held is not None})
         self._kept = filter_for(manifest, specs, reset)
         self._model = specs[0].model
         renewed = misfits(manifest.description, describe(specs), reset).new_state

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from trilith.ps.arrays import I64, U64, Bool
-    from trilith.ps.block.block import DenseDelta, TableDelta
+    from trilith.ps.block.block import TableDelta
     from trilith.ps.store.location import FileWriter, Location
     from trilith.ps.store.manifest import Manifest
 
@@ -123,7 +123,7 @@ def export_parquet(
                 if alive.any():
                     writers[table].write_batch(_rows(manifest, table, rows, alive, names))
             on_progress(done, len(windows))
-    _write_dense(reader, manifest, destination)
+    _write_dense(reader, destination)
     for name, content in (beside or {}).items():
         destination.write(name, [content])
     description = _description(manifest, files, counts)
@@ -245,11 +245,8 @@ def _rows(
     return pa.RecordBatch.from_arrays(arrays, schema=_schema(width))
 
 
-def _write_dense(reader: CheckpointReader, manifest: Manifest, destination: Location) -> None:
-    found: dict[str, DenseDelta] = {}
-    for shard in range(len(manifest.shards)):
-        header = reader.header(shard)
-        found.update({} if header is None else header.dense)
+def _write_dense(reader: CheckpointReader, destination: Location) -> None:
+    found = reader.dense()
     columns = {
         "name": pa.array(sorted(found), pa.string()),
         "shape": pa.array([found[n].weights.shape for n in sorted(found)], pa.list_(pa.int32())),

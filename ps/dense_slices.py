@@ -1,0 +1,200 @@
+"""Slices of large dense variables: each shard holds an equal part of the elements (ADR 0076).
+
+In blocks and messages a slice is a flat dense variable of its own. Its key contains the variable's name and shape, as in
+`mlp.0.weight[2/4 of 4096x1024]`, so a reader can join slices without knowing the model.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+import numpy as np
+
+from trilith.ps.arrays import F32
+from trilith.ps.block.block import DenseDelta
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+T = TypeVar("T")
+
+# 4 MiB. Smaller variables keep a single owner, which includes all layers of the default models.
+MIN_SLICED_SIZE = 1 << 20
+# These update each element by its own gradient and state, so slices train exactly as the whole variable does.
+_ELEMENTWISE_OPTIMIZERS = frozenset({"sgd", "momentum", "adagrad", "adam", "ftrl"})
+_KEY = re.compile(r"(.+)\[(\d+)/(\d+) of (\d+(?:x\d+)*)\]", re.DOTALL)
+
+
+class Slice(NamedTuple):
+    """The part of the variable `name` that one of `shards` shards holds: consecutive elements in C order."""
+
+    name: str
+    shape: tuple[int, ...]
+    shard: int
+    shards: int
+
+    @property
+    def key(self) -> str:
+        """The slice's name in blocks and messages."""
+        return f"{self.name}[{self.shard}/{self.shards} of {'x'.join(map(str, self.shape))}]"
+
+    @property
+    def elements(self) -> slice:
+        """The slice's range in the flattened variable."""
+        size = math.prod(self.shape)
+        return slice(size * self.shard // self.shards, size * (self.shard + 1) // self.shards)
+
+    def cut(self, whole: DenseDelta) -> DenseDelta:
+        """Copy this slice's weights and optimizer state out of the whole variable."""
+        by_element, shared = _state_of(whole)
+        state = np.concatenate([*by_element[:, self.elements], shared])
+        return DenseDelta(whole.weights.reshape(-1)[self.elements].copy(), state)
+
+
+def is_large(size: int) -> bool:
+    """Return whether a variable of this many elements is large enough to be sliced."""
+    return size >= MIN_SLICED_SIZE
+
+
+def is_sliced(size: int, optimizer: str) -> bool:
+    """Return whether a job with several shards slices a variable of this size and optimizer."""
+    return is_large(size) and optimizer in _ELEMENTWISE_OPTIMIZERS
+
+
+@lru_cache(maxsize=1 << 16)
+def slice_of(key: str) -> Slice | None:
+    """Parse the key of a slice. Return None for the name of a whole variable."""
+    found = _KEY.fullmatch(key)
+    if found is None:
+        return None
+    return Slice(found[1], tuple(map(int, found[4].split("x"))), int(found[2]), int(found[3]))
+
+
+def name_of(key: str) -> str:
+    """Return the name of the variable that a key belongs to."""
+    found = slice_of(key)
+    return key if found is None else found.name
+
+
+def split_deltas(
+    whole: Mapping[str, DenseDelta], sliced: Collection[str], shards: int
+) -> dict[str, DenseDelta]:
+    """Return the variables by key, with one slice a shard for those named in `sliced`."""
+    held = {}
+    for name, value in whole.items():
+        if name in sliced and shards > 1:
+            slices = (Slice(name, value.weights.shape, shard, shards) for shard in range(shards))
+            held.update({one.key: one.cut(value) for one in slices})
+        else:
+            held[name] = value
+    return held
+
+
+def join_deltas(held: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
+    """Return whole variables with their optimizer state. A variable that lacks a slice is left out."""
+    whole, sliced = _grouped(held)
+    for name, (shape, slices) in sliced.items():
+        by_element, shared = zip(*map(_state_of, slices), strict=True)
+        whole[name] = DenseDelta(
+            np.concatenate([one.weights for one in slices]).reshape(shape),
+            np.append(np.concatenate(by_element, axis=1), shared[0]),
+        )
+    return whole
+
+
+def join_weights(held: Mapping[str, F32]) -> dict[str, F32]:
+    """Return the weights of whole variables. A variable that lacks a slice is left out."""
+    whole, sliced = _grouped(held)
+    for name, (shape, slices) in sliced.items():
+        whole[name] = np.concatenate(slices).reshape(shape)
+    return whole
+
+
+def join_on_read(held: Mapping[str, F32], before: Mapping[str, F32]) -> Mapping[str, F32]:
+    """Return the weights of whole variables, and join each one when it is first read.
+
+    A replica gets a block from every shard in each epoch. Joining after each block would copy the variable once a shard.
+
+    before: the previous result. A variable stays the same array if none of its slices was replaced. It also keeps its
+        previous weights while a slice is missing, which happens when a job starts to slice it.
+    """
+    whole, sliced = _grouped(held)
+    incomplete = {name_of(key) for key in held} - whole.keys() - sliced.keys()
+    if not sliced and not incomplete:
+        return whole
+    earlier = before.variables if isinstance(before, _JoinedOnRead) else before
+    variables: dict[str, F32 | _Unjoined] = {
+        **whole,
+        **{name: earlier[name] for name in incomplete if name in earlier},
+    }
+    for name, (shape, slices) in sliced.items():
+        known = earlier.get(name)
+        if isinstance(known, _Unjoined) and [*map(id, known.slices)] == [*map(id, slices)]:
+            variables[name] = known
+        else:
+            variables[name] = _Unjoined(shape, slices)
+    return _JoinedOnRead(variables)
+
+
+@dataclass(slots=True)
+class _Unjoined:
+    """The slices of one variable, and the whole variable once it has been read."""
+
+    shape: tuple[int, ...]
+    slices: Sequence[F32]
+    whole: F32 | None = None
+
+
+class _JoinedOnRead(Mapping[str, F32]):
+    """Whole variables by name. Thread-safe: threads that race only join the same slices twice."""
+
+    def __init__(self, variables: Mapping[str, F32 | _Unjoined]) -> None:
+        self.variables = variables
+
+    def __getitem__(self, name: str) -> F32:
+        found = self.variables[name]
+        if not isinstance(found, _Unjoined):
+            return found
+        if found.whole is None:
+            found.whole = np.concatenate(found.slices).reshape(found.shape)
+        return found.whole
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.variables
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.variables)
+
+    def __len__(self) -> int:
+        return len(self.variables)
+
+
+def _grouped(
+    held: Mapping[str, T],
+) -> tuple[dict[str, T], dict[str, tuple[tuple[int, ...], list[T]]]]:
+    """Return the whole variables, and the shape and ordered slices of each variable that has all its slices."""
+    whole: dict[str, T] = {}
+    found: dict[tuple[str, tuple[int, ...], int], dict[int, T]] = {}
+    for key, value in held.items():
+        one = slice_of(key)
+        if one is None:
+            whole[key] = value
+        else:
+            found.setdefault((one.name, one.shape, one.shards), {})[one.shard] = value
+    return whole, {
+        name: (shape, [slices[shard] for shard in range(shards)])
+        for (name, shape, shards), slices in found.items()
+        if slices.keys() == set(range(shards))
+    }
+
+
+def _state_of(value: DenseDelta) -> tuple[F32, F32]:
+    """Return the state of the elements, float32[k, size], and the state that they share (Adam's step count)."""
+    size = value.weights.size
+    k = value.state.size // size
+    return value.state[: k * size].reshape(k, size), value.state[k * size :]
