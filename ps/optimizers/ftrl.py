@@ -60,7 +60,10 @@ class FtrlProximal(Optimizer):
 
     def evidence(self, state: F32) -> F32:
         """n of the first weight."""
-        return state[:, state.shape[1] // 2].copy()
+        return state[:, self.evidence_column(state.shape[1])].copy()
+
+    def evidence_column(self, state_width: int) -> int:
+        return state_width // 2
 
     def with_learning_rate(self, learning_rate: float) -> Self:
         return replace(self, alpha=learning_rate)

@@ -49,12 +49,18 @@ class Optimizer(ABC):
     def evidence(self, state: F32) -> F32 | None:
         """How much examples have said of the first weight of each row, float32[n]; None: the state does not tell.
 
-        state: float32[n, state_width]. It is the sum of the squares of the weight's gradients, which on the average is its
+        state: float32[n, state_width], or only its evidence_column(), float32[n, 1], as a replica receives it.
+        The result is the sum of the squares of the weight's gradients, which on the average is its
         Fisher information: one over the variance that it would have by the examples alone (compare McMahan et al. 2013,
         section 5, and Chapelle and Li 2011, algorithm 3). 0: nothing yet.
         """
         del state
         return None
+
+    def evidence_column(self, state_width: int) -> int:
+        """Return the only column of the state that evidence() reads."""
+        del state_width
+        return 0
 
     def prior_variance(self, fields: int) -> float:
         """What a weight varies by before anything is known, where an example has so many: log-odds vary by 2 then."""
