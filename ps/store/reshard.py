@@ -50,9 +50,8 @@ def reshard_bases(
         manifest.check_aligned()
     models = {manifest.at.generation: manifest.model}
     chains = [ChainReader(source or location, chain, models) for chain in manifest.shards]
-    headers = [
-        reset_filter.block(header) for header in (c.header() for c in chains) if header is not None
-    ]
+    stored = [header for header in (c.header() for c in chains) if header is not None]
+    headers = reset_filter.headers(stored, manifest, shards)
     if len(headers) < len(chains):
         raise SpecError("a shard of this checkpoint has sealed nothing; use a later checkpoint")
     about_bytes = 0 if on_progress is None else sum(chain.size_bytes() for chain in chains)
