@@ -8,11 +8,15 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
+from trilith.ps.dense_slices import Slice, is_sliced, slice_of
 from trilith.ps.errors import SpecError
 from trilith.ps.kernels.routing import BUCKETS, fill_buckets
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from trilith.ps.arrays import U16, U64
+    from trilith.ps.dense import DenseSpec
     from trilith.ps.shard_spec import ShardSpec
 
 MAX_SHARDS = BUCKETS
@@ -41,22 +45,28 @@ def even_shard_map(shards: int) -> U16:
     return (np.arange(BUCKETS) * shards // BUCKETS).astype(np.uint16)
 
 
-def dense_owner(name: str, shard_map: U16) -> int:
-    """The shard that holds a dense variable."""
-    return int(shard_map[bucket_of_name(name)])
+def dense_owner(key: str, shard_map: U16) -> int:
+    """Return the shard that holds a dense variable, or a slice of one."""
+    found = slice_of(key)
+    return int(shard_map[bucket_of_name(key)]) if found is None else found.shard
 
 
 def specs_by_shard(whole: ShardSpec, shards: int) -> tuple[ShardSpec, ...]:
-    """What each of so many shards holds of a model: all tables, and the dense variables that it owns.
+    """Return each shard's part of a model: all tables, the dense variables it owns, and a slice of each large one.
 
     whole: the model as one shard would hold it. Raises SpecError.
     """
     shard_map = even_shard_map(shards)
-    return tuple(
-        replace(
-            whole,
-            dense=tuple(one for one in whole.dense if dense_owner(one.name, shard_map) == number),
-            shard=number,
-        )
-        for number in range(shards)
-    )
+    dense: list[list[DenseSpec]] = [[] for _ in range(shards)]
+    for variable in whole.dense:
+        for one in _sliced(variable, shards):
+            dense[dense_owner(one.key, shard_map)].append(one)
+    return tuple(replace(whole, dense=tuple(own), shard=number) for number, own in enumerate(dense))
+
+
+def _sliced(variable: DenseSpec, shards: int) -> Iterator[DenseSpec]:
+    if shards > 1 and is_sliced(variable.size, variable.optimizer.name):
+        for shard in range(shards):
+            yield replace(variable, held=Slice(variable.name, variable.shape, shard, shards))
+    else:
+        yield replace(variable, held=None)

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from trilith.ps.dense_slices import is_sliced
 from trilith.ps.errors import SpecError
 
 if TYPE_CHECKING:
@@ -86,6 +87,7 @@ def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
                 state_size=variable.optimizer.state_width(variable.size),
                 optimizer=variable.optimizer.name,
                 parts=variable.parts,
+                sliced=is_sliced(variable.size, variable.optimizer.name),
             )
             for spec in specs
             for variable in spec.dense
