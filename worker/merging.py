@@ -41,9 +41,8 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
 def _metrics(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     try:
         spec = MetricsSpec.from_dict(states[-1]["spec"])
-        merged = new_metrics(spec)
+        merged, each = new_metrics(spec), new_metrics(spec)
         for state in states:
-            each = new_metrics(spec)
             each.restore(state)
             merged.merge(each)
     except (MetricsError, TypeError, KeyError) as error:
@@ -69,5 +68,6 @@ def _furthest(each: Iterable[Mapping[str, int]]) -> dict[str, int]:
     furthest: dict[str, int] = {}
     for positions in each:
         for partition, position in positions.items():
-            furthest[partition] = max(position, furthest.get(partition, 0))
+            if position > furthest.get(partition, -1):
+                furthest[partition] = position
     return dict(sorted(furthest.items()))

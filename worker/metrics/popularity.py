@@ -34,6 +34,7 @@ _LATEST = np.int64((1 << 30) - 1)
 _SCORES = len(RULES)
 # The key of the first row, which is of all things.
 _ALL = np.uint64(np.iinfo(np.uint64).max)
+_ROW = np.dtype((np.void, 4 * _LAYOUT.width))
 _NO_ROWS: U32 = np.empty((0, _LAYOUT.width), np.uint32)
 
 
@@ -111,7 +112,7 @@ class Popularity:
     def load(self, state: Mapping[str, Any]) -> None:
         """Replace everything by a state of to_dict. Raises MetricsError, KeyError, TypeError, ValueError."""
         keys = np.frombuffer(state["keys"], "<u8").astype(np.uint64)
-        rows = np.array([unpack(column) for column in state["rows"]]).astype(np.uint32).T
+        rows = np.array([unpack(column) for column in state["rows"]], np.uint32).T
         histogram = unpack(state["histogram"])
         if (
             rows.shape != (len(keys), _LAYOUT.width)
@@ -154,16 +155,18 @@ class Popularity:
         rows = self._rows[: self._known]
         kept = _is_recent(rows, int(rows[0, LAST]))
         kept[0] = True
-        return self._keys[: self._known][kept], rows[kept]
+        return self._keys[: self._known][kept], rows.compress(kept, axis=0)
 
     def _add(self, keys: U64, rows: U32) -> None:
         self._make_room(len(keys))
         places = self._find(keys)
         has_room = places >= 0
-        places = places[has_room]
-        own = self._rows[places]
-        add_tallies(own.reshape(-1), rows[has_room].reshape(-1), _LAYOUT, _PANES)
-        self._rows[places] = own
+        if not has_room.all():
+            places, rows = places[has_room], rows[has_room]
+        own = self._rows.take(places, axis=0)
+        add_tallies(own.reshape(-1), rows.reshape(-1), _LAYOUT, _PANES)
+        # Rows as single items are copied several times as fast.
+        self._rows.view(_ROW)[:, 0][places] = own.view(_ROW)[:, 0]
 
     def _forget(self) -> None:
         """Keep what was clicked most, of at most half of the rows."""

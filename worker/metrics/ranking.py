@@ -24,6 +24,7 @@ from trilith.worker.kernels.ranking import (
     number_impressions,
     rank_impressions,
 )
+from trilith.worker.metrics.closed_windows import check_ascending, exact_sum, union
 from trilith.worker.metrics.groups import NONE
 from trilith.worker.metrics.summary import RankingSummary
 from trilith.worker.metrics.sums import SUM_UNIT, pack, unpack
@@ -42,6 +43,8 @@ _SUMS = 7
 # Which of them has the examples that GAUC is over. Where there are other scores to compare with, their sums follow
 # (worker.kernels.ranking.compare_impressions).
 _MIXED = 3
+# A state holds so many bits of each sum in one place, and the rest, if any, in another.
+_LOW_BITS = 63
 
 
 class _Examples(NamedTuple):
@@ -89,28 +92,39 @@ def _no_examples(others: int) -> _Examples:
 
 
 class _Sums(NamedTuple):
-    """int64[sums] in total, and by number of the window."""
+    """Immutable. total: int64[sums]. numbers: of the windows, int64[n], ascending. windows: int64[n, sums].
+
+    Sums that exceed an int64 are Python integers.
+    """
 
     total: I64
-    windows: dict[int, I64]
+    numbers: I64
+    windows: I64
 
-    def copy(self) -> _Sums:
-        return _Sums(self.total.copy(), {n: sums.copy() for n, sums in self.windows.items()})
+    @classmethod
+    def of(cls, sums: I64, windows: I64) -> _Sums:
+        """Add up impressions: what each adds, int64[m, sums], and its window, int64[m]."""
+        numbers = np.unique(windows[windows != NO_WINDOW])
+        by_window = [sums[windows == number].sum(axis=0) for number in numbers]
+        shape = len(numbers), sums.shape[1]
+        return cls(sums.sum(axis=0), numbers, np.array(by_window, np.int64).reshape(shape))
 
-    def add(self, sums: I64, windows: I64) -> None:
-        """Count impressions: what each adds, int64[m, sums], and its window, int64[m]."""
-        self.total[:] += sums.sum(axis=0)
-        for number in np.unique(windows).tolist():
-            if number != NO_WINDOW:
-                self.add_window(number, sums[windows == number].sum(axis=0))
+    def plus(self, other: _Sums) -> _Sums:
+        numbers = union(self.numbers, other.numbers)
+        windows = exact_sum(self._spread(numbers), other._spread(numbers))
+        return _Sums(exact_sum(self.total, other.total), numbers, windows)
 
-    def add_window(self, number: int, sums: I64) -> None:
-        self.windows[number] = self.windows.get(number, 0) + sums
+    def latest(self, most: int) -> _Sums:
+        """Drop all but the latest windows."""
+        return _Sums(self.total, self.numbers[-most:], self.windows[-most:])
 
-    def keep(self, most: int) -> None:
-        """Forget all but the latest windows."""
-        for number in sorted(self.windows)[: max(0, len(self.windows) - most)]:
-            del self.windows[number]
+    def _spread(self, numbers: I64) -> I64:
+        """Return the sums of a superset of the windows."""
+        if len(numbers) == len(self.numbers):
+            return self.windows
+        windows = np.zeros((len(numbers), len(self.total)), self.windows.dtype)
+        windows[numbers.searchsorted(self.numbers)] = self.windows
+        return windows
 
 
 def impression_keys(names: Sequence[str], codes: I64) -> U64:
@@ -139,7 +153,7 @@ class RankingMetrics:
         self._most_windows = windows
         self._seen = 0
         self._pending = _no_examples(others)
-        self._settled = _Sums(np.zeros(self._width, np.int64), {})
+        self._settled = _Sums.of(np.empty((0, self._width), np.int64), np.empty(0, np.int64))
         self._all: _Sums | None = None
         self._ideal = np.append(0.0, np.cumsum(1.0 / np.log2(np.arange(2, k + 2))))
 
@@ -163,8 +177,8 @@ class RankingMetrics:
             examples, numbers, begins = self._impressions()
             has_ended = self._seen - examples.places[begins[:-1]] >= self._reach
             sums, latest = self._ranked(examples, numbers, begins)
-            self._settled.add(sums[has_ended], latest[has_ended])
-            self._settled.keep(self._most_windows)
+            ended = _Sums.of(sums[has_ended], latest[has_ended])
+            self._settled = self._settled.plus(ended).latest(self._most_windows)
             self._pending = examples.of(~has_ended[numbers])
 
     def total(self) -> RankingSummary:
@@ -172,38 +186,35 @@ class RankingMetrics:
         return self._summary(self._known().total)
 
     def window(self, number: int) -> RankingSummary:
-        return self._summary(self._known().windows.get(number, np.zeros(self._width, np.int64)))
+        known = self._known()
+        return self._summary(known.windows[known.numbers == number].sum(axis=0))
 
     def latest_half(self) -> RankingSummary | None:
         """Of the latest windows with at least half of the examples that GAUC is over; None where those are all windows."""
-        known = self._known().windows
-        wanted = sum(int(sums[_MIXED]) for sums in known.values()) / 2
-        found = np.zeros(self._width, np.int64)
-        for taken, number in enumerate(sorted(known, reverse=True), start=1):
-            found += known[number]
-            if found[_MIXED] >= wanted:
-                return self._summary(found) if taken < len(known) else None
-        return None
+        windows = self._known().windows[::-1]
+        mixed = windows[:, _MIXED].cumsum()
+        taken = 1 + int(mixed.searchsorted(mixed.max(initial=0) / 2))
+        if taken >= len(windows):
+            return None
+        return self._summary(windows[:taken].sum(axis=0, dtype=object))
 
     def merge(self, other: RankingMetrics) -> None:
         """Add another's sums; impressions under way end here, in both."""
-        self._settled = self._known().copy()
+        self._settled = self._known().plus(other._known()).latest(self._most_windows)
         self._pending, self._all = _no_examples(self._others), None
-        known = other._known()
-        self._settled.total[:] += known.total
-        for number, sums in known.windows.items():
-            self._settled.add_window(number, sums)
-        self._settled.keep(self._most_windows)
 
     def to_dict(self) -> dict[str, Any]:
         """The state as numbers and bytes, for load."""
-        total, by_window = self._settled
-        numbers = sorted(by_window)
-        sums = np.array([total, *(by_window[number] for number in numbers)])
+        total, numbers, by_window = self._settled
+        sums = np.vstack([total, by_window])
+        high = {}
+        if sums.dtype == object:
+            high = {"high": pack((sums >> _LOW_BITS).astype(np.int64).reshape(-1))}
+            sums = (sums & (1 << _LOW_BITS) - 1).astype(np.int64)
         keys, places, scores, clicked, windows, others = self._pending
         return {
             "seen": self._seen,
-            "windows": np.array(numbers, "<i8").tobytes(),
+            "windows": numbers.astype("<i8").tobytes(),
             "sums": [pack(column) for column in sums.T[:_SUMS]],
             "pending": [
                 keys.astype("<u8").tobytes(),
@@ -212,6 +223,7 @@ class RankingMetrics:
                 clicked.tobytes(),
                 windows.astype("<i8").tobytes(),
             ],
+            **high,
             # Apart: older versions read the rest.
             **(
                 {
@@ -228,15 +240,21 @@ class RankingMetrics:
 
         Raises MetricsError, KeyError, TypeError, ValueError.
         """
-        numbers = np.frombuffer(state["windows"], "<i8").tolist()
+        numbers = np.frombuffer(state["windows"], "<i8")
+        check_ascending(numbers)
         sums = np.array([unpack(column) for column in state["sums"]], np.int64).T
         if sums.shape != (len(numbers) + 1, _SUMS):
             raise MetricsError("not a state of metrics: its sums over impressions are incomplete")
-        sums = np.pad(sums, ((0, 0), (0, self._width - _SUMS)))
+        sums = np.hstack([sums, np.zeros((len(sums), self._width - _SUMS), np.int64)])
         # States of older versions, and of jobs that compare with nothing, have no other scores.
         others = others and self._others > 0 and "others" in state
         if others:
             sums[:, _SUMS:] = np.array([unpack(column) for column in state["compared"]]).T
+        if "high" in state:
+            high = unpack(state["high"]).reshape(len(sums), -1).astype(object) << _LOW_BITS
+            width = self._width if others else _SUMS
+            sums = sums.astype(object)
+            sums[:, :width] += high[:, :width]
         keys, places, scores, clicked, windows = state["pending"]
         compared = np.full((len(keys) // 8, self._others), np.nan, np.float32)
         if others:
@@ -254,16 +272,14 @@ class RankingMetrics:
         self._seen = int(state["seen"])
         self._pending = pending
         self._all = None
-        by_window = {number: own.copy() for number, own in zip(numbers, sums[1:], strict=True)}
-        self._settled = _Sums(sums[0].copy(), by_window)
+        self._settled = _Sums(sums[0], numbers, sums[1:])
 
     def _known(self) -> _Sums:
         """The sums with those of impressions that may go on; not to be changed."""
         if self._all is None:
             self._all = self._settled
             if len(self._pending.keys):
-                self._all = self._settled.copy()
-                self._all.add(*self._ranked(*self._impressions()))
+                self._all = self._settled.plus(_Sums.of(*self._ranked(*self._impressions())))
         return self._all
 
     def _impressions(self) -> tuple[_Examples, I64, I64]:

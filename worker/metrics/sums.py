@@ -24,9 +24,10 @@ LOGIT_LIMIT = 16.0
 _PROBABILITY_LIMIT = 1.0 / (1.0 + np.exp(LOGIT_LIMIT))
 # Losses and predictions are summed as integer multiples of 2^-30, so that a sum is the same to the
 # last bit in any order and over any split. The error per example is at most 5e-10. An int64 holds
-# the losses of more than 5e8 examples at the largest loss (16), and 2e10 at an ordinary one.
+# the losses of only 2e10 ordinary examples, so sums beyond _CARRY_FROM are split into a whole part and a fraction.
 SUM_UNIT = float(1 << 30)
 _SUM_BITS = 30
+_CARRY_FROM = float(1 << 61)
 # Weights are whole multiples of 2^-16, for the same reason. An int64 holds the sum of 1e14.
 WEIGHT_ONE = 1 << 16
 _SIZES = (1, 2, 4, 8)
@@ -155,6 +156,17 @@ class ScoreSums:
             self._histogram.reshape(-1),
             _NONE if self._weighted is None else self._weighted.reshape(-1),
         )
+        self._carry()
+
+    def _carry(self) -> None:
+        """Move the whole parts of losses and predictions aside before they overflow. No metric changes."""
+        if max(self._losses.sum(dtype=float), self._predictions.sum(dtype=float)) < _CARRY_FROM:
+            return
+        self.weigh()
+        assert self._weighted is not None  # noqa: S101  # set by weigh()
+        for whole, sums in zip(self._weighted[:2], (self._losses, self._predictions), strict=True):
+            whole += sums >> _SUM_BITS
+            sums &= (1 << _SUM_BITS) - 1
 
     def weigh(self) -> None:
         """Turn numbers of examples into weights, where that was not done before."""
@@ -207,10 +219,13 @@ class ScoreSums:
         np.add.at(self.examples, into, other.examples[rows])
         np.add.at(self._losses, into, other._losses[rows])
         np.add.at(self._predictions, into, other._predictions[rows])
-        if len(np.unique(into)) == len(into):
+        if len(into) == 1:
+            self._histogram[into[0]] += other._histogram[rows[0]]
+        elif len(np.unique(into)) == len(into):
             self._histogram[into] += other._histogram[rows]  # a tenth of the time
         else:
             np.add.at(self._histogram, into, other._histogram[rows])
+        self._carry()
 
     def move_rows(self, rows: I64) -> None:
         """Move row rows[i] to row i; rows are unique, and rows beyond their number become zero."""
@@ -262,6 +277,7 @@ class ScoreSums:
             if "weighted" in state:
                 self._weighted = np.zeros((3, len(self.examples)), np.int64)
                 self._weighted[:, :n_rows] = unpack(state["weighted"]).reshape(3, n_rows)
+            self._carry()
         except (KeyError, TypeError, ValueError) as error:
             raise MetricsError(f"not a state of metrics: {error!r}") from error
 
@@ -278,6 +294,6 @@ def unpack(data: bytes) -> I64:
     if not data or data[0] not in _SIZES:
         raise ValueError("not packed counts")
     values = np.frombuffer(data, f"<u{data[0]}", offset=1).astype(np.int64)
-    if values.min(initial=0) < 0:
+    if data[0] == _SIZES[-1] and values.min(initial=0) < 0:
         raise ValueError("a count beyond 63 bits")
     return values

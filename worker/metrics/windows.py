@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.auc import exact_auc
+from trilith.worker.metrics.closed_windows import ClosedWindows
 from trilith.worker.metrics.number_sums import NumberSums, SettledNumbers
 from trilith.worker.metrics.summary import WindowSummary
 from trilith.worker.metrics.sums import WEIGHT_ONE, ScoreSums, SettledSums
@@ -19,11 +19,6 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F32, F64, I64, Bool
 
 _FIRST = np.zeros(1, np.int64)
-_MAYBE_UNKNOWN = ("auc", "auc_error")
-# Saved only of weighted windows, whose sums may be beyond an int64.
-_WEIGHTS = ("weight", "positive_weight")
-_COUNTS = {"weight": "examples", "positive_weight": "positives"}
-_BY_WEIGHT = ("losses", "predictions", *_WEIGHTS)
 
 
 class _Window:
@@ -150,7 +145,7 @@ class EventTimeWindows:
         self._keep = keep
         # All of one kind.
         self._windows: dict[int, Any] = {}
-        self._closed: dict[int, Any] = {}
+        self._closed = ClosedWindows.empty(of_numbers=of_numbers)
 
     def update(
         self, logits: F64, labels: Bool | F64, event_ts_us: I64, weights: I64 | None = None
@@ -180,11 +175,13 @@ class EventTimeWindows:
 
     def summaries(self) -> list[WindowSummary]:
         """All kept windows, in time order; open ones with their sums so far."""
-        return [self._summary(number) for number in sorted({*self._windows, *self._closed})]
+        closed = self._closed.sums()
+        return [self._summary(number, closed) for number in sorted({*self._windows, *closed})]
 
     def latest(self) -> WindowSummary | None:
         """The latest closed window; None: none has closed yet. Cheaper than summaries(), where windows are open."""
-        return self._summary(max(self._closed)) if self._closed else None
+        closed = self._closed.sums(-1)
+        return self._summary(max(closed), closed) if closed else None
 
     def merge(self, other: EventTimeWindows) -> None:
         """Add another object's windows. A window that either has closed is closed.
@@ -196,43 +193,26 @@ class EventTimeWindows:
         if (self.window_us, self.lateness_us) != (other.window_us, other.lateness_us):
             raise MetricsError("windows of another length cannot be merged; use the same settings")
         self.late += other.late
-        for number, settled in other._closed.items():
-            own = self._windows.pop(number, None)
-            mine = self._closed.get(number) if own is None else own.settled()
-            self._closed[number] = settled if mine is None else mine.plus(settled)
+        self._close([number for number in self._windows if number in other._closed])
+        self._closed = self._closed.plus(other._closed)
+        behind = {}
         for number, window in other._windows.items():
             if number in self._closed:
-                self._closed[number] = self._closed[number].plus(window.settled())
+                behind[number] = window.settled()
             else:
                 self._window(number).merge(window)
+        self._add_closed(behind)
         if other.event_ts_us is not None:
             self._advance(max(other.event_ts_us, self.event_ts_us or other.event_ts_us))
 
     def to_dict(self) -> dict[str, Any]:
         """The state as numbers and bytes, for load."""
-        closed = sorted(self._closed)
-        settled = [self._closed[number] for number in closed]
-        state: dict[str, Any] = {
+        return {
             "late": self.late,
             "event_ts_us": self.event_ts_us,
             "open": [[number, self._windows[number].to_dict()] for number in sorted(self._windows)],
-            "closed": np.array(closed, "<i8").tobytes(),
+            **self._closed.to_dict(),
         }
-        if self._of_numbers:
-            return {**state, "sums": np.array(settled, "<f8").tobytes()}
-        is_weighted = any(each.is_weighted for each in settled)
-        for place, name in enumerate(SettledSums._fields):
-            if name in _WEIGHTS and not is_weighted:
-                continue
-            column = [each[place] for each in settled]
-            # None becomes NaN, which no AUC is.
-            kind = (
-                "<f8" if name in _MAYBE_UNKNOWN or (is_weighted and name in _BY_WEIGHT) else "<i8"
-            )
-            state[name] = (
-                np.array(column, np.float64 if kind == "<f8" else np.int64).astype(kind).tobytes()
-            )
-        return state
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Replace everything by a state of to_dict. Raises MetricsError."""
@@ -241,29 +221,7 @@ class EventTimeWindows:
         self._windows = {}
         for number, window in state["open"]:
             self._window(number).load(window)
-        numbers = np.frombuffer(state["closed"], "<i8").tolist()
-        if self._of_numbers:
-            sums = np.frombuffer(state["sums"], "<f8").reshape(-1, len(SettledNumbers._fields))
-            settled = (SettledNumbers(*values) for values in sums.tolist())
-            self._closed = dict(zip(numbers, settled, strict=True))
-            self._forget()
-            return
-        columns: list[list[Any]] = []
-        is_weighted = _WEIGHTS[0] in state
-        for name in SettledSums._fields:
-            if name in _MAYBE_UNKNOWN:
-                values = np.frombuffer(state[name], "<f8").tolist()
-                columns.append([None if math.isnan(value) else value for value in values])
-            elif is_weighted and name in _BY_WEIGHT:
-                columns.append([int(value) for value in np.frombuffer(state[name], "<f8").tolist()])
-            elif name in _WEIGHTS:
-                numbers_of = columns[SettledSums._fields.index(_COUNTS[name])]
-                columns.append([number * WEIGHT_ONE for number in numbers_of])
-            else:
-                columns.append(np.frombuffer(state[name], "<i8").tolist())
-        self._closed = {
-            number: SettledSums(*values) for number, *values in zip(numbers, *columns, strict=True)
-        }
+        self._closed = ClosedWindows.load(state, of_numbers=self._of_numbers)
         self._forget()
 
     def _window(self, number: int) -> Any:
@@ -281,22 +239,30 @@ class EventTimeWindows:
         self.event_ts_us = event_ts_us
         upto = (event_ts_us - self.lateness_us) // self.window_us
         closing = sorted(number for number in self._windows if number < upto)
-        for number in closing:
-            self._closed[number] = self._windows.pop(number).settled()
-        summaries = [self._summary(number) for number in closing]
+        closed = self._close(closing)
         self._forget()
-        return summaries
+        return [self._summary(number, closed) for number in closing]
+
+    def _close(self, numbers: Sequence[int]) -> dict[int, Any]:
+        """Close open windows, and return their sums by number."""
+        closed = {number: self._windows.pop(number).settled() for number in numbers}
+        self._add_closed(closed)
+        return closed
+
+    def _add_closed(self, sums: Mapping[int, Any]) -> None:
+        if sums:
+            self._closed = self._closed.plus(ClosedWindows.of(sums, of_numbers=self._of_numbers))
 
     def _forget(self) -> None:
         """Drop all but the `keep` latest windows."""
         excess = len(self._windows) + len(self._closed) - self._keep
         if excess > 0:
-            for number in sorted({*self._windows, *self._closed})[:excess]:
-                self._windows.pop(number, None)
-                self._closed.pop(number, None)
+            last = sorted([*self._windows, *self._closed.numbers[:excess].tolist()])[excess - 1]
+            self._windows = {n: window for n, window in self._windows.items() if n > last}
+            self._closed = self._closed.after(last)
 
-    def _summary(self, number: int) -> WindowSummary:
+    def _summary(self, number: int, closed: Mapping[int, Any]) -> WindowSummary:
         begin_us = number * self.window_us
-        settled = self._closed.get(number)
+        settled = closed.get(number)
         metrics = (self._windows[number].settled() if settled is None else settled).summary()
         return WindowSummary(begin_us, begin_us + self.window_us, settled is not None, metrics)

@@ -1,0 +1,210 @@
+"""The sums of closed windows, stored by column: the coordinator adds up a thousand of them for each worker."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.worker.metrics.number_sums import SettledNumbers
+from trilith.worker.metrics.sums import WEIGHT_ONE, SettledSums
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    import numpy.typing as npt
+
+    from trilith.ps.arrays import F64, I64
+
+    Columns = dict[str, npt.NDArray[Any]]
+
+_MAYBE_UNKNOWN = ("auc", "auc_error")
+# These are saved only in the wide format, and otherwise follow from the counts.
+_COUNT_OF = {"weight": "examples", "positive_weight": "positives"}
+# The wide format saves these as float64, because they may exceed an int64.
+_WIDE = ("losses", "predictions", *_COUNT_OF)
+_INT64_END = 1 << 63
+# Below this weight, a product of two sums of unweighted examples is exact in a float64.
+_EXACT_WEIGHT = WEIGHT_ONE << 26
+
+
+@dataclass(frozen=True, slots=True)
+class ClosedWindows:
+    """Immutable. The results are those of SettledSums or SettledNumbers, window by window, to the last bit.
+
+    numbers: int64[n], ascending. columns: by field of the sums, n values each. An unknown AUC is NaN. Integers that
+    exceed an int64 are Python objects.
+    """
+
+    of_numbers: bool
+    numbers: I64
+    columns: Columns
+
+    @classmethod
+    def of(cls, windows: Mapping[int, Any], *, of_numbers: bool) -> ClosedWindows:
+        """Return the columns of sums by window number."""
+        numbers = sorted(windows)
+        columns: Columns = {}
+        for place, name in enumerate((SettledNumbers if of_numbers else SettledSums)._fields):
+            values = [windows[number][place] for number in numbers]
+            is_float = of_numbers or name in _MAYBE_UNKNOWN
+            columns[name] = np.array(values, np.float64) if is_float else _integers(values)
+        return cls(of_numbers, np.array(numbers, np.int64), columns)
+
+    @classmethod
+    @cache
+    def empty(cls, *, of_numbers: bool) -> ClosedWindows:
+        return cls.of({}, of_numbers=of_numbers)
+
+    def __len__(self) -> int:
+        return len(self.numbers)
+
+    def __contains__(self, number: int) -> bool:
+        at = int(self.numbers.searchsorted(number))
+        return at < len(self) and self.numbers[at] == number
+
+    def sums(self, first: int = 0) -> dict[int, Any]:
+        """Return the sums by window number, from the window at an index on."""
+        columns = {name: values[first:].tolist() for name, values in self.columns.items()}
+        for name in () if self.of_numbers else _MAYBE_UNKNOWN:
+            columns[name] = [None if math.isnan(value) else value for value in columns[name]]
+        kind = SettledNumbers if self.of_numbers else SettledSums
+        return dict(zip(self.numbers[first:].tolist(), map(kind, *columns.values()), strict=True))
+
+    def after(self, number: int) -> ClosedWindows:
+        """Return the windows with higher numbers."""
+        first = int(self.numbers.searchsorted(number, "right"))
+        columns = {name: values[first:] for name, values in self.columns.items()}
+        return ClosedWindows(self.of_numbers, self.numbers[first:], columns)
+
+    def plus(self, other: ClosedWindows) -> ClosedWindows:
+        """Return the windows of both. A window that both have gets the sums of both."""
+        if not len(self) or not len(other):
+            return self if len(self) else other
+        if other.numbers[0] > self.numbers[-1]:
+            numbers = np.concatenate([self.numbers, other.numbers])
+            columns = {n: np.concatenate([v, other.columns[n]]) for n, v in self.columns.items()}
+            return ClosedWindows(self.of_numbers, numbers, columns)
+        numbers = union(self.numbers, other.numbers)
+        own, others = self._spread(numbers), other._spread(numbers)
+        if self.of_numbers:
+            return ClosedWindows(True, numbers, {name: own[name] + others[name] for name in own})
+        return ClosedWindows(False, numbers, _added(own, others))
+
+    def _spread(self, numbers: I64) -> Columns:
+        """Return the columns for a superset of the windows. The additional ones have no examples."""
+        if len(numbers) == len(self):
+            return self.columns
+        places, spread = numbers.searchsorted(self.numbers), {}
+        for name, values in self.columns.items():
+            empty = np.nan if name in _MAYBE_UNKNOWN else 0
+            spread[name] = np.full(len(numbers), empty, values.dtype)
+            spread[name][places] = values
+        return spread
+
+    def to_dict(self) -> dict[str, bytes]:
+        """Return the columns as bytes, for load."""
+        state, columns = {"closed": self.numbers.astype("<i8").tobytes()}, self.columns
+        if self.of_numbers:
+            return {**state, "sums": np.stack([*columns.values()], 1).astype("<f8").tobytes()}
+        is_wide = _is_weighted(columns) or any(
+            columns[name].max(initial=0) >= _INT64_END
+            for name in _WIDE
+            if columns[name].dtype == object
+        )
+        for name, values in columns.items():
+            if is_wide or name not in _COUNT_OF:
+                is_float = name in _MAYBE_UNKNOWN or (is_wide and name in _WIDE)
+                state[name] = values.astype("<f8" if is_float else "<i8").tobytes()
+        return state
+
+    @classmethod
+    def load(cls, state: Mapping[str, Any], *, of_numbers: bool) -> ClosedWindows:
+        """Return the windows in a result of to_dict. Raises KeyError, TypeError, ValueError, OverflowError."""
+        numbers = np.frombuffer(state["closed"], "<i8")
+        if not len(numbers):
+            return cls.empty(of_numbers=of_numbers)
+        columns: Columns = {}
+        if of_numbers:
+            sums = np.frombuffer(state["sums"], "<f8").reshape(-1, len(SettledNumbers._fields))
+            columns = dict(zip(SettledNumbers._fields, sums.T, strict=True))
+        for name in () if of_numbers else SettledSums._fields:
+            if name in _MAYBE_UNKNOWN:
+                columns[name] = np.frombuffer(state[name], "<f8")
+            elif "weight" in state and name in _WIDE:
+                columns[name] = _whole(np.frombuffer(state[name], "<f8"))
+            elif name in _COUNT_OF:
+                columns[name] = columns[_COUNT_OF[name]] * WEIGHT_ONE
+            else:
+                columns[name] = np.frombuffer(state[name], "<i8")
+        if any(len(values) != len(numbers) for values in columns.values()):
+            raise ValueError("the sums of closed windows differ in length")
+        check_ascending(numbers)
+        return cls(of_numbers, numbers, columns)
+
+
+def union(numbers: I64, others: I64) -> I64:
+    """Return the numbers that are in either of two ascending arrays, ascending."""
+    if np.array_equal(numbers, others):
+        return numbers
+    both = np.sort(np.concatenate([numbers, others]), kind="stable")
+    found: I64 = both[np.append(True, both[1:] != both[:-1])]
+    return found
+
+
+def check_ascending(numbers: I64) -> None:
+    """Raise ValueError unless window numbers rise strictly."""
+    if (numbers[1:] <= numbers[:-1]).any():
+        raise ValueError("the windows are out of order")
+
+
+def _added(own: Columns, other: Columns) -> Columns:
+    """Apply SettledSums.plus to every window."""
+    is_own, is_other = other["examples"] == 0, own["examples"] == 0
+    unknown: dict[str, Any] = {"auc": _mean_auc(own, other), "auc_error": np.nan}
+    return {
+        name: np.where(is_own, values, np.where(is_other, other[name], unknown[name]))
+        if name in unknown
+        else exact_sum(values, other[name])
+        for name, values in own.items()
+    }
+
+
+def _mean_auc(own: Columns, other: Columns) -> F64:
+    is_exact = all(
+        one["weight"].max() < _EXACT_WEIGHT and not _is_weighted(one) for one in (own, other)
+    )
+    total: Any = 0.0
+    all_pairs: Any = 0
+    for one in (own, other):
+        is_known = ~np.isnan(one["auc"])
+        positive = np.where(is_known, one["positive_weight"], 0)
+        pairs = positive.astype(np.float64 if is_exact else object) * (one["weight"] - positive)
+        total = total + np.where(is_known, one["auc"], 0.0) * pairs.astype(np.float64)
+        all_pairs = all_pairs + pairs
+    divisor = all_pairs.astype(np.float64)
+    mean: F64 = np.divide(total, divisor, out=np.full(len(total), np.nan), where=divisor != 0)
+    return mean
+
+
+def _is_weighted(columns: Columns) -> bool:
+    return any((columns[w] != columns[count] * WEIGHT_ONE).any() for w, count in _COUNT_OF.items())
+
+
+def exact_sum(values: npt.NDArray[Any], others: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Add integers of at least 0. If a sum exceeds an int64, return Python integers."""
+    total: npt.NDArray[Any] = values + others
+    return values.astype(object) + others if total.min(initial=0) < 0 else total
+
+
+def _integers(values: Sequence[int]) -> npt.NDArray[Any]:
+    return np.array(values, np.int64 if max(values, default=0) < _INT64_END else object)
+
+
+def _whole(values: F64) -> npt.NDArray[Any]:
+    if np.abs(values).max(initial=0.0) < _INT64_END:
+        return values.astype(np.int64)
+    return _integers([int(value) for value in values.tolist()])
