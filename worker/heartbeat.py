@@ -1,7 +1,7 @@
 """What a worker reports to the coordinator, and how it is told to stand: states, not events.
 
 A worker sends a heartbeat every so often and is answered with its desired state. A lost message, or a
-restart on either side, is made up for by the next heartbeat.
+restart on either side, is made up for by the next heartbeat. Between processes only the changes travel (worker.heartbeat_deltas).
 """
 
 from __future__ import annotations
@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.worker.guard.observation import Observed
     from trilith.worker.state import WorkerState
+
+# The time between two regular heartbeats, unless the job is large (cluster.coordinator.pace).
+BEAT_S = 0.25
 
 # waiting: for partitions, shards or a release. held: stands still as told, nothing under way.
 WorkerPhase = Literal["waiting", "learning", "held", "finished", "failed"]

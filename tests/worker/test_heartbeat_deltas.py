@@ -1,0 +1,187 @@
+"""Deltas rebuild every heartbeat and response exactly, whatever is lost, repeated or restarted."""
+
+from __future__ import annotations
+
+import pickle
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tests.seeds import seed_of
+from trilith.cluster.coordinator.members import Members
+from trilith.ps.clock import ManualClock
+from trilith.ps.errors import JobBusyError
+from trilith.ps.routing_table import Leader, RoutingTable
+from trilith.worker.deltas import delta_of, with_delta
+from trilith.worker.guard.observation import Observation, Observed, ObservedColumns
+from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
+from trilith.worker.heartbeat_deltas import (
+    DeltaReceiver,
+    DeltaSender,
+    DesiredDelta,
+    HeartbeatDelta,
+)
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+from trilith.worker.state import WorkerState
+
+SPEC = MetricsSpec(
+    window_s=10.0, keep_windows=8, group_by=("g",), group_capacity=3, impressions=True, shown="item"
+)
+COLUMNS = ObservedColumns(("user", "item"))
+
+
+def over_the_wire(value: Any) -> Any:
+    return pickle.loads(pickle.dumps(value))  # noqa: S301
+
+
+values = st.recursive(
+    st.sampled_from([None, 0, 1, True, 1.0, "a", (1, 2), b"", b"ab" * 200, b"ab" * 150 + b"c"]),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from("abc"), inner),
+    max_leaves=8,
+)
+
+
+@given(old=values, new=values)
+@settings(max_examples=200)
+def test_a_delta_rebuilds_the_value_with_its_types_and_order(old: Any, new: Any) -> None:
+    before = repr(old)
+    assert repr(with_delta(old, over_the_wire(delta_of(old, new)))) == repr(new)
+    assert repr(old) == before
+
+
+class Worker:
+    """Counts random examples. Its messages pass through `send`."""
+
+    def __init__(self, number: int, generation: int, send: Any, spec: MetricsSpec = SPEC) -> None:
+        self.sender = DeltaSender(send)
+        self.heartbeat = WorkerHeartbeat(
+            number, f"process-{generation}", "here", "same", "learning", generation
+        )
+        self._metrics, self._examples = ProgressiveMetrics(spec), 0
+        self._windows: dict[int, Observation] = {}
+
+    def train(self, random: np.random.Generator, n: int) -> None:
+        times_us = (self._examples + np.arange(n)) * 100_000
+        self._examples += n
+        self._metrics.update(
+            random.random(n, np.float32),
+            random.integers(0, 2, n).astype(np.float32),
+            times_us,
+            {"g": random.integers(0, 9, n)},
+            records=np.arange(n) // 4,
+            shown=random.integers(0, 500, n).astype(np.uint64),
+        )
+        seen = Observation.empty(COLUMNS)
+        seen.values[:] = random.poisson(1, seen.values.shape)
+        self._windows = dict([*self._windows.items()][-3:]) | {self._examples // 200: seen}
+        positions = {f"p{self.heartbeat.worker}": self._examples}
+        self.heartbeat = replace(
+            self.heartbeat,
+            state=WorkerState(self._metrics.to_dict(), positions=positions),
+            counted=positions,
+            observed=Observed(int(times_us[-1]), min(self._windows), self._windows),
+        )
+
+
+class Coordinator:
+    """Receives deltas. sizes: of the requests and responses."""
+
+    def __init__(self) -> None:
+        self.members = Members(ManualClock())
+        self.receiver = DeltaReceiver(self._respond)
+        leaders = tuple(Leader(shard, f"host-{shard}:1", 1) for shard in range(64))
+        self.desired = DesiredWorkerState(RoutingTable((1, 1), leaders))
+        self.sizes: list[tuple[int, int]] = []
+
+    def _respond(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
+        self.members.note(heartbeat)
+        return self.desired
+
+    def receive(self, request: HeartbeatDelta) -> DesiredDelta:
+        response = self.receiver.receive(over_the_wire(request))
+        self.sizes.append((len(pickle.dumps(request)), len(pickle.dumps(response))))
+        return over_the_wire(response)
+
+
+def plain(heartbeat: WorkerHeartbeat) -> object:
+    observed = heartbeat.observed
+    windows = [(number, seen.values.tobytes()) for number, seen in observed.windows.items()]
+    return replace(heartbeat, observed=replace(observed, windows=windows))
+
+
+@pytest.mark.parametrize("run", range(4))
+def test_merged_metrics_are_those_of_whole_heartbeats_whatever_happens(run: int) -> None:
+    seed = seed_of(run)
+    print("seed", seed)
+    random = np.random.default_rng(seed)
+    # The reference gets the same heartbeats whole.
+    coordinator, reference = Coordinator(), Members(ManualClock())
+    delayed: list[tuple[HeartbeatDelta, WorkerHeartbeat]] = []
+    is_reliable = False
+
+    def deliver(request: HeartbeatDelta, whole: WorkerHeartbeat) -> DesiredDelta:
+        response = coordinator.receive(request)
+        if response.is_accepted:
+            reference.note(whole)
+            assert plain(coordinator.members.worker(whole.worker)) == plain(whole)
+        return response
+
+    def send(request: HeartbeatDelta) -> DesiredDelta:
+        message = request, workers[request.worker].heartbeat
+        fate = "delivered" if is_reliable else random.choice(["lost", "unanswered", "repeated"])
+        if fate in ("lost", "repeated"):
+            delayed.append(message)
+        response = None if fate == "lost" else deliver(*message)
+        if response is None or fate == "unanswered":
+            raise JobBusyError("no response")
+        return response
+
+    workers = [Worker(number, number + 1, send) for number in range(3)]
+    for step in range(120):
+        number, event = int(random.integers(3)), random.random()
+        if event < 0.04:
+            coordinator, reference = Coordinator(), Members(ManualClock())
+        elif event < 0.08:
+            workers[number] = Worker(number, step + 10, send)
+        elif event < 0.2:
+            table = RoutingTable((1, step), (None,) * int(random.integers(1, 4)))
+            coordinator.desired = DesiredWorkerState(table, barrier=step)
+        elif event < 0.4 and delayed:
+            deliver(*delayed.pop(random.integers(len(delayed))))
+        worker, is_reliable = workers[number], random.random() < 0.5
+        if worker.heartbeat.state is None or random.random() < 0.7:
+            worker.train(random, int(random.integers(1, 150)))
+        if not is_reliable:
+            with suppress(JobBusyError):
+                assert worker.sender.worker_heartbeat(worker.heartbeat) == coordinator.desired
+            continue
+        # One heartbeat that gets through repairs everything.
+        assert worker.sender.worker_heartbeat(worker.heartbeat) == coordinator.desired
+        assert plain(coordinator.members.worker(number)) == plain(worker.heartbeat)
+        assert coordinator.members.merged().encode() == reference.merged().encode()
+        assert coordinator.members.counted == reference.counted
+
+
+def test_only_changes_are_sent_also_after_a_lost_response() -> None:
+    coordinator, random = Coordinator(), np.random.default_rng(1)
+    worker = Worker(0, 1, coordinator.receive, replace(SPEC, keep_windows=1_000))
+    worker.train(random, 50_000)
+    worker.sender.worker_heartbeat(worker.heartbeat)
+    state = coordinator.members.merged()
+    worker.sender.worker_heartbeat(replace(worker.heartbeat, examples_per_s=5.0))
+    assert coordinator.members.merged() is state
+    worker.train(random, 20)
+    # The copy gets this response, so the sender never sees it.
+    copy = DeltaSender(coordinator.receive)
+    vars(copy).update(vars(worker.sender), _sent=100)
+    copy.worker_heartbeat(worker.heartbeat)
+    worker.sender.worker_heartbeat(worker.heartbeat)
+    whole, idle, _, trained = coordinator.sizes
+    assert idle[0] < 200 < 50_000 < whole[0]
+    assert trained[0] < whole[0] / 4
+    assert trained[1] < 100 < 1_000 < whole[1]

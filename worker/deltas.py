@@ -1,0 +1,112 @@
+"""The difference between two nested values, from which whoever has the first can rebuild the second."""
+
+from __future__ import annotations
+
+import dataclasses
+from functools import cache
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+# A delta is a plain tuple, which pickles fast. Its first item is one of these.
+Delta = tuple[Any, ...]
+_VALUE, _FIELDS, _KEYS, _ITEMS, _BYTES, _ARRAY = range(6)
+
+# Shorter bytes are sent as they are.
+_LEAST_BYTES = 256
+_CODEC = pa.Codec("zstd", 1)
+_COMPARED = (str, bytes, int, float, bool, tuple)
+_ABSENT = object()
+
+
+def delta_of(old: Any, new: Any) -> Delta | None:
+    """Return the delta that turns `old` into `new`, or None if they are equal. Neither may be mutated afterwards.
+
+    Dataclasses, dicts and lists are compared part by part, and bytes and arrays byte by byte. Any other value is sent whole.
+    """
+    kind = type(new)
+    if isinstance(new, BaseException) or kind is not type(old):  # A receiver adds notes to errors.
+        return _VALUE, new
+    if old is new or (kind in _COMPARED and old == new):
+        return None
+    if kind is dict:
+        return _dict_delta(old, new)
+    if kind is list and len(old) == len(new):
+        return _parts_delta(_ITEMS, dict(enumerate(old)), dict(enumerate(new)))
+    if kind is bytes and len(new) >= _LEAST_BYTES:
+        return _BYTES, len(new), _compressed(old, new)
+    if kind is np.ndarray and (old.shape, old.dtype) == (new.shape, new.dtype):
+        before, after = old.tobytes(), new.tobytes()
+        return None if before == after else (_ARRAY, len(after), _compressed(before, after))
+    if dataclasses.is_dataclass(new):
+        return _parts_delta(_FIELDS, _fields(old), _fields(new))
+    return _VALUE, new
+
+
+def with_delta(old: Any, delta: Delta | None) -> Any:
+    """Return the new value. `old` is not changed, and shares its unchanged parts with the result."""
+    if delta is None:
+        return old
+    kind = delta[0]
+    if kind == _VALUE:
+        return delta[1]
+    if kind == _BYTES:
+        return _restored(old, *delta[1:])
+    if kind == _ARRAY:
+        return np.frombuffer(_restored(old.tobytes(), *delta[1:]), old.dtype).reshape(old.shape)
+    _, values, deltas, keys = delta
+    before = _fields(old) if kind == _FIELDS else old if kind == _KEYS else dict(enumerate(old))
+    parts = {**before, **values}
+    for key, part in deltas.items():
+        parts[key] = with_delta(before[key], part)
+    if kind == _FIELDS:
+        return type(old)(**parts)
+    if kind == _ITEMS:
+        return list(parts.values())
+    return parts if keys is None else {key: parts[key] for key in keys}
+
+
+def _dict_delta(old: dict[Any, Any], new: dict[Any, Any]) -> Delta | None:
+    # The order of keys is kept, because the bytes of a checkpoint depend on it.
+    keys = list(new)
+    return _parts_delta(_KEYS, old, new, None if keys[: len(old)] == list(old) else keys)
+
+
+def _parts_delta(
+    kind: int, old: dict[Any, Any], new: dict[Any, Any], keys: list[Any] | None = None
+) -> Delta | None:
+    values, deltas = {}, {}
+    for key, part in new.items():
+        delta = delta_of(old.get(key, _ABSENT), part)
+        if delta is not None and delta[0] == _VALUE:
+            values[key] = part
+        elif delta is not None:
+            deltas[key] = delta
+    return (kind, values, deltas, keys) if values or deltas or keys is not None else None
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    return {name: getattr(value, name) for name in _field_names(value.__class__)}
+
+
+@cache
+def _field_names(kind: Any) -> tuple[str, ...]:
+    return tuple(field.name for field in dataclasses.fields(kind))
+
+
+def _compressed(old: bytes, new: bytes) -> bytes:
+    compressed: Any = _CODEC.compress(_xor(old, new), asbytes=True)
+    return bytes(compressed)
+
+
+def _restored(old: bytes, length: int, compressed: bytes) -> bytes:
+    return _xor(old, _CODEC.decompress(compressed, length))
+
+
+def _xor(old: bytes, new: Any) -> bytes:
+    """Return `new` with each byte XORed with that of `old`, as far as `old` reaches. Unchanged bytes become 0."""
+    result = np.frombuffer(new, np.uint8).copy()
+    shared = min(len(old), len(result))
+    result[:shared] ^= np.frombuffer(old, np.uint8, shared)
+    return result.tobytes()

@@ -1,0 +1,88 @@
+"""Heartbeats between processes: each message carries only what has changed since the last completed exchange.
+
+Both ends still see whole states. A delta names its base, the exchange that it builds on. If the coordinator does not have
+that base, because it was restarted or a message came very late, the worker sends the whole heartbeat at once.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.ps.errors import JobBusyError
+from trilith.worker.deltas import Delta, delta_of, with_delta
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
+
+# The worker's process, and a number that rises with each of its heartbeats.
+_ExchangeId = tuple[str, int]
+
+
+class HeartbeatDelta(NamedTuple):
+    """A request. base: None if delta holds the whole heartbeat."""
+
+    worker: int
+    exchange: _ExchangeId
+    base: _ExchangeId | None
+    delta: Delta | None
+
+
+class DesiredDelta(NamedTuple):
+    """A response, relative to the response of the request's base. is_accepted: False if that base is unknown."""
+
+    is_accepted: bool
+    delta: Delta | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Exchange:
+    id: _ExchangeId | None = None
+    heartbeat: WorkerHeartbeat | None = None
+    desired: DesiredWorkerState | None = None
+
+
+_NO_BASE = _Exchange()
+
+
+class DeltaSender:
+    """The worker's end, a Coordination for one thread. send: calls DeltaReceiver.receive, or raises JobBusyError."""
+
+    def __init__(self, send: Callable[[HeartbeatDelta], DesiredDelta]) -> None:
+        self._send = send
+        self._sent = 0
+        self._last = _NO_BASE
+
+    def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
+        self._sent += 1
+        exchange = heartbeat.process, self._sent
+        for base in (self._last, _NO_BASE):
+            delta = delta_of(base.heartbeat, heartbeat)
+            response = self._send(HeartbeatDelta(heartbeat.worker, exchange, base.id, delta))
+            if response.is_accepted:
+                desired: DesiredWorkerState = with_delta(base.desired, response.delta)
+                self._last = _Exchange(exchange, heartbeat, desired)
+                return desired
+        raise JobBusyError("the coordinator rejected a whole heartbeat")
+
+
+class DeltaReceiver:
+    """The coordinator's end, for all workers. Thread-safe. respond: handles a whole heartbeat."""
+
+    def __init__(self, respond: Callable[[WorkerHeartbeat], DesiredWorkerState]) -> None:
+        self._respond = respond
+        # By worker: the latest exchange, and its base, on which the worker builds again if the response is lost.
+        self._known: dict[int, tuple[_Exchange, ...]] = {}
+
+    def receive(self, request: HeartbeatDelta) -> DesiredDelta:
+        """Rebuild a heartbeat and respond to it. Raises what `respond` raises."""
+        known = (_NO_BASE, *self._known.get(request.worker, ()))
+        base = next((one for one in known if one.id == request.base), None)
+        if base is None:
+            return DesiredDelta(is_accepted=False)
+        heartbeat = with_delta(base.heartbeat, request.delta)
+        desired = self._respond(heartbeat)
+        self._known[request.worker] = _Exchange(request.exchange, heartbeat, desired), base
+        return DesiredDelta(is_accepted=True, delta=delta_of(base.desired, desired))
