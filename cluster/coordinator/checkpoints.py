@@ -7,6 +7,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from trilith.cluster.coordinator.pace import beat_s, is_slowed
 from trilith.cluster.coordinator.stream_state import state_in
 from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.ps.errors import (
@@ -340,19 +341,27 @@ class Checkpoints:
         job = self._job
         live, owned = job.ownership.live(), job.ownership.owned()
         stood = {chain.shard: chain.positions for chain in self._store.chains}
-        awaited: dict[str, int] = {}
+        moved: dict[str, int] = {}
         for shard, head in heads.items():
-            for partition, at in head.positions.items():
-                # What has not moved, nobody may ever say anything of.
-                has_moved = at > stood[shard].get(partition, 0)
-                # Whoever owns a partition reads it in every pass, under other names.
-                owner = owned.get(partition, owned.get(name_in_source(partition)))
-                if has_moved and owner in live:
-                    awaited[partition] = max(at, awaited.get(partition, at))
-        if not job.members.wait_counted(awaited, 0.0):
+            before = stood[shard]
+            # What has not moved, nobody may ever say anything of.
+            moved |= {
+                partition: at
+                for partition, at in head.positions.items()
+                if at > moved.get(partition, 0) and at > before.get(partition, 0)
+            }
+        awaited = {
+            partition: at
+            for partition, at in moved.items()
+            # Whoever owns a partition reads it in every pass, under other names.
+            if owned.get(partition, owned.get(name_in_source(partition))) in live
+        }
+        # In a large job, a request would cost an extra heartbeat from every worker. The regular ones come as soon.
+        between_s = beat_s(job.fleet.workers) if is_slowed(job.fleet.workers) else 0.0
+        if not job.members.wait_counted(awaited, 2 * between_s):
             self._state_request += 1
             job.fleet.nudge()
-            job.members.wait_counted(awaited, _COUNTED_S)
+            job.members.wait_counted(awaited, _COUNTED_S + between_s)
 
 
 def _summed(parts: list[Mapping[str, int]]) -> dict[str, int]:

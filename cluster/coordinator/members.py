@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from operator import is_not
 from typing import TYPE_CHECKING
 
+from trilith.cluster.coordinator.pace import metrics_age_s
 from trilith.ps.attention import Attention
 from trilith.worker.merging import merge_states
 
@@ -20,19 +21,33 @@ if TYPE_CHECKING:
     from trilith.worker.state import WorkerState
 
 
+@dataclass(frozen=True, slots=True)
+class _Merged:
+    """The sum of some states, which were the latest ones at at_s."""
+
+    states: list[WorkerState]
+    state: WorkerState | None
+    at_s: float
+
+
 @dataclass(slots=True)
 class _Counting:
     """What goes into the state of the whole job.
 
     carried: of the checkpoint, and of assignments that have ended. last: what each worker has last
     said of its assignment. since: assignments below this generation have no part in it: what they did
-    has been taken back, or is in `carried` already.
+    has been taken back, or is in `carried` already. merged: the latest result of Members.merged().
     """
 
     carried: WorkerState | None = None
     since: int = 0
     counted: Positions = field(default_factory=dict)
     last: dict[int, WorkerHeartbeat] = field(default_factory=dict)
+    merged: _Merged | None = None
+
+    def states(self) -> list[WorkerState]:
+        reported = [self.carried, *(report.state for report in self.last.values())]
+        return [state for state in reported if state is not None]
 
 
 # Who has said nothing for longer is gone, or will be told what it missed once it is back.
@@ -52,8 +67,8 @@ class Members:
         self._workers: dict[int, tuple[WorkerHeartbeat, float]] = {}
         self._replicas: dict[int, tuple[ReplicaHeartbeat, float]] = {}
         self._counting = _Counting()
-        # What merged() has last added up, and what came of it.
-        self._added: tuple[list[WorkerState], WorkerState | None] = ([], None)
+        # Taken before _changed. Heartbeats do not wait for a merge.
+        self._merging = threading.Lock()
 
     def reset(self, carried: WorkerState | None, since: int) -> None:
         """From now on: this state, and what is done under assignments of a generation from `since` on."""
@@ -78,11 +93,11 @@ class Members:
         heard = self._workers.get(number)
         return None if heard is None else heard[0]
 
-    def silent_s(self, number: int) -> float:
-        """How long ago that was."""
+    def heard_within(self, seconds: float) -> dict[int, WorkerHeartbeat]:
+        """Return the latest heartbeat of each worker that has sent one in so many seconds."""
         with self._changed:
-            heard = self._workers.get(number)
-            return 0.0 if heard is None else self._attention.look() - heard[1]
+            since_s = self._attention.look() - seconds
+            return {n: report for n, (report, at_s) in self._workers.items() if at_s >= since_s}
 
     def workers(self) -> dict[int, WorkerHeartbeat]:
         """The latest of each, by number."""
@@ -113,15 +128,35 @@ class Members:
 
     def merged(self) -> WorkerState | None:
         """The state of the whole job, as far as it was reported; None: nothing is known of it."""
+        with self._merging:
+            with self._changed:
+                counting, now_s = self._counting, self._attention.look()
+                states, known = counting.states(), counting.merged
+            is_known = (
+                known is not None
+                and len(states) == len(known.states)
+                and not any(map(is_not, states, known.states))
+            )
+            state = known.state if known is not None and is_known else merge_states(states)
+            counting.merged = _Merged(states, state, now_s)
+        return state
+
+    def recently_merged(self) -> WorkerState | None:
+        """Return merged(), or a recent result of it while many workers train. For a status, never for a checkpoint."""
         with self._changed:
-            counting = self._counting
-            reported = [counting.carried, *(report.state for report in counting.last.values())]
-        states = [state for state in reported if state is not None]
-        added, merged = self._added
-        if len(states) != len(added) or any(map(is_not, states, added)):
-            merged = merge_states(states)
-            self._added = states, merged
-        return merged
+            known, reports = self._counting.merged, self._counting.last.values()
+            if (
+                known is not None
+                and self._attention.look() - known.at_s < metrics_age_s(len(reports))
+                and any(report.phase == "learning" for report in reports)
+            ):
+                return known.state
+        return self.merged()
+
+    def states(self) -> list[WorkerState]:
+        """Return the states that merged() would add up."""
+        with self._changed:
+            return self._counting.states()
 
     @property
     def counted(self) -> Positions:
@@ -166,8 +201,8 @@ class Members:
             states = [s for s in (counting.carried, before.state) if s is not None]
             counting.carried = merge_states(states)
         counting.last[report.worker] = report
-        for partition, at in report.counted.items():
-            counting.counted[partition] = max(at, counting.counted.get(partition, at))
+        counted = counting.counted
+        counted |= {name: at for name, at in report.counted.items() if at > counted.get(name, -1)}
 
 
 def _assignment(report: WorkerHeartbeat) -> tuple[str, int | None]:

@@ -182,14 +182,11 @@ class Ownership:
 
     def live(self) -> dict[int, str]:
         """The workers that are up, have reported of late, and run the job's code: their processes."""
-        found = {}
-        for worker in range(self._fleet.workers):
-            process, report = self._fleet.worker_process(worker), self._members.worker(worker)
-            if process is None or report is None or report.process != process:
-                continue
-            if self._members.silent_s(worker) <= SILENT_S and self._is_fit(worker):
-                found[worker] = process
-        return found
+        return {
+            worker: report.process
+            for worker, report in sorted(self._members.heard_within(SILENT_S).items())
+            if report.process == self._fleet.worker_process(worker) and self._is_fit(worker)
+        }
 
     def review(self) -> list[int]:
         """Deal anew where it is needed; the workers that have been given something else.

@@ -33,7 +33,7 @@ def job_status(
     """doing: the operation under way, as state; None: whatever the workers are at."""
     job = coordinator.job
     shards = shard_statuses(coordinator)
-    stream = job.members.merged()
+    stream = job.members.merged() if job.stopped.is_set() else job.members.recently_merged()
     metrics = metrics_of(stream, job.plan.train.metrics)
     live = job.ownership.live()
     reports = [report for worker, report in job.members.workers().items() if worker in live]

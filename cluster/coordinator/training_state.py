@@ -89,5 +89,5 @@ class TrainingState:
 
     def _counts(self) -> tuple[int, int]:
         """Examples learned from, and records that were of no use."""
-        state = self._job.members.merged()
-        return (0, 0) if state is None else (state.examples, state.quarantine.records)
+        states = self._job.members.states()
+        return sum(one.examples for one in states), sum(one.quarantine.records for one in states)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.cluster.coordinator.pace import beat_s
 from trilith.cluster.stream import open_stream as stream_of_plan
 from trilith.ps.fingerprint import code_fingerprint
 from trilith.serving.impressions import ImpressionSink
@@ -68,6 +69,7 @@ def make_worker(
             prefetch_batches=train.prefetch_batches * batches_at_once(train.batch_size),
             staleness=staleness,
             passes=train.passes,
+            beat_s=beat_s(workers),
             max_unusable=train.max_unusable,
             # Where nobody is served, there is nobody to guard.
             guard=plan.guard if plan.serve.replicas else None,

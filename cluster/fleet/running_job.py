@@ -11,6 +11,7 @@ import xxhash
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
+from trilith.cluster.coordinator.pace import poll_s
 from trilith.cluster.coordinator.status import (
     replica_heartbeats,
     shard_statuses,
@@ -68,6 +69,7 @@ class RunningJob:
         self._admin: AdminServer | None = None
         self._page: StatusPage | None = None
         self._tables: dict[int, list[TableStatus]] = {}
+        self._tables_due_s = float("-inf")
         state = coordinator.job.members.merged()
         self._examples_before = 0 if state is None else state.examples
         self._began_s = coordinator.job.clock.monotonic_s()
@@ -117,6 +119,10 @@ class RunningJob:
         job = self.coordinator.job
         leaders = job.leaders.all()
         if not job.stopped.is_set():
+            now_s = job.clock.monotonic_s()
+            if now_s < self._tables_due_s:
+                return
+            self._tables_due_s = now_s + poll_s(job.shards)
             said = job.fanout.each(
                 "tables", leaders, lambda _, led: led.seat.port.tables(), _TABLES_S
             )
@@ -136,7 +142,7 @@ class RunningJob:
 
     def _snapshot(self, status: JobStatus) -> JobSnapshot:
         job, plan, page = self.coordinator.job, self.coordinator.plan, self._page
-        stream = job.members.merged()
+        stream = job.members.recently_merged()
         live = job.ownership.live()
         absent, joining = useless(job), self._joining()
         # How much luck there is in a window is asked only where it would be called wrong: it takes milliseconds.
@@ -193,7 +199,7 @@ class RunningJob:
         live = job.ownership.live()
         workers = [one for number, one in job.members.workers().items() if number in live]
         found = () if ended or stopped else stalls(state, workers, self._joining())
-        stream = job.members.merged()
+        stream = job.members.merged() if ended or stopped else job.members.recently_merged()
         metrics = metrics_of(stream, job.plan.train.metrics)
         summary, ranking = summary_of(metrics), metrics.ranking()
         store = job.store.status()

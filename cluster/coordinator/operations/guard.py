@@ -26,6 +26,7 @@ from trilith.cluster.coordinator.job import Hold
 from trilith.cluster.coordinator.operations.rollback import roll_back
 from trilith.cluster.coordinator.operations.snapshot import STANDSTILL_S, commit_present, pin
 from trilith.cluster.coordinator.operations.webhook import Webhook
+from trilith.cluster.coordinator.pace import beat_s
 from trilith.cluster.coordinator.reports import GuardStatus
 from trilith.ps.errors import FileMissingError, NoCheckpointError, PsError
 from trilith.ps.store.names import GUARD, LAST_GOOD
@@ -136,12 +137,13 @@ class PublishingGuard:
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
         passed_s, self._looked_s = now_s - self._looked_s, now_s
+        heard = job.members.heard_within(_SILENT_S + beat_s(job.fleet.workers))
         for worker, heartbeat in job.members.workers().items():
             if heartbeat.observed is None:
                 continue
             source = heartbeat.process, heartbeat.generation
             self._windows.note(source, heartbeat.observed)
-            if heartbeat.phase == "learning" and job.members.silent_s(worker) < _SILENT_S:
+            if heartbeat.phase == "learning" and worker in heard:
                 live[source] = heartbeat
                 self._windows.wait(source, passed_s)
         return live

@@ -1,0 +1,69 @@
+"""A large job slows its heartbeats down and still counts every example; a small one keeps its pace."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.cluster.coordinator import pace
+from trilith.cluster.coordinator.members import Members
+from trilith.cluster.coordinator.ownership import SILENT_S
+from trilith.ps.clock import ManualClock
+from trilith.worker.heartbeat import WorkerHeartbeat
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+from trilith.worker.state import WorkerState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import pytest
+
+    from tests.cluster.coordinator.world import World
+
+
+def test_heartbeats_slow_down_beyond_32_workers_and_never_look_like_silence() -> None:
+    assert pace.beat_s(32) == 0.25
+    assert pace.beat_s(256) == 2.0
+    assert pace.beat_s(1_024) < SILENT_S / 2
+
+
+def test_a_job_with_slow_heartbeats_saves_what_it_counted(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pace, "_HEARTBEATS_PER_S", 1)  # 2 workers then report as 256 do.
+    world = make_world(workers=2, lengths={"p": 1_000, "q": 1_000})
+    world.start()
+    world.train_past(100)
+    calls: list[str] = []
+    world.cluster.network.observers.append(lambda name, _, done: done and calls.append(name))
+    world.scheduler.sleep(10.0)
+    assert 8 <= calls.count("worker_heartbeat") <= 12
+    newest = world.newest()
+    counted = WorkerState.decode(newest.worker).positions
+    assert all(counted[name] >= at > 100 for name, at in newest.positions.items())
+    world.finish_and_check()
+
+
+def test_a_status_may_lag_only_while_many_workers_train() -> None:
+    clock = ManualClock()
+    members = Members(clock)
+    metrics = ProgressiveMetrics(MetricsSpec(total_bins=8, frozen_s=None)).to_dict()
+
+    def report(examples: int, phase: str = "learning") -> None:
+        for number in range(40):
+            heartbeat = WorkerHeartbeat(number, "process", "here", "same", phase, 1)
+            members.note(replace(heartbeat, state=WorkerState(metrics, examples=examples)))
+
+    report(1)
+    assert members.recently_merged().examples == 40
+    report(2)
+    assert members.recently_merged().examples == 40
+    assert members.merged().examples == 80
+    report(3)
+    clock.advance_s(pace.metrics_age_s(40))
+    assert members.recently_merged().examples == 120
+    report(4, "held")
+    assert members.recently_merged().examples == 160
+    members.reset(None, 1)
+    report(5)
+    assert members.recently_merged().examples == 200
