@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import threading
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from trilith.ps.handle import ShardHandle
-    from trilith.ps.routing_table import Leader
+    from trilith.ps.routing_table import Leader, RoutingTable
 
     # How to reach a leader, of so many shards.
     Connect = Callable[[Leader, int], ShardHandle]
 
 
 class Connections:
-    """Handles by leader; one thread's own."""
+    """Handles by leader; for one thread, but for abandon_replaced()."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
         self._open: dict[tuple[Leader, int], ShardHandle] = {}
+        self._changing = threading.Lock()
+        self._is_connecting = False
 
     def to(self, leaders: Sequence[Leader]) -> list[ShardHandle]:
         """A handle for each, by shard number; those to whoever leads no more are closed first."""
@@ -30,6 +34,32 @@ class Connections:
             if each not in self._open:
                 self._open[each] = self._connect(*each)
         return [self._open[each] for each in wanted]
+
+    @contextmanager
+    def connecting(self, leaders: Sequence[Leader]) -> Iterator[list[ShardHandle]]:
+        """Yield the handles for the first calls, which may wait seconds for a connection to a host that is gone."""
+        handles = self.to(leaders)
+        self._is_connecting = True
+        try:
+            yield handles
+        finally:
+            with self._changing:
+                self._is_connecting = False
+
+    def abandon_replaced(self, routing_table: RoutingTable) -> None:
+        """Within connecting(), fail the calls to leaders that a newer routing table no longer has. Thread-safe."""
+        with self._changing:
+            for each in list(self._open) if self._is_connecting else ():
+                if each[0] not in routing_table.leaders:
+                    self._open.pop(each).close()
+
+    def unavailable(self) -> list[int]:
+        """Return the shards whose latest call got no response. Only remote handles know that."""
+        return [
+            leader.shard
+            for (leader, _), handle in self._open.items()
+            if getattr(handle, "is_unavailable", False)
+        ]
 
     def close(self) -> None:
         """End them all; calls under way fail."""

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.ps.clock import Clock
+    from trilith.ps.routing_table import RoutingTable
     from trilith.ps.stream import Positions
     from trilith.worker.guard.observation import Observed
     from trilith.worker.heartbeat import Assignment, Coordination, DesiredWorkerState, WorkerPhase
@@ -51,8 +52,9 @@ class HeartbeatThread:
         stages: Stages,
         beat_s: float,
         unread: Callable[[], str | None] = lambda: None,
+        on_routing: Callable[[RoutingTable], None] = lambda _: None,
     ) -> None:
-        """unread: why the source cannot be read for now; None: it can."""
+        """unread: why the source cannot be read for now; None: it can. on_routing: called by this thread after each response."""
         self._idle = WorkerHeartbeat(
             identity.worker, identity.process, identity.node, identity.fingerprint, "waiting"
         )
@@ -61,6 +63,7 @@ class HeartbeatThread:
         self._stages = stages
         self._beat_s = beat_s
         self._unread = unread
+        self._on_routing = on_routing
         self._changed = threading.Condition()
         # How the worker stands, as its learning thread said last.
         self._standing = self._idle
@@ -246,6 +249,8 @@ class HeartbeatThread:
                 if is_moved and self._standing.phase in ("finished", "held"):
                     self._standing = replace(self._standing, phase="waiting", barrier=None)
             self._changed.notify_all()
+        if not outdated:
+            self._on_routing(desired.routing_table)
         return True
 
 

@@ -24,6 +24,9 @@ RETRY_KEY: Final = "grpc-retry-pushback-ms"
 # timeout of keepalive.
 _KEEPALIVE_MS = 2_000
 _KEEPALIVE_TIMEOUT_MS = 3_000
+# A connection may take as long as a silent one takes to be noticed. That allows for two lost SYN packets, and for a TLS
+# handshake with a busy process. A process that has died refuses connections at once.
+CONNECT_MS: Final = _KEEPALIVE_MS + _KEEPALIVE_TIMEOUT_MS
 
 # Of one message: the rows of several million fids. Blocks come in pieces.
 MOST_BYTES: Final = 1 << 30
@@ -50,8 +53,9 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     *_BOTH_ENDS,
     # A process that was restarted is found within a second.
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
+    # In spite of its name: how long an attempt to connect may take.
+    ("grpc.min_reconnect_backoff_ms", CONNECT_MS),
     # What is sent again is for the caller to decide.
     ("grpc.enable_retries", 0),
     # No two handles share a connection, and no proxy of the environment leads into a cluster.

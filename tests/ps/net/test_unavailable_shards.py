@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import signal
+import socket
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, TypeVar
 
 import pytest
 
+from tests.ports import refusing
 from tests.processes import Forked
 from tests.ps.net import serving_process
 from tests.ps.net.served import (
@@ -26,6 +28,8 @@ from trilith.ps.clock import SystemClock
 from trilith.ps.errors import PsError, ShardFaultError, ShardUnavailableError, SpecError
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
+from trilith.ps.routing_table import Leader, RoutingTable
+from trilith.worker.connections import Connections
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -152,3 +156,45 @@ def test_a_port_that_is_taken_is_refused(server: ShardDataServer, held: Concurre
     port = int(server.address.rpartition(":")[2])
     with pytest.raises(SpecError, match="port"):
         ShardDataServer(held, token=TOKEN, port=port).start()
+
+
+def test_the_first_call_waits_for_a_process_that_is_slow_to_accept_it() -> None:
+    process = Forked(serving_process.main)
+    try:
+        address = process.stdout.readline().strip()
+        process.signal(signal.SIGSTOP)
+        handle = RemoteShard(address, 0, 1, token=TOKEN, clock=SystemClock(), deadline_s=DEADLINE_S)
+        with closing(handle):
+            pull = handle.begin_pull(EVERYTHING, dense=True)
+            threading.Event().wait(1.0)  # The handshake takes this long.
+            process.signal(signal.SIGCONT)
+            assert pull.result().rows.keys() == EVERYTHING.keys()
+    finally:
+        process.kill()
+
+
+def test_a_worker_stops_connecting_once_the_leader_is_replaced() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        leader = Leader(0, f"127.0.0.1:{silent.getsockname()[1]}", 1)
+        connections = Connections(
+            lambda to, shards: RemoteShard(to.address, 0, shards, token=TOKEN, clock=SystemClock())
+        )
+        with connections.connecting([leader]) as (handle,):
+            pull = handle.begin_pull(EVERYTHING, dense=True)
+            connections.abandon_replaced(RoutingTable((1, 1), (leader,)))
+            assert not pull.call.done()
+            connections.abandon_replaced(RoutingTable((1, 2), (None,)))
+            with pytest.raises(ShardUnavailableError, match="closed"):
+                pull.result()
+
+
+def test_a_worker_knows_every_shard_that_did_not_answer(server: ShardDataServer) -> None:
+    leaders = [Leader(0, server.address, 1), Leader(1, refusing(), 1), Leader(2, refusing(), 1)]
+    connections = Connections(
+        lambda to, _: RemoteShard(to.address, 0, 1, token=TOKEN, clock=SystemClock())
+    )
+    with closing(connections):
+        for handle in connections.to(leaders):
+            with suppress(ShardUnavailableError):
+                handle.positions()
+        assert connections.unavailable() == [1, 2]
