@@ -101,7 +101,13 @@ class WorkerLoop:
         )
         self._connections = Connections(connect)
         self._heartbeats = HeartbeatThread(
-            identity, coordination, clock, stages, settings.beat_s, unread
+            identity,
+            coordination,
+            clock,
+            stages,
+            settings.beat_s,
+            unread,
+            self._connections.abandon_replaced,
         )
         self._stream: AssignedStream | None = None
         # The leaders at which it was taken up, and whether it has been learned to its end there.
@@ -254,7 +260,8 @@ class WorkerLoop:
         self._has_ended, self._leaders = False, ()
         suspects: list[int] = []
         try:
-            client = stream.take_up(self._connections.to(leaders), suspects)
+            with self._connections.connecting(leaders) as shards:
+                client = stream.take_up(shards, suspects)
             self._leaders = tuple(leaders)
             self._heartbeats.keep(stream.state, stream.counted)
             self._heartbeats.stand(seen, "learning")
@@ -268,7 +275,7 @@ class WorkerLoop:
         except (ShardUnavailableError, NotLeadingError) as error:
             self._leaders = ()
             named = [leader.shard for leader in leaders if leader.address in error.where]
-            self._pause(stream, seen, sorted({*suspects, *named}))
+            self._pause(stream, seen, sorted({*suspects, *named, *self._connections.unavailable()}))
         except StaleGenerationError:
             # Others own the partitions by now, and this worker will be told what it owns.
             self._standstill = ("waiting", None)

@@ -151,6 +151,31 @@ def test_a_shard_that_does_not_answer_is_suspected_until_it_does() -> None:
     assert_counted_once(shards, SOURCE)
 
 
+def test_a_worker_that_waits_for_a_connection_turns_to_the_new_leader() -> None:
+    shards = shards_of(2)
+    command = Command(shards)
+    command.assign({0: "ab"})
+    waiting, closed, connect = threading.Event(), threading.Event(), shards.connect
+
+    def connect_in_vain(leader: Leader, count: int) -> Connection:
+        def fence(_: object) -> None:
+            waiting.set()
+            assert closed.wait(PATIENCE_S)
+            raise ShardUnavailableError(leader.address, "closed")
+
+        connection = connect(leader, count)
+        if leader.shard == 1 and not waiting.is_set():
+            connection.fence, connection.close = fence, closed.set
+        return connection
+
+    shards.connect = connect_in_vain
+    with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
+        assert waiting.wait(PATIENCE_S)
+        shards.replace(1)
+        command.wait_for_phase("finished", 0)
+    assert_counted_once(shards, SOURCE)
+
+
 def test_only_a_new_leader_is_connected_to() -> None:
     shards = shards_of(3)
     command = Command(shards)
