@@ -6,6 +6,7 @@ Nobody commands those who command. So whoever reports to a coordinator that hang
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ray.exceptions import GetTimeoutError
@@ -16,6 +17,7 @@ from trilith.cluster.fleet.ray.internals import begun_actors
 from trilith.cluster.fleet.ray.names import coordinator_name
 from trilith.cluster.fleet.ray.watch import Patience
 from trilith.ps.errors import JobBusyError, ShardUnavailableError
+from trilith.worker.heartbeat_deltas import DeltaSender
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -43,10 +45,10 @@ class ActorCoordination:
         # Which process has answered; None: this one has not yet. One that is starting is waited for.
         self._process: ActorProcess | None = None
         self._patience = Patience()
+        self._deltas = DeltaSender(partial(self._call, "worker_delta"))
 
     def worker_heartbeat(self, report: WorkerHeartbeat) -> DesiredWorkerState:
-        desired: DesiredWorkerState = self._call("worker_heartbeat", report)
-        return desired
+        return self._deltas.worker_heartbeat(report)
 
     def replica_heartbeat(self, report: ReplicaHeartbeat) -> DesiredReplicaState:
         desired: DesiredReplicaState = self._call("replica_heartbeat", report, self._run)

@@ -36,6 +36,7 @@ from trilith.ps.net.tracing import start_tracing
 from trilith.ps.redaction import printable_url
 from trilith.ps.store.description import describe
 from trilith.worker.errors import SourceError
+from trilith.worker.heartbeat_deltas import DeltaReceiver
 
 if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.events_place import EventsPlace
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.resume import ResumeSpec
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
+    from trilith.worker.heartbeat_deltas import DesiredDelta, HeartbeatDelta
 
 logger = logging.getLogger(__name__)
 
@@ -102,6 +104,7 @@ class CoordinatorActor:
         self._finishing = threading.Lock()
         self._result: JobResult | None = None
         self._followers = Followers(self._clock)
+        self._deltas = DeltaReceiver(self.worker_heartbeat)
         self._ended = threading.Event()
         threading.Thread(target=self._begin, name="begin", daemon=True).start()
 
@@ -133,6 +136,9 @@ class CoordinatorActor:
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
         return self._in_charge().coordinator.worker_heartbeat(heartbeat)
+
+    def worker_delta(self, request: HeartbeatDelta) -> DesiredDelta:
+        return self._deltas.receive(request)
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat, run: int) -> DesiredReplicaState:
         """Raises JobBusyError for a replica that is to go on as it is: of an earlier run, or of one that has handed over."""

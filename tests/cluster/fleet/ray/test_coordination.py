@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from ray.exceptions import GetTimeoutError
@@ -13,16 +13,15 @@ from trilith.cluster.fleet.ray.internals import ActorProcess
 from trilith.cluster.fleet.ray.names import coordinator_name
 from trilith.ps.clock import ManualClock
 from trilith.ps.errors import JobBusyError, ShardUnavailableError
-
-if TYPE_CHECKING:
-    from trilith.worker.heartbeat import WorkerHeartbeat
+from trilith.worker.heartbeat import WorkerHeartbeat
+from trilith.worker.heartbeat_deltas import DesiredDelta
 
 
 class Coordinator:
     """Answers to the methods in `answers`; waits says how long it was waited for the others."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.answers = {"worker_heartbeat", "pulse"}
+        self.answers = {"worker_delta", "pulse"}
         self.process = ActorProcess("here", 1)
         self.waits: list[tuple[str, float]] = []
         self.ended: list[str] = []
@@ -36,14 +35,13 @@ class Coordinator:
     def _call(self, where: str, handle: object, method: str, deadline_s: float, *_: object) -> Any:
         assert handle is self
         if method in self.answers:
-            return method
+            return DesiredDelta(is_accepted=True)
         self.waits.append((method, deadline_s))
         raise ShardUnavailableError(where, "no answer") from GetTimeoutError()
 
 
 def report(to: ActorCoordination) -> None:
-    heartbeat: WorkerHeartbeat = None  # type: ignore[assignment]  # nobody looks at it
-    to.worker_heartbeat(heartbeat)
+    to.worker_heartbeat(WorkerHeartbeat(0, "process", "here", "same", "waiting"))
 
 
 @pytest.fixture
@@ -56,7 +54,7 @@ def test_one_that_gives_no_sign_of_life_for_five_seconds_is_ended_the_next_after
 ) -> None:
     reports = ActorCoordination("job", ManualClock())
     for waited_s in (5.0, 10.0):
-        coordinator.answers = {"worker_heartbeat", "pulse"}
+        coordinator.answers = {"worker_delta", "pulse"}
         report(reports)
         coordinator.answers, coordinator.waits, coordinator.ended = set(), [], []
         with pytest.raises(JobBusyError, match="does not answer"):
@@ -72,7 +70,7 @@ def test_one_that_is_busy_starting_or_has_been_replaced_is_left_alone(
     coordinator.answers = set()
     with pytest.raises(JobBusyError):  # it has not answered yet
         report(reports)
-    coordinator.answers = {"worker_heartbeat"}
+    coordinator.answers = {"worker_delta"}
     report(reports)
     coordinator.answers = {"pulse"}
     with pytest.raises(JobBusyError):  # it is at a long operation
