@@ -19,7 +19,7 @@ from trilith.serving.part_exchange import PartExchange
 from trilith.serving.predictor import Predictor
 from trilith.serving.replication import LeaderReplication
 from trilith.serving.request_counts import RequestCounts
-from trilith.serving.served_blocks import replica_of
+from trilith.serving.served_blocks import replica_of, served_selection
 from trilith.serving.served_models import ModelsReport
 from trilith.serving.server import PredictServer
 from trilith.serving.starting import http_url, server_of, start_near, start_server
@@ -136,7 +136,9 @@ class ReplicaProcess:
             )
             for location in (store, checkpoints)
         )
-        self.replication = LeaderReplication(self.replica, specs, connect, stored, kept, self.nudge)
+        self.replication = LeaderReplication(
+            self.replica, specs, connect, stored, kept, self.nudge, served_selection(first, buckets)
+        )
         self.server: AnyServer | None = None
         # None: the server has one model, as several processes do.
         self._models: ModelSet | None = None

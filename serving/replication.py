@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.net.feed import Connect
     from trilith.ps.net.feed_store import StoredBlocks
+    from trilith.ps.net.selection import Selection
     from trilith.ps.routing_table import RoutingTable
     from trilith.ps.shard_spec import ShardSpec
     from trilith.serving.replica import Replica
@@ -49,8 +50,12 @@ class LeaderReplication:
         store: StoredBlocks | None,
         checkpoints: StoredBlocks | None = None,
         look_up: Callable[[], None] = lambda: None,
+        selection: Selection | None = None,
     ) -> None:
-        """look_up: asks for a newer routing table; called where a leader says that it is none any more."""
+        """look_up: asks for a newer routing table; called where a leader says that it is none any more.
+        selection: the part of each block that leaders send; None: all of it.
+        """
+        self._selection = selection
         self._look_up = look_up
         self._replica = replica
         self._specs = specs
@@ -159,7 +164,11 @@ class LeaderReplication:
 
     def _new_feed(self, routing_table: RoutingTable) -> LeaderFeed:
         feed = LeaderFeed(
-            routing_table, self._connect, store=self._store, paused=not self._publishing
+            routing_table,
+            self._connect,
+            store=self._store,
+            selection=self._selection,
+            paused=not self._publishing,
         )
         feed.when_moved(self._look_up)
         return feed

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 from trilith.model.tiers import TieredModel
 from trilith.ps.features import EVENTS
-from trilith.ps.store.rows import in_buckets
+from trilith.ps.net.selection import Selection
+from trilith.ps.store.rows import ALL_BUCKETS, in_buckets
 from trilith.serving.evidence import with_evidence
 from trilith.serving.replica import Replica
 from trilith.serving.row_store import stores_of
@@ -53,13 +54,24 @@ def replica_of(
     )
 
 
+def served_selection(specs: Sequence[ShardSpec], buckets: BucketRange | None = None) -> Selection:
+    """Return the part of a block that served_blocks() reads, which is all that a replica requests from a shard."""
+    columns = {
+        one.name: (one.optimizer.evidence_column(one.state_width),) if one.serves_evidence else ()
+        for spec in specs
+        for one in spec.tables
+        if one.name != EVENTS
+    }
+    return Selection(tuple(sorted(columns.items())), buckets or ALL_BUCKETS)
+
+
 def served_blocks(
     specs: Sequence[ShardSpec],
     *,
     make_model: Callable[[], Model] | None = None,
     buckets: BucketRange | None = None,
 ) -> Callable[[Block], Block]:
-    """Makes of each block what a replica is given. See replica_of()."""
+    """Makes of each block, whole or selected, what a replica is given. See replica_of()."""
     model = None if make_model is None else make_model()
     tiers = model if isinstance(model, TieredModel) else None
     uncertain = {one.name: one for spec in specs for one in spec.tables if one.serves_evidence}

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.ps.net.feed_source import BlockSource
     from trilith.ps.net.feed_store import StoredBlocks
+    from trilith.ps.net.selection import Selection
     from trilith.ps.routing_table import Leader, RoutingTable
 
     # The leader of one of so many shards, reached.
@@ -55,7 +56,8 @@ class LeaderFeed:
     One thread a shard waits for its next block. After a pause all that was missed of a shard comes as
     one block, and from its leader: so a state that an operator paused to keep from users, and rolled
     back since, is never served. directory: the first; its number of shards stays. connect: reaches a
-    leader. store: what helps where leaders do not; None: nothing.
+    leader. store: what helps where leaders do not; None: nothing. selection: the part of each block that leaders
+    send; None: all of it.
     """
 
     def __init__(
@@ -64,11 +66,13 @@ class LeaderFeed:
         connect: Connect,
         *,
         store: StoredBlocks | None = None,
+        selection: Selection | None = None,
         paused: bool = False,
         wait_s: float = WAIT_S,
     ) -> None:
         self._connect = connect
         self._store = store
+        self._selection = selection
         self._wait_s = wait_s
         self._changing = threading.RLock()
         self._counts = SourceCounts()
@@ -174,7 +178,7 @@ class LeaderFeed:
             return all(
                 followed.source.leader is not None
                 and followed.after is not None
-                and not followed.source.leader.read(followed.after, 0.0)
+                and not followed.source.leader.read(followed.after, 0.0, self._selection)
                 for followed in self._shards
             )
         except PsError:
@@ -202,8 +206,8 @@ class LeaderFeed:
     def _follow(self, shard: int, leader: Leader | None, before: _Followed | None) -> _Followed:
         shards = self._routing_table.shards
         reached = None if leader is None else self._connect(leader, shards)
-        source = FallbackSource(shard, shards, reached, self._store, self._counts)
-        watch = Watch(shard, source, self._tell, wait_s=self._wait_s, on_moved=self._look_up)
+        source = FallbackSource(shard, shards, reached, self._store, self._counts, self._selection)
+        watch = Watch(shard, source.read, self._tell, wait_s=self._wait_s, on_moved=self._look_up)
         followed = _Followed(leader, source, watch)
         if before is not None:
             followed.after, followed.missed = before.after, before.missed
@@ -223,7 +227,9 @@ class LeaderFeed:
             return []
         merged: list[Block] = []
         try:
-            while blocks := leader.read(merged[-1].cursor if merged else after, 0.0):
+            while blocks := leader.read(
+                merged[-1].cursor if merged else after, 0.0, self._selection
+            ):
                 merged = [merge_blocks([*merged, *blocks])]
         except (ShardUnavailableError, NotLeadingError):
             return []  # it stays missed, and the follower looks again

@@ -11,21 +11,23 @@ from trilith.ps.errors import BlockGapError, ForeignBlockError, PsError, ShardUn
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.net.feed_store import StoredBlocks
+    from trilith.ps.net.selection import Selection
 
 
 class BlockSource(Protocol):
     """One shard as its readers see it: ps.net.remote.RemoteShard, say. Safe from several threads."""
 
-    def read(self, after: Cursor, wait_s: float) -> list[Block]:
+    def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         """Blocks after a cursor, in order; waits for the first so long. None where none came.
 
+        selection: the part of each block to return; None: all of it.
         Raises BlockGapError, ForeignBlockError: start again from base(); ShardUnavailableError,
         NotLeadingError.
         """
         ...
 
-    def base(self) -> Block:
-        """The whole shard at its newest epoch. Raises ShardUnavailableError, NotLeadingError."""
+    def base(self, selection: Selection | None = None) -> Block:
+        """The whole shard at its newest epoch, or the selected part. Raises ShardUnavailableError, NotLeadingError."""
         ...
 
     def close(self) -> None:
@@ -44,11 +46,13 @@ class SourceCounts:
 
 
 class FallbackSource:
-    """A BlockSource over a leader (None: there is none now) and a store (None: there is none).
+    """The blocks of one shard from a leader (None: there is none now) and a store (None: there is none).
 
     Blocks come from the leader; from the store where the leader does not answer, or no longer has
     what follows. Bases come from the store, which spares the leader; from the leader where the store
     has none that helps. It closes the leader's source when it is closed.
+
+    selection: what is requested of the leader; None: everything. Blocks from the store are whole.
     """
 
     def __init__(
@@ -58,12 +62,14 @@ class FallbackSource:
         leader: BlockSource | None,
         store: StoredBlocks | None,
         counts: SourceCounts | None = None,
+        selection: Selection | None = None,
     ) -> None:
         self.counts = SourceCounts() if counts is None else counts
         self.leader = leader
         self._shard = shard
         self._shards = shards
         self._store = store
+        self._selection = selection
         self._lost: Cursor | None = None
         self._closed = threading.Event()
 
@@ -72,7 +78,7 @@ class FallbackSource:
         error: PsError | None = None
         if self.leader is not None:
             try:
-                blocks = self.leader.read(after, wait_s)
+                blocks = self.leader.read(after, wait_s, self._selection)
             except PsError as failure:
                 error = failure
             else:
@@ -111,7 +117,7 @@ class FallbackSource:
             raise ShardUnavailableError(
                 f"the leader of shard {self._shard}", "none is known, and the store does not help"
             )
-        block = self.leader.base()
+        block = self.leader.base(self._selection)
         self.counts.bases_from_leader += 1
         return block
 

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.net.feed_source import BlockSource
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +29,7 @@ _BREATH_S = 0.01
 class Watch:
     """Fetches what follows a cursor, one answer ahead of whoever takes it.
 
-    on_news: called in the watching thread when there are blocks to be taken, or an error that changes
+    read: reads the source, as BlockSource.read does. on_news: called in the watching thread when there are blocks to be taken, or an error that changes
     what the reader should do. on_moved: where the source says that it does not lead the shard any more; whoever
     made this is to look up who does.
     """
@@ -38,14 +37,14 @@ class Watch:
     def __init__(
         self,
         shard: int,
-        source: BlockSource,
+        read: Callable[[Cursor, float], list[Block]],
         on_news: Callable[[], None],
         *,
         wait_s: float = WAIT_S,
         on_moved: Callable[[], None] = lambda: None,
     ) -> None:
         self._on_moved = on_moved
-        self._source = source
+        self._read = read
         self._on_news = on_news
         self._wait_s = wait_s
         self._changed = threading.Condition()
@@ -114,7 +113,7 @@ class Watch:
             if self._stopped or after is None:
                 return
             try:
-                blocks = self._source.read(after, self._wait_s)
+                blocks = self._read(after, self._wait_s)
             except (BlockGapError, ForeignBlockError) as error:
                 failures, self._fault = 0, None
                 news = self._note(after, [], error)

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from trilith.ps.errors import CorruptMessageError, ShapeError
 from trilith.ps.faults import error_of, facts_of
 from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients
+from trilith.ps.net.selection import Selection
 from trilith.ps.net.wire import F32, U32, U64, Kind, Message, little, seal_message
+from trilith.ps.store.rows import BUCKETS, BucketRange
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -187,23 +189,36 @@ def read_positions_answer(data: bytes) -> Positions:
         return _numbers(head, "positions")
 
 
-def read_request(asked: Asked, after: Cursor, wait_ms: int) -> bytes:
-    """The blocks after a cursor, waiting so long for the first."""
-    return seal_message(Kind.READ, [*asked, list(after), wait_ms])
+def read_request(
+    asked: Asked, after: Cursor, wait_ms: int, selection: Selection | None = None
+) -> bytes:
+    """The blocks after a cursor, waiting so long for the first. selection: None: whole blocks."""
+    head = [*asked, list(after), wait_ms]
+    if selection is None:
+        return seal_message(Kind.READ, head)
+    return seal_message(Kind.READ_SELECTED, [*head, selection.tables, selection.buckets])
 
 
-def read_read_request(data: bytes) -> tuple[Asked, Cursor, int]:
-    with Message(data, Kind.READ).reading(5) as head:
-        return _asked(head), head.inner("cursor", 2).cursor(), head.integer()
+def read_read_request(data: bytes) -> tuple[Asked, Cursor, int, Selection | None]:
+    message = Message(data, Kind.READ, Kind.READ_SELECTED)
+    selects = message.kind is Kind.READ_SELECTED
+    with message.reading(7 if selects else 5) as head:
+        asked, after, wait_ms = _asked(head), head.inner("cursor", 2).cursor(), head.integer()
+        return asked, after, wait_ms, _selection(head) if selects else None
 
 
-def base_request(asked: Asked) -> bytes:
-    return seal_message(Kind.BASE, [*asked])
+def base_request(asked: Asked, selection: Selection | None = None) -> bytes:
+    """selection: None: the whole base."""
+    if selection is None:
+        return seal_message(Kind.BASE, [*asked])
+    return seal_message(Kind.BASE_SELECTED, [*asked, selection.tables, selection.buckets])
 
 
-def read_base_request(data: bytes) -> Asked:
-    with Message(data, Kind.BASE).reading(3) as head:
-        return _asked(head)
+def read_base_request(data: bytes) -> tuple[Asked, Selection | None]:
+    message = Message(data, Kind.BASE, Kind.BASE_SELECTED)
+    selects = message.kind is Kind.BASE_SELECTED
+    with message.reading(5 if selects else 3) as head:
+        return _asked(head), _selection(head) if selects else None
 
 
 def block_answer(n_bytes: int) -> bytes:
@@ -234,6 +249,19 @@ def _answer(data: bytes, kind: Kind) -> Message:
 
 def _asked(head: Fields) -> Asked:
     return Asked(head.integer(), head.integer(least=1), head.optional_integer())
+
+
+def _selection(head: Fields) -> Selection:
+    tables = []
+    for name, entry in head.named("tables", 2):
+        fields = entry.inner("columns")
+        columns = tuple(fields.integer() for _ in range(fields.length))
+        if len(set(columns)) < len(columns):
+            raise fields.malformed("has a column twice")
+        tables.append((name, columns))
+    buckets = head.inner("buckets", 2)
+    first = buckets.integer(most=BUCKETS)
+    return Selection(tuple(tables), BucketRange(first, buckets.integer(first, BUCKETS)))
 
 
 def _new_name(entry: Fields, before: Mapping[str, object]) -> str:

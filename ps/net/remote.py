@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.ps.clock import Clock
     from trilith.ps.messages import Push, PushReceipt
     from trilith.ps.net.pushes import PushUnderWay
+    from trilith.ps.net.selection import Selection
     from trilith.ps.net.tls import Tls
     from trilith.ps.stream import Positions
 
@@ -140,17 +141,18 @@ class RemoteShard:
         request = messages.positions_request(self._asked)
         return messages.read_positions_answer(self.collect(self._begin(self._positions, request)))
 
-    def read(self, after: Cursor, wait_s: float) -> list[Block]:
+    def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         """Blocks that follow a cursor, in order; waits up to wait_s for the first, none if none came.
 
+        selection: the part of each block to send; None: all of it.
         Raises BlockGapError, ForeignBlockError: start from base(); CorruptBlockError.
         """
-        request = messages.read_request(self._asked, after, int(wait_s * 1_000))
+        request = messages.read_request(self._asked, after, int(wait_s * 1_000), selection)
         return list(self._blocks(self._read, request, wait_s + self._deadline_s))
 
-    def base(self) -> Block:
-        """The whole state as of a sealed epoch. Raises CorruptBlockError."""
-        request = messages.base_request(self._asked)
+    def base(self, selection: Selection | None = None) -> Block:
+        """The whole state as of a sealed epoch, or the selected part. Raises CorruptBlockError."""
+        request = messages.base_request(self._asked, selection)
         blocks = list(self._blocks(self._base, request, _BASE_DEADLINE_S))
         if len(blocks) != 1:
             raise CorruptMessageError(f"{self._where} sent {len(blocks)} blocks for a base")

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from trilith.ps.block.codec import encoded_parts
 from trilith.ps.errors import PsError, ShardFaultError
 from trilith.ps.net import connection, messages
+from trilith.ps.net.selection import SelectionCache
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.ps.net.data import Call, ShardData
     from trilith.ps.net.messages import Asked
+    from trilith.ps.net.selection import Selection
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +38,7 @@ class DataService:
         """token: every call must carry it."""
         self._data = data
         self._token = token.encode()
+        self._selections = SelectionCache()
 
     def handlers(self) -> grpc.GenericRpcHandler:
         """What a gRPC server is given."""
@@ -126,7 +128,7 @@ class DataService:
     def read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         """The blocks after a cursor, waiting for the first as long as asked."""
         try:
-            asked, after, wait_ms = messages.read_read_request(request)
+            asked, after, wait_ms, selection = messages.read_read_request(request)
             self._check(asked, "read")
             left_s = min(wait_ms / 1_000, _LONGEST_READ_S)
             blocks = self._data.read(after, min(left_s, _LONGEST_WAIT_S))
@@ -137,17 +139,28 @@ class DataService:
             yield _refusal("read", error)
             return
         for block in blocks:
-            yield from _pieces("read", block)
+            yield from self._pieces("read", block, selection)
 
     def base(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         del context
         try:
-            self._check(messages.read_base_request(request), "base")
+            asked, selection = messages.read_base_request(request)
+            self._check(asked, "base")
             block = self._data.base()
         except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
             yield _refusal("base", error)
             return
-        yield from _pieces("base", block)
+        yield from self._pieces("base", block, selection)
+
+    def _pieces(self, call: Call, block: Block, selection: Selection | None) -> Iterator[bytes]:
+        """Yield the announcement and the bytes of the selected part of a block."""
+        try:
+            parts = self._selections.encoded(block, selection)
+        except PsError as error:
+            yield _refusal(call, error)
+            return
+        yield messages.block_answer(sum(map(len, parts)))
+        yield from _regrouped(parts)
 
     def _check(self, asked: Asked, call: Call) -> None:
         self._data.check(asked.shard, asked.shards, call, asked.generation)
@@ -166,14 +179,8 @@ def _answer(call: Call, work: Callable[[], bytes]) -> bytes:
         return _refusal(call, error)
 
 
-def _pieces(call: Call, block: Block) -> Iterator[bytes]:
-    """A block's announcement and its bytes. The block is never in memory twice."""
-    try:
-        parts = list(encoded_parts(block))
-    except PsError as error:
-        yield _refusal(call, error)
-        return
-    yield messages.block_answer(sum(map(len, parts)))
+def _regrouped(parts: list[bytes | memoryview]) -> Iterator[bytes]:
+    """Yield the bytes in pieces of about _PIECE_BYTES, so that they are never in memory twice."""
     held: list[bytes | memoryview] = []
     held_bytes = 0
     for part in parts:

@@ -47,6 +47,8 @@ class Kind(IntEnum):
     POSITIONS = 4
     READ = 5
     BASE = 6
+    READ_SELECTED = 7
+    BASE_SELECTED = 8
     PULLED = 17
     RECEIPT = 18
     FENCED = 19

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.ps.handle import Done
+from trilith.ps.net.selection import selected
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from trilith.ps.handle import Pending
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.net.data import Call
+    from trilith.ps.net.selection import Selection
     from trilith.ps.server.shard_server import ShardServer
     from trilith.ps.stream import Positions
     from trilith.ps.weights import ShardWeights
@@ -61,13 +63,14 @@ class LocalShard:
     def positions(self) -> Positions:
         return self._leader("positions").positions()
 
-    def read(self, after: Cursor, wait_s: float) -> list[Block]:
+    def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         self._server.check(*self._of, "read")
-        return self._server.read(after, wait_s, lambda: self._is_closed)
+        blocks = self._server.read(after, wait_s, lambda: self._is_closed)
+        return [selected(block, selection) for block in blocks]
 
-    def base(self) -> Block:
+    def base(self, selection: Selection | None = None) -> Block:
         self._server.check(*self._of, "base")
-        return self._server.base()
+        return selected(self._server.base(), selection)
 
     def close(self) -> None:
         """Wake whoever waits for a block through this handle."""

@@ -80,7 +80,15 @@ def in_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDel
     )
     if inside.all() and removed.all():
         return rows
-    return pick(rows, inside, removed)
+    # take() copies rows of a matrix several times faster than indexing does.
+    places = np.flatnonzero(inside)
+    return TableDelta(
+        rows.fids.take(places),
+        rows.last_seen_s.take(places),
+        rows.weights.take(places, axis=0),
+        rows.state.take(places, axis=0),
+        rows.removed[removed],
+    )
 
 
 def newest(changes: Sequence[TableDelta]) -> TableDelta:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from trilith.ps.errors import JobBusyError, ShardUnavailableError
+from trilith.ps.net.selection import Selection, selected
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -84,11 +85,12 @@ class ShardClient:
     def positions(self) -> Positions:
         return self._send("positions", lambda server: server.positions()).result()
 
-    def read(self, after: Cursor, wait_s: float) -> list[Block]:
-        return self._send("read", lambda server: server.read(after, wait_s), wait_s).result()
+    def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
+        call = self._send("read", lambda server: server.read(after, wait_s), wait_s)
+        return [selected(block, selection) for block in call.result()]
 
-    def base(self) -> Block:
-        return self._send("base", lambda server: server.base()).result()
+    def base(self, selection: Selection | None = None) -> Block:
+        return selected(self._send("base", lambda server: server.base()).result(), selection)
 
     def close(self) -> None:
         self._is_closed = True

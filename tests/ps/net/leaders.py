@@ -12,6 +12,7 @@ from trilith.ps.block.log import BlockLog
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.clock import SystemClock
 from trilith.ps.errors import NotLeadingError, ShardUnavailableError
+from trilith.ps.net.selection import Selection, selected
 from trilith.ps.routing_table import Leader, RoutingTable
 from trilith.ps.shard import Shard
 from trilith.ps.store.catalog import Catalog
@@ -68,20 +69,20 @@ class Connection:
         self._shards = shards
         self._closed = False
 
-    def read(self, after: Cursor, wait_s: float) -> list[Block]:
+    def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         waited_s = 0.0
         while True:
             leader = self._reach()
             found = leader.log.read(after, limit=3)
             if found or waited_s >= wait_s:
-                return found
+                return [selected(block, selection) for block in found]
             leader.log.wait_for(after, _STEP_S)
             waited_s += _STEP_S
 
-    def base(self) -> Block:
+    def base(self, selection: Selection | None = None) -> Block:
         leader = self._reach()
         with leader.lock:
-            return leader.shard.export(0)
+            return selected(leader.shard.export(0), selection)
 
     def close(self) -> None:
         self._closed = True

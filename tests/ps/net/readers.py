@@ -16,7 +16,7 @@ from trilith.ps.clock import ManualClock, SystemClock
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.serving.follower import Follower, RetryDelays
-from trilith.serving.served_blocks import replica_of
+from trilith.serving.served_blocks import replica_of, served_selection
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -48,6 +48,7 @@ class Reader:
             leaders.routing_table,
             leaders.connect,
             store=stored_blocks(leaders) if store else None,
+            selection=served_selection(leaders.specs),
             wait_s=WAIT_S,
         )
         delays = RetryDelays(first_s=0.005, max_s=0.02)

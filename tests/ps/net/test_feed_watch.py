@@ -27,12 +27,6 @@ class Moved:
             raise NotLeadingError("127.0.0.1:1", "shard 1 of 2", "holds shard 1 of 3")
         return []
 
-    def base(self) -> Block:
-        raise AssertionError("nobody asks for it")
-
-    def close(self) -> None:
-        """Nothing to close."""
-
 
 def watched(source: Moved, monkeypatch: pytest.MonkeyPatch) -> None:
     """Until it answers again."""
@@ -42,7 +36,7 @@ def watched(source: Moved, monkeypatch: pytest.MonkeyPatch) -> None:
         source.faults.append(watch.fault)
         source.looked += 1
 
-    watch = Watch(1, source, lambda: None, wait_s=0.0, on_moved=look_up)
+    watch = Watch(1, source.read, lambda: None, wait_s=0.0, on_moved=look_up)
     watch.start(Cursor(1, 1))
     until(lambda: source.looked >= source._after and watch.fault is None, "it answers again")
     watch.stop()

@@ -124,10 +124,10 @@ def test_all_small_messages_survive_their_bytes(
     assert messages.read_fence_request(fence) == (asked, owners)
     assert messages.read_positions_request(messages.positions_request(asked)) == asked
     assert messages.read_positions_answer(messages.positions_answer(owners)) == owners
-    assert messages.read_base_request(messages.base_request(asked)) == asked
+    assert messages.read_base_request(messages.base_request(asked)) == (asked, None)
     after = Cursor(epoch, generation)
     read = messages.read_request(asked, after, wait_ms)
-    assert messages.read_read_request(read) == (asked, after, wait_ms)
+    assert messages.read_read_request(read) == (asked, after, wait_ms, None)
     assert messages.read_block_answer(messages.block_answer(epoch)) == epoch
     receipt = PushReceipt(applied=bool(epoch & 1), rows_created=epoch, rows_refused=generation)
     assert messages.read_receipt_answer(messages.receipt_answer(receipt)) == receipt
@@ -147,6 +147,8 @@ READERS: dict[Kind, Callable[[bytes], object]] = {
     Kind.POSITIONS: messages.read_positions_request,
     Kind.READ: messages.read_read_request,
     Kind.BASE: messages.read_base_request,
+    Kind.READ_SELECTED: messages.read_read_request,
+    Kind.BASE_SELECTED: messages.read_base_request,
     Kind.PULLED: messages.read_pulled_answer,
     Kind.RECEIPT: messages.read_receipt_answer,
     Kind.FENCED: messages.read_fenced_answer,

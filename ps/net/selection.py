@@ -1,0 +1,99 @@
+"""Selections: the part of a shard's blocks that a replica requests (ADR 0075)."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ps.block.block import DenseDelta
+from trilith.ps.block.codec import encoded_parts
+from trilith.ps.errors import ShapeError
+from trilith.ps.store.rows import ALL_BUCKETS, BucketRange, in_buckets
+
+if TYPE_CHECKING:
+    from trilith.ps.block.block import Block, TableDelta
+
+_NO_STATE = np.empty(0, dtype=np.float32)
+# Replicas that keep up request the newest block at about the same time, or the one before it.
+_CACHED_BLOCKS = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The rows of some buckets of some tables, and the dense variables, without optimizer state or admission filters.
+
+    tables: (name, the columns of optimizer state to keep), in order of names.
+    """
+
+    tables: tuple[tuple[str, tuple[int, ...]], ...]
+    buckets: BucketRange = ALL_BUCKETS
+
+    def of(self, block: Block) -> Block:
+        """Return the selected part of a block, which may share its arrays. Raises ShapeError for a column it lacks."""
+        return replace(
+            block,
+            tables={
+                name: self._rows(name, block.tables[name], columns)
+                for name, columns in self.tables
+                if name in block.tables
+            },
+            dense={name: DenseDelta(one.weights, _NO_STATE) for name, one in block.dense.items()},
+            filters={},
+        )
+
+    def _rows(self, table: str, rows: TableDelta, columns: tuple[int, ...]) -> TableDelta:
+        if columns and max(columns) >= rows.state.shape[1]:
+            raise ShapeError(
+                f"column {max(columns)} of the optimizer state of table {table!r} was requested, but there "
+                f"are {rows.state.shape[1]}; serve the job that the shards train"
+            )
+        return in_buckets(replace(rows, state=rows.state[:, list(columns)]), *self.buckets)
+
+
+def selected(block: Block, selection: Selection | None) -> Block:
+    """Return the selected part of a block, or the whole block if there is no selection."""
+    return block if selection is None else selection.of(block)
+
+
+@dataclass(slots=True)
+class _Encodings:
+    """The encoded selections of one block. lock: held while one is computed."""
+
+    block: Block
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    parts: dict[Selection, list[bytes | memoryview]] = field(default_factory=dict)
+
+
+class SelectionCache:
+    """Selects and encodes each of a shard's newest blocks once for all readers with equal selections. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._newest: list[_Encodings] = []
+
+    def encoded(self, block: Block, selection: Selection | None) -> list[bytes | memoryview]:
+        """Return the bytes of the selected part of a block, in pieces. Raises ShapeError.
+
+        Bases are not cached, because each is exported for one reader and is as large as the shard.
+        """
+        if selection is None or block.base:
+            return list(encoded_parts(selected(block, selection)))
+        found = self._encodings(block)
+        with found.lock:
+            if selection not in found.parts:
+                found.parts[selection] = list(encoded_parts(selection.of(block)))
+            return found.parts[selection]
+
+    def _encodings(self, block: Block) -> _Encodings:
+        """Find or add the entry of a block. A reader that catches up on old blocks evicts no newer ones."""
+        with self._lock:
+            found = next((one for one in self._newest if one.block is block), None)
+            if found is None:
+                found = _Encodings(block)
+                self._newest.append(found)
+                self._newest.sort(key=lambda one: (one.block.generation, one.block.epoch))
+                del self._newest[:-_CACHED_BLOCKS]
+            return found
