@@ -20,6 +20,7 @@ from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.serving_record import read_serving_record, write_serving_record
+from trilith.ps.store.tasks import run_in_place
 from trilith.ps.store.upkeep import Upkeep, UpkeepPolicy
 from trilith.ps.store.writer import StoreWriter
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.retention import PrunePlan
     from trilith.ps.store.serving_record import ServingRecord
     from trilith.ps.store.settings import StoreSection
+    from trilith.ps.store.tasks import RunTasks
     from trilith.ps.store.writer import WrittenEpoch
     from trilith.ps.stream import Positions
 
@@ -60,13 +62,16 @@ class CheckpointStore:
         successor: bool,
         is_replaced: bool = False,
         on_kept: Callable[[Positions], None] | None = None,
+        run_tasks: RunTasks = run_in_place,
     ) -> None:
         """Become the store's only writer. is_replaced: see ps.store.lease_record. on_kept: see ps.store.upkeep.
+        run_tasks: runs compaction and resharding.
 
         Raises StoreInUseError, StoreUnavailableError, SpecError.
         """
         self._plan = plan
         self._on_kept = on_kept
+        self._run_tasks = run_tasks
         self._clock = clock
         self._say = say
         self._location = open_location(plan.url)
@@ -127,7 +132,8 @@ class CheckpointStore:
         """Reads shards of it, in one thread."""
         # Has its own catalog: the shared one may be locked by a long restore.
         memory_bytes = self._plan.compact_after.memory_bytes
-        return Restorer(self._location, Catalog(self._location), self._say, memory_bytes)
+        catalog = Catalog(self._location)
+        return Restorer(self._location, catalog, self._say, memory_bytes, self._run_tasks)
 
     def write_start(self, start: WarmStart) -> Manifest:
         """Write what a new model begins with; it counts once a checkpoint names it. Raises SpecError, StoreError."""
@@ -162,6 +168,7 @@ class CheckpointStore:
             restored=None if manifest is None else manifest.at,
             writing_since=min(since),
             on_kept=self._on_kept,
+            run_tasks=self._run_tasks,
         )
         self._upkeep.start()
         self._resources.callback(self._upkeep.close, _CLOSE_S)

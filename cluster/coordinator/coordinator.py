@@ -99,6 +99,7 @@ class Coordinator:
                 successor=successor,
                 is_replaced=is_replaced,
                 on_kept=lambda at: partitions.keep(plan.name, at, plan.train.passes),
+                run_tasks=fleet.run_store_tasks,
             )
             try:
                 wanted = go_on_from or ResumeSpec()

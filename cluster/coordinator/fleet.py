@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.ps.server.port import ShardPort
+    from trilith.ps.store.tasks import RunTasks
 
 
 class ShardSeat(Protocol):
@@ -94,6 +95,11 @@ class Fleet(Protocol):
         there, so that a job that goes on from it ends in the same bytes. It takes a fraction of a
         millisecond where processes are called directly, else a round trip to the slowest of them.
         """
+        ...
+
+    @property
+    def run_store_tasks(self) -> RunTasks:
+        """Runs compaction and resharding, one task for each shard. It works before any process is up."""
         ...
 
     def absent(self) -> Mapping[str, str]:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.ps.block.merge import combined_header
 from trilith.ps.buckets import dense_owner, even_shard_map
@@ -13,14 +13,16 @@ from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.rebase import Source, rebase
 from trilith.ps.store.reset_filter import NO_RESET
 from trilith.ps.store.rows import BucketRange, bucket_ranges
+from trilith.ps.store.tasks import StoreTask, run_in_place
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.reset_filter import ResetFilter
+    from trilith.ps.store.tasks import OnWritten, RunTasks
     from trilith.ps.stream import Positions
 
 
@@ -34,6 +36,7 @@ def reshard_bases(
     reset_filter: ResetFilter = NO_RESET,
     source: Location | None = None,
     on_progress: Callable[[int, int], None] | None = None,
+    run_tasks: RunTasks = run_in_place,
 ) -> tuple[tuple[ShardChain, ...], int]:
     """Write one base for each of `shards` shards, all at cursor `at`; their chains, and the bytes.
 
@@ -42,74 +45,116 @@ def reshard_bases(
     yet, since the new shard 0 is another than the old shard 0. shards: may equal the old number,
     which writes new bases of the same shards. reset_filter: what is copied, and in which
     form. source: the store that the manifest is of; None: the same. on_progress: called with the bytes written so far, and the estimated total.
+    run_tasks: runs one task for each old shard, then one for each new shard.
 
     Raises SpecError if the manifest's shards are at different positions, or have sealed nothing;
     otherwise what compact() raises.
     """
     if shards != len(manifest.shards):
         manifest.check_aligned()
-    models = {manifest.at.generation: manifest.model}
-    chains = [ChainReader(source or location, chain, models) for chain in manifest.shards]
-    stored = [header for header in (c.header() for c in chains) if header is not None]
-    headers = reset_filter.headers(stored, manifest, shards)
-    if len(headers) < len(chains):
-        raise SpecError("a shard of this checkpoint has sealed nothing; use a later checkpoint")
-    about_bytes = 0 if on_progress is None else sum(chain.size_bytes() for chain in chains)
-    factory = _BaseFactory(
-        location, chains, headers, at, memory_bytes, reset_filter, on_progress, about_bytes
-    )
-    if shards == len(chains):
-        places = [chain.chain.positions for chain in chains]
+    known = {manifest.at.generation: manifest.model}
+    reads = [
+        StoreTask("reading", chain.shard, partial(_survey, chain, known, source))
+        for chain in manifest.shards
+    ]
+    surveys = run_tasks(location, reads)
+    # If two shards disagree about the model of a generation, the task that reads the later one raises.
+    models = dict(pair for one in reversed(surveys) for pair in one.models.items())
+    headers = reset_filter.headers([one.header for one in surveys], manifest, shards)
+    if shards == len(manifest.shards):
+        places = [chain.positions for chain in manifest.shards]
     else:
         places = [manifest.positions] * shards
+    writes = []
     for shard, positions in enumerate(places):
-        factory.write(shard, shards, positions)
+        shared = _shared_buckets(shard, shards, len(headers))
+        header = _new_header(headers, shared, shard, shards, at, positions)
+        parts = [(manifest.shards[number], buckets) for number, buckets in shared.items()]
+        write = partial(_write, parts, header, models, memory_bytes, reset_filter, source)
+        writes.append(StoreTask("writing", shard, write))
+    about_bytes = sum(one.size_bytes for one in surveys)
+
+    def on_written(n_bytes: int) -> None:
+        if on_progress is not None:
+            on_progress(n_bytes, max(n_bytes, about_bytes))
+
+    sizes = run_tasks(location, writes, on_written)
     made = (ShardChain(shard, at, (), dict(there)) for shard, there in enumerate(places))
-    return tuple(made), factory.written_bytes
+    return tuple(made), sum(sizes)
 
 
-@dataclass(slots=True)
-class _BaseFactory:
-    """Writes the new bases."""
+class _Survey(NamedTuple):
+    """An old shard without its rows. models: the fingerprints in its files, by generation."""
 
-    location: Location
-    chains: Sequence[ChainReader]
-    headers: Sequence[Block]
-    at: Cursor
-    memory_bytes: int
-    reset_filter: ResetFilter
-    on_progress: Callable[[int, int], None] | None
-    about_bytes: int
-    written_bytes: int = 0
+    header: Block
+    size_bytes: int
+    models: dict[int, str]
 
-    def write(self, shard: int, shards: int, positions: Positions) -> None:
-        own = bucket_ranges(shards)[shard]
-        shared = {
-            number: BucketRange(max(own.first, old.first), min(own.end, old.end))
-            for number, old in enumerate(bucket_ranges(len(self.chains)))
-            if old.touches(own)
-        }
-        shard_map = even_shard_map(shards)
-        header = combined_header(
-            self.headers,
-            shard,
-            self.at,
-            positions,
-            owns_dense=lambda name: dense_owner(name, shard_map) == shard,
-            filters_of=[self.headers[number] for number in shared],
-        )
-        self.written_bytes += rebase(
-            self.location,
-            [Source(self.chains[number], *buckets) for number, buckets in shared.items()],
-            shard,
-            self.at,
-            lambda _: header,
-            memory_bytes=self.memory_bytes,
-            reset_filter=self.reset_filter,
-            on_section=self._tell,
-        )
 
-    def _tell(self, written_bytes: int) -> None:
-        if self.on_progress is not None:
-            done = self.written_bytes + written_bytes
-            self.on_progress(done, max(done, self.about_bytes))
+def _survey(
+    chain: ShardChain,
+    known: Mapping[int, str],
+    source: Location | None,
+    location: Location,
+    _: OnWritten,
+) -> _Survey:
+    """Read the header of an old shard, which takes reading all its blocks."""
+    models = dict(known)
+    reader = ChainReader(source or location, chain, models)
+    header = reader.header()
+    if header is None:
+        raise SpecError("a shard of this checkpoint has sealed nothing; use a later checkpoint")
+    return _Survey(header, reader.size_bytes(), models)
+
+
+def _shared_buckets(shard: int, shards: int, old_shards: int) -> dict[int, BucketRange]:
+    """Return the buckets that a new shard takes from each old shard."""
+    own = bucket_ranges(shards)[shard]
+    return {
+        number: BucketRange(max(own.first, old.first), min(own.end, old.end))
+        for number, old in enumerate(bucket_ranges(old_shards))
+        if old.touches(own)
+    }
+
+
+def _new_header(
+    headers: Sequence[Block],
+    sources: Iterable[int],
+    shard: int,
+    shards: int,
+    at: Cursor,
+    positions: Positions,
+) -> Block:
+    """Combine the header of a new shard. sources: the old shards whose rows it takes."""
+    shard_map = even_shard_map(shards)
+    return combined_header(
+        headers,
+        shard,
+        at,
+        positions,
+        owns_dense=lambda name: dense_owner(name, shard_map) == shard,
+        filters_of=[headers[number] for number in sources],
+    )
+
+
+def _write(
+    parts: Sequence[tuple[ShardChain, BucketRange]],
+    header: Block,
+    models: dict[int, str],
+    memory_bytes: int,
+    reset_filter: ResetFilter,
+    source: Location | None,
+    location: Location,
+    on_written: OnWritten,
+) -> int:
+    """Write the base of a new shard from parts of old chains, and return its size."""
+    return rebase(
+        location,
+        [Source(ChainReader(source or location, old, models), *buckets) for old, buckets in parts],
+        header.shard,
+        header.cursor,
+        lambda _: header,
+        memory_bytes=memory_bytes,
+        reset_filter=reset_filter,
+        on_section=on_written,
+    )

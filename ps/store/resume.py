@@ -20,6 +20,7 @@ from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.reset_filter import NO_RESET, filter_for, resettable
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.tasks import run_in_place
 from trilith.ps.wording import Routine
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.reset_filter import ResetFilter
+    from trilith.ps.store.tasks import RunTasks
 
 _REPORT_EVERY_S = 2.0
 
@@ -79,16 +81,22 @@ class ResumePoint:
 class Restorer:
     """Restores shards from a store, avoiding damaged files. Owned by one thread.
 
-    say: receives progress and damage as sentences. memory_bytes: for resharding.
+    say: receives progress and damage as sentences. memory_bytes, run_tasks: for resharding.
     """
 
     def __init__(
-        self, location: Location, catalog: Catalog, say: Callable[[str], None], memory_bytes: int
+        self,
+        location: Location,
+        catalog: Catalog,
+        say: Callable[[str], None],
+        memory_bytes: int,
+        run_tasks: RunTasks = run_in_place,
     ) -> None:
         self._location = location
         self._catalog = catalog
         self._say = say
         self._memory_bytes = memory_bytes
+        self._run_tasks = run_tasks
 
     def check(self, specs: Sequence[ShardSpec], wanted: ResumeSpec) -> None:
         """Refuse what choose() would refuse, without reading a model.
@@ -131,12 +139,14 @@ class Restorer:
         newest = self._catalog.newest_cursor().epoch
         if not inventory.manifest_files and not inventory.snapshot_files:
             return ResumePoint(tuple(ShardChain(spec.shard, None, ()) for spec in specs), newest)
+        at = Cursor(newest, generation)
         while True:
             manifest = self._choose(wanted.epoch, damaged)
             self._check(manifest, specs, wanted.reset)
             if self._is_as_stored(manifest, specs, wanted.reset):
                 return ResumePoint(manifest.shards, newest, manifest)
-            at = Cursor(newest + 1, generation)
+            # Each attempt has its own file names, because a task of the one before may still be writing.
+            at = Cursor(at.epoch + 1, generation)
             try:
                 rewritten = self._rewrite(manifest, specs, at, wanted.reset)
             except (CorruptFileError, FileMissingError) as error:
@@ -231,5 +241,6 @@ class Restorer:
             memory_bytes=self._memory_bytes,
             reset_filter=reset_filter,
             on_progress=progress.note,
+            run_tasks=self._run_tasks,
         )
         return chains

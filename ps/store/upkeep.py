@@ -7,6 +7,7 @@ import threading
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.ps.errors import CorruptFileError, FencedError, StoreError, StoreUnavailableError
@@ -17,6 +18,7 @@ from trilith.ps.store.compaction import compact
 from trilith.ps.store.names import cursor_of, manifest_name
 from trilith.ps.store.retention import prune
 from trilith.ps.store.settings import CompactSection, KeepSection
+from trilith.ps.store.tasks import StoreTask, run_in_place
 from trilith.ps.stream import oldest
 
 if TYPE_CHECKING:
@@ -25,8 +27,9 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.ps.clock import Clock
     from trilith.ps.store.location import Location
-    from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.retention import PrunePlan
+    from trilith.ps.store.tasks import OnWritten, RunTasks
     from trilith.ps.store.writer import StoreWriter
     from trilith.ps.stream import Positions
 
@@ -102,12 +105,13 @@ class UpkeepPolicy:
 
     compact_least_bytes: blocks of a share of the bases are compacted once they have as many. prune_checkpoints: prune
     after so many checkpoints. retry_first_s, retry_max_s: first and longest delay after consecutive failures; delays
-    double.
+    double. in_place_bytes: a smaller compaction runs in the calling thread, in less time than a process takes to start.
     """
 
     keep: KeepSection = field(default_factory=KeepSection)
     compact_after: CompactSection = field(default_factory=CompactSection)
     compact_least_bytes: int = 16 << 20
+    in_place_bytes: int = 256 << 20
     prune_checkpoints: int = 30
     retry_first_s: float = 1.0
     retry_max_s: float = 60.0
@@ -132,14 +136,16 @@ class Upkeep:
         restored: Cursor | None = None,
         writing_since: int | None = None,
         on_kept: Callable[[Positions], None] | None = None,
+        run_tasks: RunTasks = run_in_place,
     ) -> None:
         """on_kept: told, in the thread that prunes, from where on the checkpoints that are left would read the
-        stream again; at first, and after each pruning.
+        stream again; at first, and after each pruning. run_tasks: runs large compactions.
         """
         self._location = location
         self._writer = writer
         self._policy = policy
         self._on_kept = on_kept
+        self._run_tasks = run_tasks
         self._clock = clock
         self._restored = restored
         self._writing_since = writing_since
@@ -301,9 +307,16 @@ class Upkeep:
         chains = [chain for chain in self._writer.chains if chain.blocks]  # 1
         memory_bytes = self._policy.compact_after.memory_bytes
         since_base = self._bytes_since_base
+        tasks = [
+            StoreTask("compacting", chain.shard, partial(_compact_chain, chain, memory_bytes))
+            for chain in chains
+        ]
+        # The size of the bases is unknown until this process has written some.
+        about_bytes = self._base_bytes + since_base if self._base_bytes else self.stored.bytes
+        run = run_in_place if about_bytes < self._policy.in_place_bytes else self._run_tasks
         self.compacting = True
         try:
-            sizes = [compact(self._location, c, memory_bytes=memory_bytes) for c in chains]  # 2
+            sizes = run(self._location, tasks)  # 2
         finally:
             self.compacting = False
         self._writer.adopt_bases({chain.shard: chain.cursor for chain in chains})  # 3
@@ -348,3 +361,7 @@ class Upkeep:
                 doubtful,
             )
         self._is_doubt_told = doubtful > 0
+
+
+def _compact_chain(chain: ShardChain, memory_bytes: int, location: Location, _: OnWritten) -> int:
+    return compact(location, chain, memory_bytes=memory_bytes)

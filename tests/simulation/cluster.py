@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -28,20 +28,24 @@ from trilith.ps.server.unattended import UnattendedEpochs
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.lease import LEASE_S
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
+from trilith.ps.store.tasks import run_in_place
 from trilith.ps.store.upkeep import UpkeepPolicy
 from trilith.serving import replica_process
 from trilith.serving.request_counts import RequestCounts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from tests.simulation.scheduler import Scheduler
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.ps.routing_table import Leader
+    from trilith.ps.store.location import Location
     from trilith.ps.store.resume import ResumeSpec
+    from trilith.ps.store.tasks import StoreTask
 
 _RETRY_S = 2.0
 _POLL_S = 0.1
+_LATE_TASK_S = 1.5
 
 
 @dataclass(frozen=True)
@@ -359,6 +363,21 @@ class Fleet:
     def worker_process(self, worker: int) -> str | None:
         return self._cluster.worker_seats[worker].process
 
+    def run_store_tasks(
+        self, location: Location, tasks: Sequence[StoreTask[Any]], on_written: Any = None
+    ) -> list[Any]:
+        """Run the tasks in place. In a cluster, a copy of each also runs later, as a lost task may, whoever leads by then."""
+        scheduler = self._cluster.scheduler
+
+        def run_late(task: StoreTask[Any]) -> None:
+            scheduler.sleep(_LATE_TASK_S)
+            with suppress(PsError):
+                run_in_place(location, [task])
+
+        for task in () if self._cluster.setup.is_local else tasks:
+            scheduler.spawn(str(task), partial(run_late, task), Process(f"late task: {task}"))
+        return run_in_place(location, tasks, on_written)
+
     def absent(self) -> dict[str, str]:
         return {seat.name: "killed" for seat in self._cluster.seats if seat.process is None}
 
@@ -403,7 +422,9 @@ def simulated_cluster(setup: Setup, seed: int) -> Iterator[Cluster]:
     """Start a simulation with a cluster on which no job runs yet."""
     with simulation(seed) as scheduler, pytest.MonkeyPatch.context() as patch:
         cluster = Cluster(scheduler, setup)
-        policy = partial(UpkeepPolicy, prune_checkpoints=setup.prune_after_checkpoints)
+        policy = partial(
+            UpkeepPolicy, prune_checkpoints=setup.prune_after_checkpoints, in_place_bytes=0
+        )
         patch.setattr(checkpoint_store, "open_location", lambda _: cluster.store)
         patch.setattr(checkpoint_store, "UpkeepPolicy", policy)
         patch.setattr(replica_process, "start_near", _NoServer)

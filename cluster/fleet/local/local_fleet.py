@@ -18,6 +18,7 @@ from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.local_shard import LocalShard
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.tasks import run_in_place
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.ps.net.feed import Connect
     from trilith.ps.routing_table import Leader
     from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.store.tasks import RunTasks
     from trilith.serving.heartbeat import Coordination, DesiredReplicaState, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.batch_loop import OpenStream
@@ -172,6 +174,10 @@ class LocalFleet:
     @property
     def stops_at_checkpoints(self) -> bool:
         return True
+
+    @property
+    def run_store_tasks(self) -> RunTasks:
+        return run_in_place
 
     def absent(self) -> Mapping[str, str]:
         """Nothing dies alone in one process."""

@@ -30,6 +30,7 @@ from trilith.cluster.fleet.ray.placement import (
 )
 from trilith.cluster.fleet.ray.ports import ActorPort
 from trilith.cluster.fleet.ray.room import awaited_for, free_text, room_text, wanted_text
+from trilith.cluster.fleet.ray.store_tasks import RayTasks
 from trilith.cluster.fleet.ray.watch import Member, Watch
 from trilith.cluster.operation import NeedsSection
 from trilith.ps.errors import JobBusyError, PsError
@@ -74,6 +75,11 @@ class ActorFactory(Protocol):
     @property
     def run(self) -> int:
         """See names.replica_name."""
+        ...
+
+    @property
+    def store(self) -> str:
+        """The URL of the job's store, with its credentials."""
         ...
 
     @property
@@ -265,6 +271,10 @@ class RayFleet:
     @property
     def stops_at_checkpoints(self) -> bool:
         return False
+
+    @property
+    def run_store_tasks(self) -> RayTasks:
+        return RayTasks(self._job, self._crew.store, self._clock, lambda: self._watch.is_closed)
 
     def absent(self) -> Mapping[str, str]:
         """Who is being started for the first time is not missed."""

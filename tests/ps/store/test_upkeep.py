@@ -24,6 +24,7 @@ from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.names import BASES, block_name, manifest_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.settings import CompactSection, KeepSection
+from trilith.ps.store.tasks import run_in_place
 from trilith.ps.store.upkeep import StoreUsage, Upkeep, UpkeepPolicy
 from trilith.ps.store.writer import StoreWriter
 
@@ -192,6 +193,23 @@ def test_each_kind_of_failure_is_told_once_and_pruning_goes_on(
     saved.save(20)
     until(lambda: len(Catalog(saved.location).checkpoints()) < 8)
     saved.upkeep.close(DEADLINE_S)
+
+
+def test_only_large_compactions_are_handed_to_the_fleet(saved: Saved) -> None:
+    handed = []
+
+    def run(location: Location, tasks: Any, _: object = None) -> list[Any]:
+        handed.extend(map(str, tasks))
+        return run_in_place(location, tasks)
+
+    for in_place_bytes, wanted in ((1 << 30, []), (1_000, ["compacting shard 0"])):
+        saved.save(3)
+        policy = replace(KEEP_ALL, in_place_bytes=in_place_bytes)
+        restarted = Upkeep(saved.location, saved.writer, policy, clock=saved.clock, run_tasks=run)
+        restarted.stored.count(saved.location)
+        restarted.compact_now()
+        assert handed == wanted
+        assert saved.writer.chains[0].blocks == ()
 
 
 def test_the_wait_doubles_up_to_a_minute(saved: Saved) -> None:

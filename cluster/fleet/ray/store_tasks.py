@@ -1,0 +1,210 @@
+"""Store tasks as Ray tasks: all shards at once, each on a machine of its shard, retried if lost (ADR 0075)."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+
+import ray
+from ray.exceptions import RayError, RayTaskError
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+from trilith.cluster.fleet.ray.calls import raised, said
+from trilith.cluster.fleet.ray.names import shard_group_name
+from trilith.cluster.fleet.ray.placement import find_room
+from trilith.ps.attention import Attention
+from trilith.ps.errors import CodeMismatchError, StoreUnavailableError
+from trilith.ps.fingerprint import code_fingerprint
+from trilith.ps.net.allocator import trim_heap
+from trilith.ps.priority import run_behind_training
+from trilith.ps.store.identity import read_identity
+from trilith.ps.store.opening import open_location
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.ps.clock import Clock
+    from trilith.ps.store.identity import StoreIdentity
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.tasks import OnWritten, StoreTask
+
+logger = logging.getLogger(__name__)
+
+R = TypeVar("R")
+
+_HEARTBEAT_S = 1.0
+# A task without a heartbeat for this long is lost. The time includes the start of its process on a busy machine.
+_TIMEOUT_S = 60.0
+_ATTEMPTS = 3
+_POLL_S = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class _Expected:
+    """What a task's process must find: the job's store at this URL, which may hold credentials, and the job's code."""
+
+    url: str = field(repr=False)
+    identity: StoreIdentity | None
+    fingerprint: str
+
+
+class _Heartbeat(NamedTuple):
+    """The progress of a task. The last heartbeat has its result."""
+
+    written_bytes: int
+    is_last: bool = False
+    result: Any = None
+
+
+@dataclass(slots=True)
+class _Attempt(Generic[R]):
+    """One run of a task. heartbeats: Ray's generator of them. heard_s: when the last one came."""
+
+    task: StoreTask[R]
+    number: int
+    heartbeats: Any
+    heard_s: float
+    last: _Heartbeat = field(default_factory=lambda: _Heartbeat(0))
+
+
+class _LostError(Exception):
+    """An attempt failed in a way that another one, on another machine, may not."""
+
+
+class RayTasks:
+    """A ps.store.tasks.RunTasks on a Ray cluster. Thread-safe.
+
+    url: of the store, as shards get it. is_closed: whether the coordinator has stopped; its tasks are then cancelled.
+    """
+
+    def __init__(
+        self,
+        job: str,
+        url: str,
+        clock: Clock,
+        is_closed: Callable[[], bool],
+        *,
+        timeout_s: float = _TIMEOUT_S,
+    ) -> None:
+        self._job = job
+        self._url = url
+        self._clock = clock
+        self._is_closed = is_closed
+        self._timeout_s = timeout_s
+
+    def __call__(
+        self,
+        location: Location,
+        tasks: Sequence[StoreTask[R]],
+        on_written: OnWritten | None = None,
+    ) -> list[R]:
+        """Run the tasks at once. Raises StoreUnavailableError if all attempts at one are lost."""
+        expected = _Expected(self._url, read_identity(location), code_fingerprint())
+        attention = Attention(self._clock)
+        attempts: list[_Attempt[R]] = []
+        try:
+            attempts.extend(self._start(task, 1, expected, 0.0) for task in tasks)
+            while running := [one.heartbeats for one in attempts if not one.last.is_last]:
+                if self._is_closed():
+                    raise StoreUnavailableError(f"{tasks[0].action} was cancelled: the job ended")
+                ray.wait(running, timeout=_POLL_S)
+                ready = set(ray.wait(running, num_returns=len(running), timeout=0)[0])
+                now_s = attention.look()
+                for place, attempt in enumerate(attempts):
+                    try:
+                        self._poll(attempt, now_s, has_news=attempt.heartbeats in ready)
+                    except _LostError as error:
+                        attempts[place] = self._retry(attempt, str(error), expected, now_s)
+                if on_written is not None:
+                    on_written(sum(one.last.written_bytes for one in attempts))
+        finally:
+            for attempt in attempts:
+                _cancel(attempt)
+        return [attempt.last.result for attempt in attempts]
+
+    def _start(
+        self, task: StoreTask[R], number: int, expected: _Expected, now_s: float
+    ) -> _Attempt[R]:
+        """Start an attempt: the first in the shard's placement group, if it has one, and others on any machine."""
+        strategy: object = "SPREAD"
+        if number == 1:
+            with suppress(ValueError):
+                group = find_room(shard_group_name(self._job, task.shard))
+                strategy = PlacementGroupSchedulingStrategy(group)
+        remote = _remote().options(name=f"{self._job}: {task}", scheduling_strategy=strategy)
+        return _Attempt(task, number, remote.remote(expected, task), now_s)
+
+    def _poll(self, attempt: _Attempt[R], now_s: float, *, has_news: bool) -> None:
+        """Take an attempt's next heartbeat. Raises _LostError, or the error of the task itself."""
+        if attempt.last.is_last:
+            return
+        if not has_news:
+            if now_s - attempt.heard_s > self._timeout_s:
+                raise _LostError(f"no heartbeat for {self._timeout_s:g} s")
+            return
+        try:
+            attempt.last = ray.get(next(attempt.heartbeats), timeout=self._timeout_s)
+        except RayTaskError as error:
+            cause = raised(error)
+            if isinstance(cause, StoreUnavailableError | CodeMismatchError | ImportError):
+                raise _LostError(said(error)) from error
+            raise cause from error
+        except (RayError, StopIteration) as error:
+            raise _LostError(said(error)) from error
+        attempt.heard_s = now_s
+
+    def _retry(self, lost: _Attempt[R], why: str, expected: _Expected, now_s: float) -> _Attempt[R]:
+        if lost.number == _ATTEMPTS:
+            raise StoreUnavailableError(
+                f"{lost.task} failed {_ATTEMPTS} times, last with: {why}. Check that the cluster's machines "
+                "reach the store and have store.compact_after.memory free"
+            )
+        logger.warning("%s failed and is retried: %s", lost.task, why)
+        _cancel(lost)
+        return self._start(lost.task, lost.number + 1, expected, now_s)
+
+
+def _cancel(attempt: _Attempt[R]) -> None:
+    """End the process of an unfinished attempt. If that fails, the task still does no harm."""
+    if not attempt.last.is_last:
+        with suppress(RayError):
+            ray.cancel(attempt.heartbeats, force=True)
+
+
+@cache
+def _remote() -> Any:
+    """Return the Ray task. It asks for no CPU, because the job's placement groups may hold them all."""
+    return ray.remote(num_cpus=0, max_retries=0)(_run)
+
+
+def _run(expected: _Expected, task: StoreTask[R]) -> Iterator[_Heartbeat]:
+    """Run a task in a low-priority thread of this Ray worker, and yield heartbeats until it ends."""
+    written_bytes = 0
+
+    def note(n_bytes: int) -> None:
+        nonlocal written_bytes
+        written_bytes = n_bytes
+
+    with ThreadPoolExecutor(1, "store-task", run_behind_training) as thread:
+        future = thread.submit(lambda: task.run(_open(expected, task), note))
+        while not wait([future], _HEARTBEAT_S).done:
+            yield _Heartbeat(written_bytes)
+    trim_heap()  # Ray may keep this process for the next task
+    yield _Heartbeat(written_bytes, is_last=True, result=future.result())
+
+
+def _open(expected: _Expected, task: StoreTask[R]) -> Location:
+    """Open the store. A machine that joined after the start of the job has not been checked yet."""
+    node = socket.gethostname()
+    if code_fingerprint() != expected.fingerprint:
+        raise CodeMismatchError(str(task), node, expected.fingerprint, code_fingerprint())
+    location = open_location(expected.url)
+    # Otherwise the files that it misses would be taken for damage of the checkpoint.
+    if read_identity(location) != expected.identity:
+        raise StoreUnavailableError(f"node {node} does not find the job's store at {location.url}")
+    return location
