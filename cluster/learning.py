@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from trilith.ps.section import Count, Duration, Text, bounded, key, section, written_as
+from trilith.worker.alignment import MAX_WAIT_S
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.replay import ReplaySpec
@@ -17,6 +18,8 @@ class TrainSection:
     lateness_s: float | None = None
     # Whether batches grow with the stream: what is known by then moves less with each example.
     grows: bool = False
+    # False for the exactness probe, which counts: its gradients are not corrected, and its loss means nothing.
+    predicts: bool = False
     # By what events are known that may come again; None: none does.
     unique: UniqueEvents | None = None
 
@@ -105,4 +108,17 @@ class TrainSection:
         ge=1,
         le=64,
         default=1,
+    )
+    max_drift_s: Duration | None = key(
+        "With several workers: the event time by which one may always be ahead of the slowest. Raise it to read files of "
+        "different days in parallel. Jobs with statistics or histories cannot set it. null: one minute.",
+        "1d",
+        name="max_drift",
+        default=None,
+    )
+    max_wait_s: Duration = key(
+        "With several workers: how long they wait for one that is silent, or that holds back a live stream.",
+        "1m",
+        name="max_wait",
+        default=MAX_WAIT_S,
     )

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from trilith.cluster.diagnosis import Underperformance, WorkerSkew
+
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
@@ -28,7 +30,8 @@ class RunProgress:
     rate is known while it is training. is_publishing: replicas get what is learned. allocated_bytes: memory of the
     tables in all shards. history: how far it has come in its history; None: there is none, or it has learned it.
     held: why the guard keeps what is learned from replicas. stall: why it does not get on, though there is something to
-    learn; "": it does, or the stream is quiet.
+    learn; "": it does, or the stream is quiet. skew: of the workers. underperformance: None unless the model has been
+    worse than the base-rate baseline for long.
     """
 
     elapsed_s: float
@@ -64,6 +67,8 @@ class RunProgress:
     history: HistoryProgress | None = None
     held: Sequence[str] = ()
     stall: str = ""
+    skew: WorkerSkew = field(default_factory=WorkerSkew)
+    underperformance: Underperformance | None = None
 
     @property
     def finished(self) -> bool:

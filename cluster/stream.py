@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.ps.clock import Clock
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions, Span
+    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.events import Source, Unread
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import Prepared
@@ -52,6 +53,7 @@ def open_stream(
     skips: Skips,
     only_uneven: bool = False,
     is_over: Callable[[], bool] = lambda: False,
+    windows: Windows | None = None,
     *,
     unread: Unread | None = None,
 ) -> Iterator[tuple[int, Iterator[Prepared]]]:
@@ -62,7 +64,14 @@ def open_stream(
         unread.begin()
     _, stage = source_of(plan.source, partitions)
     for number, stream in passes(
-        plan, partitions, standings, skips, only_uneven=only_uneven, is_over=is_over, unread=unread
+        plan,
+        partitions,
+        standings,
+        skips,
+        only_uneven=only_uneven,
+        is_over=is_over,
+        windows=windows,
+        unread=unread,
     ):
         # Batches of whole pages come one by one.
         at_once = None if plan.examples.features.is_live else plan.train.batch_size
@@ -83,12 +92,14 @@ def passes(
     *,
     only_uneven: bool = False,
     is_over: Callable[[], bool] = lambda: False,
+    windows: Windows | None = None,
     unread: Unread | None = None,
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
     """The passes over the source: number, and what is left of it, in batches.
 
     partitions: to read, by their names in the first pass. standings: where each shard stands. skips:
-    ranges that are not learned from. only_uneven: see StreamReader.read. is_over: see StreamReader. unread: see open_stream. A pass of which nothing is left
+    ranges that are not learned from. only_uneven: see StreamReader.read. is_over, windows: see StreamReader. unread: see
+    open_stream. A pass of which nothing is left
     has no batches.
     """
     source, stage = source_of(plan.source, partitions)
@@ -99,7 +110,7 @@ def passes(
     partitions = [*(name for name in there if name in partitions), *gone]
     at = oldest(standings)
     for number in range(1 if stage == "live" else plan.train.passes):
-        reader = _reader(plan, source, number, plan.train.batch_size, is_over, unread)
+        reader = _reader(plan, source, number, plan.train.batch_size, is_over, unread, windows)
         place = sum(offset for name, offset in at.items() if pass_of(name) == number)
         stream = reader.read(
             [name_in_pass(name, number) for name in partitions],
@@ -118,6 +129,7 @@ def _reader(
     batch_size: int,
     is_over: Callable[[], bool],
     unread: Unread | None = None,
+    windows: Windows | None = None,
 ) -> StreamReader:
     """Reads a pass over the source."""
     train, explode = plan.train, plan.examples.explode
@@ -136,6 +148,8 @@ def _reader(
         on_broken=None if unread is None else unread.note,
         groups=groups,
         size_at=partial(_grown, batch_size) if train.grows else None,
+        windows=windows,
+        pass_number=number,
     )
 
 

@@ -12,7 +12,7 @@ from trilith.ps.dense_slices import Slice, is_large, join_weights, slice_of
 from trilith.ps.errors import PsError, ShapeError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.routing import group_by_shard
-from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients
+from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients
 from trilith.ps.stream import oldest
 
 if TYPE_CHECKING:
@@ -59,7 +59,8 @@ class _PullOfAll:
                     rows[table] = np.empty((len(route.fids), found.shape[1]), dtype=np.float32)
                 rows[table][route.order[route.of(number)]] = found
             dense |= pulled.dense
-        return Pulled({table: rows[table] for table in self.routes}, self.joined(dense))
+        versions = tuple(version for pulled in collected for version in pulled.versions)
+        return Pulled({table: rows[table] for table in self.routes}, self.joined(dense), versions)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,8 +140,8 @@ class RoutingClient:
         return _PushToAll(
             [
                 # Not dataclasses.replace(), which takes several times as long: there are thousands a second.
-                shard.begin_push(Push(*of_batch, own_rows, own_dense))
-                for shard, own_rows, own_dense in zip(self.shards, rows, dense, strict=True)
+                shard.begin_push(Push(*of_batch, rows[at], dense[at], _origin_at(push.origin, at)))
+                for at, shard in enumerate(self.shards)
             ]
         )
 
@@ -207,11 +208,19 @@ class RoutingClient:
             route = self._route(gradients.fids)
             grads = gradients.grads[route.order]
             counts = gradients.counts[route.order]
+            projections = gradients.projections
+            projections = None if projections is None else projections[route.order]
             for number, part in enumerate(split):
                 if route.has(number):
                     at = route.of(number)
-                    part[table] = RowGradients(route.fids[at], grads[at], counts[at])
+                    own = None if projections is None else projections[at]
+                    part[table] = RowGradients(route.fids[at], grads[at], counts[at], own)
         return split
+
+
+def _origin_at(origin: Origin | None, shard: int) -> Origin | None:
+    """Return the origin with the version of one shard."""
+    return origin and Origin(origin.versions[shard : shard + 1], origin.weight, origin.fields)
 
 
 def _collected(parts: Sequence[Pending[T]]) -> list[T]:

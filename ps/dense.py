@@ -15,6 +15,7 @@ from trilith.ps.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import apply_variable, init_variable
+from trilith.ps.optimizers import RunningMean
 from trilith.ps.optimizers.begun_state import begun_state
 from trilith.ps.table.arrays import for_kernel
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.arrays import F32
     from trilith.ps.dense_slices import Slice
+    from trilith.ps.messages import Origin
     from trilith.ps.optimizers import Optimizer
 
 
@@ -72,10 +74,23 @@ class DenseSpec:
         return self.name if self.held is None else self.held.key
 
 
+@dataclass(slots=True)
+class _OpenStep:
+    """A variable's latest optimizer step, which concurrent pushes may still join.
+
+    version: the shard's when the step began. before: the variable's words then. total: the weighted sum of the gradients.
+    """
+
+    version: int
+    before: F32
+    total: F32
+    weight: float
+
+
 class _Variable:
     """One variable in one flat array: weights, then state."""
 
-    __slots__ = ("hyper", "moved", "spec", "words")
+    __slots__ = ("hyper", "moved", "spec", "step", "words")
 
     def __init__(self, spec: DenseSpec, seed: int) -> None:
         self.spec = spec
@@ -83,6 +98,7 @@ class _Variable:
         self.words: F32 = np.empty(
             spec.size + spec.optimizer.state_width(spec.size), dtype=np.float32
         )
+        self.step: _OpenStep | None = None
         # The first block tells readers where every variable starts.
         self.moved = True
         initializer = (
@@ -109,6 +125,21 @@ class _Variable:
     @property
     def state(self) -> F32:
         return self.words[self.spec.size :]
+
+    def joined(self, grad: F32, origin: Origin, version: int) -> F32:
+        """Return the gradient of the step that a delayed push belongs to, and undo that step if it was applied before.
+
+        Pushes that were pulled before a step began are one large batch, so they make one step with their mean (ADR 0070).
+        """
+        step, weighted = self.step, grad * np.float32(origin.weight)
+        if step is None or origin.versions[0] > step.version:
+            self.step = _OpenStep(version, self.words.copy(), weighted, origin.weight)
+            return weighted
+        self.words[:] = step.before
+        step.total += weighted
+        step.weight += origin.weight
+        mean: F32 = step.total / np.float32(max(step.weight, 1.0))
+        return mean
 
     def delta(self) -> DenseDelta:
         return DenseDelta(weights=self.weights.copy(), state=self.state.copy())
@@ -161,12 +192,21 @@ class DenseStore:
                 )
             check_gradient(f"dense variable {name!r}", grad)
 
-    def apply(self, grads: Mapping[str, F32]) -> None:
-        """Move the named variables by gradients that check() has let pass: float32[shape] each."""
+    def apply(
+        self, grads: Mapping[str, F32], origin: Origin | None = None, version: int = 0
+    ) -> None:
+        """Move the named variables by gradients that check() has let pass: float32[shape] each.
+
+        origin: of delayed gradients. version: how many pushes the shard has applied.
+        """
         for name, grad in grads.items():
             variable = self._variables[name]
             spec = variable.spec
             flat = for_kernel(np.ascontiguousarray(grad)).reshape(-1)
+            if origin is None or isinstance(spec.optimizer, RunningMean):
+                variable.step = None
+            else:
+                flat = variable.joined(flat, origin, version)
             apply_variable(
                 np.int64(spec.optimizer.kind),
                 variable.words,
@@ -182,7 +222,7 @@ class DenseStore:
         words: float32[size + state], weights then state, the store's own; it counts as moved.
         """
         variable = self._known(name)
-        variable.moved = True
+        variable.moved, variable.step = True, None
         return variable.spec, variable.words, variable.hyper
 
     def seal(self) -> dict[str, DenseDelta]:
@@ -212,7 +252,7 @@ class DenseStore:
             variable = self._variables[name]
             variable.words[: variable.spec.size] = delta.weights.reshape(-1)
             variable.words[variable.spec.size :] = delta.state
-            variable.moved = False
+            variable.moved, variable.step = False, None
 
     def check_restore(self, deltas: Mapping[str, DenseDelta]) -> None:
         """Refuse what restore() could not take over: ShapeError."""

@@ -44,11 +44,11 @@ def check_optimizer(table: Table, examples: ExamplePush) -> None:
 
 
 def learn_checked(
-    table: Table, dense: DenseStore, examples: ExamplePush, *, now_s: int, salt: int
+    table: Table, dense: DenseStore, examples: ExamplePush, *, now_s: int, salt: int, version: int
 ) -> F32:
     """Learn, or raise before anything has changed; the probabilities from before learning, float32[n].
 
-    The caller has called check_optimizer(). Raises ShapeError, NonFiniteGradientError, TableFullError.
+    version: see DenseStore.apply. The caller has called check_optimizer(). Raises ShapeError, NonFiniteGradientError, TableFullError.
     """
     table.check_examples(examples, now_s=now_s)
     vectors = None if examples.vectors is None else examples.vectors.grads
@@ -74,7 +74,7 @@ def learn_checked(
     probabilities = table.learn_examples(examples, variable, beside, now_s=now_s, salt=salt)
     if examples.vectors is not None:
         table.update(examples.vectors, now_s=now_s)
-    dense.apply(examples.statistics)
+    dense.apply(examples.statistics, examples.origin, version)
     if examples.observed is not None:
         dense.apply(examples.observed(probabilities))
     return probabilities

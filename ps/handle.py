@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.ps.alignment import Report, Window
     from trilith.ps.arrays import F32, U64
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.stream import Positions
@@ -87,6 +88,15 @@ class ExampleShard(ShardHandle, Protocol):
     """A shard in this process, which can be learned into example by example."""
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None: ...
+
+
+@runtime_checkable
+class AligningShard(Protocol):
+    """A shard server, which aligns workers in event time."""
+
+    def align(self, report: Report, wait_s: float) -> Window | None:
+        """Return the response to a worker's report, or None if there is none within wait_s (ps.alignment)."""
+        ...
 
 
 @runtime_checkable

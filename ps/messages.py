@@ -21,11 +21,25 @@ class RowGradients:
 
     fids: uint64[n], unique. grads: float32[n, width], C-contiguous. counts: uint32[n], how often
     each fid occurred in the batch. The arrays belong to the push; nobody writes to them after.
+    projections: float32[n], for delay compensation (ps.delay); None: the gradients are applied as they are.
     """
 
     fids: U64
     grads: F32
     counts: U32
+    projections: F32 | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The weights at which gradients were computed, if other pushes may have been applied since.
+
+    versions: see Pulled. weight: the batch's share of a full batch, at most 1. fields: the rows in an example.
+    """
+
+    versions: tuple[int, ...]
+    weight: float
+    fields: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +50,7 @@ class Push:
     ownership of those partitions. event_ts_us: the largest event time in the batch. ingest_us: wall time at which the
     batch's oldest example was read from the stream (what staleness is measured from), if known.
     A shard that owns none of the batch's fids still gets the push, so that its positions move. rows may hold those of tables
-    beside the weights (ps.features.BESIDE_WEIGHTS), as these take them.
+    beside the weights (ps.features.BESIDE_WEIGHTS), as these take them. origin: None: the gradients are not delayed.
     """
 
     spans: Spans
@@ -45,17 +59,19 @@ class Push:
     generation: int = 0
     rows: Mapping[str, RowGradients] = field(default_factory=dict)
     dense: Mapping[str, F32] = field(default_factory=dict)
+    origin: Origin | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Pulled:
     """Rows by table, float32[n, width] in the order asked, and dense variables by name if asked for.
 
-    The arrays belong to whoever pulled.
+    The arrays belong to whoever pulled. versions: for each shard that was called, how many pushes it had applied.
     """
 
     rows: Mapping[str, F32]
     dense: Mapping[str, F32] = field(default_factory=dict)
+    versions: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +90,7 @@ class ExamplePush:
     vectors: what that teaches the rows, applied after the examples to the rows that there are then.
     statistics: gradients of other dense variables, applied with the examples. observed: gives more of them, by what was
     predicted of each example before it was learned from, float32[n]; None: there are none.
-    spans to generation: as in Push.
+    spans to generation: as in Push. origin: of `vectors` and `statistics`, as in Push.
     """
 
     spans: Spans
@@ -100,6 +116,7 @@ class ExamplePush:
     vectors: RowGradients | None = None
     statistics: Mapping[str, F32] = field(default_factory=dict)
     observed: Callable[[F32], Mapping[str, F32]] | None = None
+    origin: Origin | None = None
 
 
 @dataclass(frozen=True, slots=True)

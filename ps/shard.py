@@ -12,6 +12,7 @@ import xxhash
 
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.block.header import apply_header, check_origin, filter_deltas, is_next, new_header
+from trilith.ps.delay import compensated
 from trilith.ps.dense import DenseStore
 from trilith.ps.digest import digest_of
 from trilith.ps.errors import SealInProgressError, SpecError, UnknownTableError
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor, TableDelta
-    from trilith.ps.messages import ExamplePush, Push, RowGradients
+    from trilith.ps.messages import ExamplePush, Origin, Push, RowGradients
     from trilith.ps.stream import Positions
 
 __all__ = ["Shard", "ShardSpec"]
@@ -44,6 +45,7 @@ __all__ = ["Shard", "ShardSpec"]
 _EXPIRY_FLOOR_ROWS = 1_024
 _EXPIRY_ROWS_PER_FID = 2
 _WHOLE_TABLE = 1 << 62
+_DELAY_RATE = 1 / 64
 # Tables beside the weights whose rows come with pushes.
 _NOTED = {
     EVENTS: note_events,
@@ -67,11 +69,18 @@ class Shard:
         self._dense = DenseStore(spec.dense, spec.seed)
         self._progress = Progress(generation)
         self._sealing: Block | None = None
+        # The recent mean of the pushes between a batch's pull and its push. It is not stored.
+        self.gradient_delay = 0.0
 
     @property
     def cursor(self) -> Cursor:
         """The last epoch sealed or applied; (0, own generation) before the first."""
         return self._progress.cursor
+
+    @property
+    def records(self) -> int:
+        """How many records of the stream have been applied."""
+        return self._progress.records
 
     def table(self, name: str) -> Table:
         """The table of that name, for the one-process path and for inspection."""
@@ -114,10 +123,11 @@ class Shard:
         created = refused = 0
         learned = sorted(push.rows.keys() - BESIDE_WEIGHTS)
         for name in learned:
-            made, turned_away = self._tables[name].push(push.rows[name], now_s=now_s, salt=salt)
+            gradients = self._current(name, push.rows[name], push.origin)
+            made, turned_away = self._tables[name].push(gradients, now_s=now_s, salt=salt)
             created += made
             refused += turned_away
-        self._dense.apply(push.dense)
+        self._dense.apply(push.dense, push.origin, self._progress.pushes_applied)
         if self._names is not None and NAMES in push.rows:
             self._names.note(push.rows[NAMES], now_s)
         self._note_beside(push.rows, now_s)
@@ -127,7 +137,8 @@ class Shard:
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Done[Pulled]:
         """pull(), and pull_dense() if asked for, carried out at once."""
-        return Done(Pulled(self.pull(fids), self.pull_dense() if dense else {}))
+        versions = (self._progress.pushes_applied,)
+        return Done(Pulled(self.pull(fids), self.pull_dense() if dense else {}, versions))
 
     def begin_push(self, push: Push) -> Done[PushReceipt]:
         """push(), carried out at once."""
@@ -149,12 +160,33 @@ class Shard:
         now_s = self._progress.now_s(examples.event_ts_us)
         for name, rows in examples.beside.items():
             self.table(name).check(rows, now_s=now_s)
-        probabilities = learn_checked(table, self._dense, examples, now_s=now_s, salt=self._salt())
+        if examples.vectors is not None and examples.origin is not None:
+            table.check(examples.vectors, now_s=now_s)
+            vectors = self._current(examples.table, examples.vectors, examples.origin)
+            examples = replace(examples, vectors=vectors)
+        probabilities = learn_checked(
+            table,
+            self._dense,
+            examples,
+            now_s=now_s,
+            salt=self._salt(),
+            version=self._progress.pushes_applied,
+        )
         if self._names is not None and examples.names is not None:
             self._names.note(examples.names, now_s)
         self._note_beside(examples.beside, now_s)
         self._advance(examples, examples.fids.size)
         return probabilities
+
+    def _current(self, table: str, gradients: RowGradients, origin: Origin | None) -> RowGradients:
+        """Return gradients with delay compensation, if other pushes were applied since their pull."""
+        if origin is None or gradients.projections is None or not self._delay(origin):
+            return gradients
+        return compensated(gradients, self._tables[table].pull(gradients.fids), origin.fields)
+
+    def _delay(self, origin: Origin | None) -> int:
+        """Return how many pushes were applied since a pull."""
+        return 0 if origin is None else max(self._progress.pushes_applied - origin.versions[0], 0)
 
     def _note_beside(self, rows: Mapping[str, RowGradients], now_s: int) -> None:
         """Take over what is no weight and no name: each table in its own way."""
@@ -172,6 +204,7 @@ class Shard:
 
     def _advance(self, push: Push | ExamplePush, fids: int) -> None:
         """Note that a batch of so many fids has been applied, and expire what it pays for."""
+        self.gradient_delay += _DELAY_RATE * (self._delay(push.origin) - self.gradient_delay)
         self._progress.advance(push.spans, push.generation, push.event_ts_us, push.ingest_us)
         budget_rows = max(_EXPIRY_FLOOR_ROWS, _EXPIRY_ROWS_PER_FID * fids)
         self.expire(self._progress.now_s(push.event_ts_us), budget_rows)

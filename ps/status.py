@@ -13,7 +13,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ShardStatus:
-    """One shard. standby_epoch: of the standby that follows it; None: there is none."""
+    """One shard. standby_epoch: of the standby that follows it; None: there is none.
+
+    gradient_delay: the recent mean of the pushes that it applied between a batch's pull and its push.
+    The other two fields are set on shard 0, which aligns the workers. event_time_spread_s: the recent mean of the event
+    time between the slowest worker and the foremost one. batches_behind: the batches that got no statistics or
+    histories since this shard began to lead, because their worker was behind the others.
+    """
 
     shard: int
     generation: int
@@ -25,6 +31,9 @@ class ShardStatus:
     pushes_applied: int
     pushes_repeated: int
     standby_epoch: int | None = None
+    gradient_delay: float = 0.0
+    event_time_spread_s: float = 0.0
+    batches_behind: int = 0
 
 
 @dataclass(frozen=True, slots=True)

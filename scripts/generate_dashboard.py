@@ -91,6 +91,17 @@ ROWS: dict[str, tuple[Graph, ...]] = {
             "A stream that is quiet counts as 0.",
         ),
         Graph(
+            "Gradient delay",
+            "short",
+            {"batches": "trilith_training_gradient_delay_batches{}"},
+            "Batches applied between a batch's pull and its push.",
+        ),
+        Graph(
+            "Event-time spread",
+            "s",
+            {"between workers": "trilith_training_event_time_spread_seconds{}"},
+        ),
+        Graph(
             "What workers do",
             "percentunit",
             {"worker {{worker}}, {{stage}}": "rate(trilith_worker_stage_seconds_total{}[t])"},

@@ -6,12 +6,24 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from trilith.ps.alignment import Membership
+from trilith.ps.handle import AligningShard
+from trilith.ps.kernels.tallies import TICK_S
+from trilith.ps.stream import stage_of
+from trilith.worker.alignment import (
+    MAX_DRIFT_S,
+    MAX_WAIT_S,
+    AlignedLearner,
+    Alignment,
+    LeftBehindError,
+)
 from trilith.worker.counting import CountingLearner
 from trilith.worker.example_learners import ExampleLearner, example_learner, is_at_hand
 from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
 from trilith.worker.once import OnceLearner
 from trilith.worker.pipeline import PipelinedLearner
 from trilith.worker.recalling import RecallingLearner
+from trilith.worker.step import Compensation
 from trilith.worker.stream.prefetch import IDLE, Prefetcher
 
 if TYPE_CHECKING:
@@ -27,9 +39,11 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.worker.assigned_stream import AssignedStream
     from trilith.worker.guard.settings import GuardSection
+    from trilith.worker.heartbeat import Assignment
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.stages import Stages
+    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.preparation import Prepared
 
     # Passes that are left: number, and batches to learn from.
@@ -48,11 +62,13 @@ class OpenStream(Protocol):
         skips: Skips,
         only_uneven: bool,
         is_over: Callable[[], bool],
+        windows: Windows | None,
         /,
     ) -> Passes:
         """partitions: by their names in the first pass. standings: where each shard stands; reading begins at the
         oldest of these positions. skips: ranges to leave out. only_uneven: read only what some shard has and
-        another lacks. is_over: whether to end a live stream, which has no end of its own.
+        another lacks. is_over: whether to end a live stream, which has no end of its own. windows: aligns the stream with
+        those of other workers; None: there are none.
         """
         ...
 
@@ -89,7 +105,8 @@ class WorkerSettings:
     event clock an example may come without being counted as late; None: nothing is. max_unusable: the
     share of records that may be of no use; None: any (worker.usability). guard: how the stream is observed for it;
     None: there is none. learns_once: whether events that come again are left out, by the keys that batches have. statistics: what is
-    counted, and completes batches; None: nothing. memories: complete them besides.
+    counted, and completes batches; None: nothing. memories: complete them besides. compensates: whether delayed
+    gradients are corrected (ADR 0070). batch_size, max_drift_s, max_wait_s: the rules of event-time alignment, as in the job's `train` section.
     """
 
     metrics: MetricsSpec
@@ -106,6 +123,10 @@ class WorkerSettings:
     learns_once: bool = False
     statistics: Statistics | None = None
     memories: Sequence[Memory] = ()
+    compensates: bool = False
+    batch_size: int = 1
+    max_drift_s: float | None = None
+    max_wait_s: float = MAX_WAIT_S
 
 
 class BatchLoop:
@@ -150,52 +171,92 @@ class BatchLoop:
             self._quiet_s = self._stages.clock.monotonic_s()
             return is_left.is_set()
 
+        alignment = None if only_uneven else self._alignment(own, client, is_over)
         passes = self._open_stream(  # 3
-            own.partitions, stream.standings, own.skips, only_uneven, is_over
+            own.partitions, stream.standings, own.skips, only_uneven, is_over, alignment
         )
         for number, batches in passes:
             # A second look at an example flatters the model.
             stream.ledger.validating = number == 0
-            learner, memories = (
-                self._learner(client, stream.assignment.generation),
-                self._settings.memories,
-            )
+            learner, memories = self._learner(client, own), self._settings.memories
             try:
                 looked_up = None if type(learner) is ExampleLearner else self._layout
+                is_plain = looked_up is None
+                if alignment is not None:
+                    learner = AlignedLearner(learner, alignment)
                 learner = completing(
                     learner, client, self._settings.statistics, memories, looked_up
                 )
                 if self._settings.learns_once:
                     learner = OnceLearner(learner, client, self._layout)
-                if type(learner) is ExampleLearner:
+                if is_plain and type(learner) in (ExampleLearner, AlignedLearner):
                     ready = flattened(batches, self._layout)
                 elif looked_up is None or memories:
                     ready = without_lookups(batches)
                 else:
                     ready = with_lookups(batches, looked_up)
+                if alignment is not None:
+                    ready = alignment.guarded(ready)
                 with Prefetcher(ready, depth=self._settings.prefetch_batches) as ahead:
                     try:
                         has_ended = self._follow(stream, ahead, learner, interruption)
                     finally:
                         is_left.set()  # before the prefetcher waits for its thread
                 is_left.clear()
+            except LeftBehindError:
+                return False
             finally:
                 stream.leave(learner)
             if not has_ended:
                 return False
         if only_uneven:
             return False
+        if alignment is not None:
+            alignment.finish()
         stream.ledger.check_usable(has_ended=True)
         return True
 
-    def _learner(self, client: RoutingClient, generation: int) -> Learner:
-        settings, stages = self._settings, self._stages
+    def _alignment(
+        self, own: Assignment, client: RoutingClient, is_over: Callable[[], bool]
+    ) -> Alignment | None:
+        """Return the alignment with the other workers, or None if this one reads all partitions or none."""
+        shard = client.shards[0]
+        if not 0 < len(own.partitions) < own.partitions_in_job or not isinstance(
+            shard, AligningShard
+        ):
+            return None
+        settings, stage = self._settings, stage_of(own.partitions[0])
+        is_strict = settings.statistics is not None or bool(settings.memories)
+        drift_s = MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
+        membership = Membership(
+            own.partitions,
+            own.partitions_in_job,
+            stage=int(stage is not None and stage[0] == "live"),
+            batch_size=settings.batch_size,
+            drift_ticks=None if is_strict else int(drift_s // TICK_S),
+            timeout_s=settings.max_wait_s,
+        )
+        return Alignment(shard, own.generation, membership, self._stages.clock, is_over)
+
+    def _learner(self, client: RoutingClient, own: Assignment) -> Learner:
+        settings, stages, model = self._settings, self._stages, self._model
+        compensation, is_alone = None, len(own.partitions) >= own.partitions_in_job
+        if settings.compensates and (settings.staleness or not is_alone):
+            fields = max(1, self._layout.things)
+            compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
         if settings.grain == "example" or (settings.grain == "auto" and is_at_hand(client)):
-            return example_learner(self._model, self._layout, client, generation, stages)
+            return example_learner(
+                model, self._layout, client, own.generation, stages, compensation
+            )
         if settings.staleness == 0:
-            return BatchLearner(self._model, client, generation, stages)
+            return BatchLearner(model, client, own.generation, stages, compensation)
         return PipelinedLearner(
-            self._model, client, staleness=settings.staleness, generation=generation, stages=stages
+            model,
+            client,
+            staleness=settings.staleness,
+            generation=own.generation,
+            stages=stages,
+            compensation=compensation,
         )
 
     def _follow(

@@ -28,6 +28,7 @@ from trilith.worker.step import (
     errors_of,
     labels_of,
     names_of,
+    projected,
     spans_of,
 )
 
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F32
     from trilith.ps.client import RoutingClient
     from trilith.worker.stages import Stages
+    from trilith.worker.step import Compensation
 
 
 class ExampleLearner(SynchronousLearner):
@@ -56,6 +58,7 @@ class ExampleLearner(SynchronousLearner):
         generation: int,
         stages: Stages,
         model: Model | None = None,
+        compensation: Compensation | None = None,
     ) -> None:
         """model: whose weights the kernel learns; this learner's own until it is closed. None: any of logistic loss.
 
@@ -63,6 +66,7 @@ class ExampleLearner(SynchronousLearner):
         """
         super().__init__(generation, stages)
         self._model = model
+        self._compensation = compensation
         self._loss = loss_of(model)
         self._initial_logit = np.float32(initial_logit_of(model))
         self._scaling = scaling_of(model)
@@ -204,17 +208,27 @@ class LayeredLearner(ExampleLearner):
             errors_of(batch, self._loss, found.logits, predictions)
         )
         lookup = lookups[self._table]
+        vectors, origin = RowGradients(lookup.fids, taught.rows[self._table], lookup.counts), None
+        if self._compensation is not None:
+            vectors = projected(vectors, pulled.rows[self._table])
+            origin = self._compensation.origin(ready.prepared, pulled)
         return replace(
             self._flat(ready),
             inputs=found.inputs,
             logits=self._initial_logit + found.layers,
-            vectors=RowGradients(lookup.fids, taught.rows[self._table], lookup.counts),
+            vectors=vectors,
+            origin=origin,
             statistics=taught.dense,
         )
 
 
 def example_learner(
-    model: Model, layout: FeatureLayout, client: RoutingClient, generation: int, stages: Stages
+    model: Model,
+    layout: FeatureLayout,
+    client: RoutingClient,
+    generation: int,
+    stages: Stages,
+    compensation: Compensation | None = None,
 ) -> ExampleLearner:
     """The learner by example for a model; raises as they do."""
     kind = ExampleLearner
@@ -222,7 +236,7 @@ def example_learner(
         kind = LayeredLearner
     elif isinstance(model, TieredModel):
         kind = TieredLearner
-    return kind(layout, client, generation, stages, model)
+    return kind(layout, client, generation, stages, model, compensation)
 
 
 def _observed(

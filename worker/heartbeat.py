@@ -33,7 +33,7 @@ class Assignment:
     of the stream when the assignment was made. continues: the worker is the only one, and counts on from
     that state. Else only its event-time guard and the positions counted so far are taken up: workers
     count from nothing, and the coordinator adds them up; a window of metrics that was open then loses
-    its exact AUC. skips: ranges of the stream that are not learned from.
+    its exact AUC. skips: ranges of the stream that are not learned from. partitions_in_job: how many all workers read together.
     """
 
     generation: int
@@ -41,6 +41,7 @@ class Assignment:
     skips: Skips
     state: WorkerState | None = None
     continues: bool = False
+    partitions_in_job: int = 0
 
 
 @dataclass(frozen=True, slots=True)

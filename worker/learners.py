@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from trilith.model.flatten import Flat
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import PushReceipt, RowGradients
+    from trilith.ps.messages import Pulled, PushReceipt, RowGradients
     from trilith.worker.stages import Stages
-    from trilith.worker.step import Step
+    from trilith.worker.step import Compensation, Step
     from trilith.worker.stream.preparation import Prepared
 
 
@@ -141,16 +141,23 @@ class BatchLearner(SynchronousLearner):
     """Mini-batches through any model: pull, forward, backward, push."""
 
     def __init__(
-        self, model: Model, client: RoutingClient, generation: int, stages: Stages
+        self,
+        model: Model,
+        client: RoutingClient,
+        generation: int,
+        stages: Stages,
+        compensation: Compensation | None = None,
     ) -> None:
-        """model: this learner's own until it is closed."""
+        """model: this learner's own until it is closed. compensation: None: no other worker pushes."""
         super().__init__(generation, stages)
+        self._compensation = compensation
         self._model = model
         self._client = client
 
     def _learn(self, ready: Ready) -> Learned:
         batch, clock = ready.prepared.batch, self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "pull"
+        pulled = None
         if batch.size == 0:
             step = empty_step(batch)
             pulled_s = computed_s = began_s
@@ -162,17 +169,20 @@ class BatchLearner(SynchronousLearner):
             computed_s = clock.monotonic_s()
         self._stages.at = "push"
         try:
-            receipt = self._push(ready, step)
+            receipt = self._push(ready, step, pulled)
         except NonFiniteGradientError as error:
+            assert pulled is not None  # noqa: S101  # an empty batch has no gradients
             inputs = Inputs(batch, ready.lookups, pulled.rows, pulled.dense)
             step = spared_step(self._model, inputs, not_finite(error))
-            receipt = self._push(ready, step)
+            receipt = self._push(ready, step, pulled)
         self._stages.add("pull", pulled_s - began_s)
         self._stages.add("compute", computed_s - pulled_s)
         self._stages.add("push", clock.monotonic_s() - computed_s)
         return step.learned(applied=receipt.applied)
 
-    def _push(self, ready: Ready, step: Step) -> PushReceipt:
+    def _push(self, ready: Ready, step: Step, pulled: Pulled | None) -> PushReceipt:
+        if self._compensation is not None and pulled is not None:
+            step = self._compensation.applied_to(step, ready.prepared, pulled)
         # Where the call fails, some shard may have been reached all the same.
         self._in_doubt = Outcome(ready.prepared, step.learned(applied=True))
         return self._client.push(step.push(self._generation, ready.beside))

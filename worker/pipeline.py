@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.ps.messages import Pulled, PushReceipt
     from trilith.worker.learners import Ready
     from trilith.worker.stages import Stages
-    from trilith.worker.step import Step
+    from trilith.worker.step import Compensation, Step
 
 
 @dataclass(slots=True)
@@ -57,11 +57,13 @@ class PipelinedLearner:
         staleness: int,
         generation: int,
         stages: Stages,
+        compensation: Compensation | None = None,
     ) -> None:
         """model: this learner's own until it is closed. generation: of the stream's ownership."""
         if staleness < 1:
             raise ValueError(f"staleness must be 1 or more, not {staleness}; 0 is BatchLearner's")
         self._model = model
+        self._compensation = compensation
         self._client = client
         self._staleness = staleness
         self._generation = generation
@@ -172,8 +174,10 @@ class PipelinedLearner:
             step.check()
         except NonFiniteGradientError as error:
             inputs = Inputs(batch, lookups, pulled.rows, pulled.dense)
-            return spared_step(self._model, inputs, not_finite(error))
-        return step
+            step = spared_step(self._model, inputs, not_finite(error))
+        if self._compensation is None:
+            return step
+        return self._compensation.applied_to(step, ready.prepared, pulled)
 
     def _send(self, flight: _Flight, step: Step) -> None:
         # A shard takes anything as the first of a partition: were that lost on its way, and the second

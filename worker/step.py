@@ -11,11 +11,12 @@ import numpy as np
 from trilith.model.batch import Inputs
 from trilith.model.loss import loss_of
 from trilith.model.platt import SCALING, scaling_of
+from trilith.ps.delay import projections
 from trilith.ps.errors import NonFiniteGradientError
 from trilith.ps.features import LIVE, NAMES, STATISTICS
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.tallies import LAST, TICK_S
-from trilith.ps.messages import Push, RowGradients
+from trilith.ps.messages import Origin, Push, RowGradients
 from trilith.ps.name_codec import encoded_names
 from trilith.worker.errors import WorkerError
 
@@ -26,7 +27,9 @@ if TYPE_CHECKING:
     from trilith.model.loss import Loss
     from trilith.model.model import Model
     from trilith.ps.arrays import F32, I64
+    from trilith.ps.messages import Pulled
     from trilith.ps.stream import Spans
+    from trilith.worker.stream.preparation import Prepared
 
 NOTHING: Mapping[str, RowGradients] = MappingProxyType({})
 
@@ -60,7 +63,7 @@ class Learned:
 class Step:
     """What one batch asks of the shards, and what was predicted of it.
 
-    spans, event_ts_us, ingest_us, rows, dense: see ps.messages.Push. probabilities: float32[size], what was
+    spans, event_ts_us, ingest_us, rows, dense, origin: see ps.messages.Push. probabilities: float32[size], what was
     predicted; empty for a batch without examples. dropped: why nothing is learned from the batch, of which
     the position alone is pushed. spoilers: see Learned.
     """
@@ -73,6 +76,7 @@ class Step:
     dense: Mapping[str, F32] = field(default_factory=dict)
     dropped: str | None = None
     spoilers: I64 | None = None
+    origin: Origin | None = None
 
     def without_gradients(self, reason: str) -> Step:
         """The step that moves every shard's position past the batch and teaches nothing."""
@@ -86,7 +90,9 @@ class Step:
             beside = counted_of(beside)
         rows = {**self.rows, **beside} if beside else self.rows
         event_ts_us = max(self.event_ts_us, counted_until_us(beside))
-        return Push(self.spans, event_ts_us, self.ingest_us, generation, rows, self.dense)
+        return Push(
+            self.spans, event_ts_us, self.ingest_us, generation, rows, self.dense, self.origin
+        )
 
     def check(self) -> None:
         """Raise NonFiniteGradientError for what a shard would refuse."""
@@ -106,6 +112,37 @@ class Step:
         if not applied and self.probabilities.size:
             return Learned(None)
         return Learned(self.probabilities, spoilers=self.spoilers, gradients=self.dense)
+
+
+@dataclass(frozen=True, slots=True)
+class Compensation:
+    """Adds to a push the data that shards need to compensate for its delay (ADR 0070).
+
+    fields: the rows in an example. batch_size: smaller batches count proportionally less in a dense step; 1: all count alike.
+    """
+
+    fields: int
+    batch_size: int = 1
+
+    def origin(self, prepared: Prepared, pulled: Pulled) -> Origin:
+        # Negatives that were sampled out still count.
+        size = max(prepared.batch.size, prepared.records.end - prepared.records.begin)
+        return Origin(pulled.versions, min(size / self.batch_size, 1.0), self.fields)
+
+    def applied_to(self, step: Step, prepared: Prepared, pulled: Pulled) -> Step:
+        """Return the step with its origin and the projections of its rows."""
+        rows = {
+            table: projected(one, pulled.rows[table]) if table in pulled.rows else one
+            for table, one in step.rows.items()
+        }
+        return replace(step, rows=rows, origin=self.origin(prepared, pulled))
+
+
+def projected(gradients: RowGradients, rows: F32) -> RowGradients:
+    """Return the gradients with their projections on the pulled rows."""
+    return RowGradients(
+        gradients.fids, gradients.grads, gradients.counts, projections(gradients.grads, rows)
+    )
 
 
 def empty_step(batch: Batch) -> Step:

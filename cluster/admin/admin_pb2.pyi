@@ -396,6 +396,9 @@ class ShardStatus(google.protobuf.message.Message):
     PUSHES_APPLIED_FIELD_NUMBER: builtins.int
     PUSHES_REPEATED_FIELD_NUMBER: builtins.int
     STANDBY_EPOCH_FIELD_NUMBER: builtins.int
+    GRADIENT_DELAY_FIELD_NUMBER: builtins.int
+    EVENT_TIME_SPREAD_S_FIELD_NUMBER: builtins.int
+    BATCHES_BEHIND_FIELD_NUMBER: builtins.int
     shard: builtins.int
     generation: builtins.int
     epoch: builtins.int
@@ -406,6 +409,12 @@ class ShardStatus(google.protobuf.message.Message):
     pushes_repeated: builtins.int
     standby_epoch: builtins.int
     """Of its standby; absent: it has none."""
+    gradient_delay: builtins.float
+    """The recent mean of the pushes that it applied between a batch's pull and its push."""
+    event_time_spread_s: builtins.float
+    """Shard 0 only: the recent mean of the event time between the slowest worker and the foremost one."""
+    batches_behind: builtins.int
+    """Shard 0 only: batches that got no statistics or histories, because their worker was behind the others."""
     @property
     def positions(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
     def __init__(
@@ -421,9 +430,12 @@ class ShardStatus(google.protobuf.message.Message):
         pushes_applied: builtins.int = ...,
         pushes_repeated: builtins.int = ...,
         standby_epoch: builtins.int | None = ...,
+        gradient_delay: builtins.float = ...,
+        event_time_spread_s: builtins.float = ...,
+        batches_behind: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_standby_epoch", b"_standby_epoch", "standby_epoch", b"standby_epoch"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "generation", b"generation", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "batches_behind", b"batches_behind", "epoch", b"epoch", "event_time_spread_s", b"event_time_spread_s", "event_ts_us", b"event_ts_us", "generation", b"generation", "gradient_delay", b"gradient_delay", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_standby_epoch", b"_standby_epoch"]) -> typing.Literal["standby_epoch"] | None: ...
 
 Global___ShardStatus: typing_extensions.TypeAlias = ShardStatus

@@ -10,6 +10,7 @@ from rich.text import Text
 
 from trilith.cluster import figures
 from trilith.cluster.console import console
+from trilith.cluster.diagnosis import WorkerSkew
 from trilith.cluster.errors import RunError
 from trilith.cluster.verdict import (
     HEADINGS,
@@ -48,6 +49,7 @@ def outcome(
         "job": name,
         "verdict": verdict.text,
         "verdict_good": verdict.good,
+        "likely_cause": progress.underperformance and progress.underperformance.cause,
         "elapsed_s": progress.elapsed_s,
         "examples": progress.examples,
         "examples_before": progress.examples_before,
@@ -66,6 +68,7 @@ def outcome(
         "rows_admitted": progress.rows_admitted,
         "rows_expired": progress.rows_expired,
         "batches_dropped": progress.batches_dropped,
+        **progress.skew._asdict(),
         "late": progress.late,
         "retimed": progress.retimed,
         "repeated": progress.repeated,
@@ -105,6 +108,8 @@ def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
         screen.print(table)
     style = {True: "green", False: "bold red", None: ""}[found["verdict_good"]]
     screen.print(Text(found["verdict"], style=style), soft_wrap=True)
+    if found["likely_cause"] is not None:
+        screen.print(Text(f"Likely cause: {found['likely_cause']}."), soft_wrap=True)
     for name, label in list(found.get("labels", {}).items())[1:]:
         style = "bold red" if label["verdict_good"] is False else ""
         screen.print(Text(f"{name}: {label['verdict']}", style=style), soft_wrap=True)
@@ -162,6 +167,8 @@ def outcome_table(found: dict[str, Any]) -> Table:
     if len(reasons) > _REASONS_SHOWN:
         rest = sum(count for _, count in reasons[_REASONS_SHOWN:])
         table.add_row(f"  {len(reasons) - _REASONS_SHOWN} other reasons", f"{rest:,}")
+    for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).shown():
+        table.add_row(*cells)
     if found["late"]:
         table.add_row("examples that came late", f"{found['late']:,}")
     if found["retimed"]:

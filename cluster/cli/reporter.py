@@ -196,6 +196,8 @@ def progress_line(progress: RunProgress) -> str:
         parts.append(state_text(progress))
     if progress.stall:
         parts.append(progress.stall)
+    if progress.underperformance is not None:
+        parts.append("{}; likely cause: {}".format(*progress.underperformance))
     return "  ".join(parts)
 
 
@@ -248,6 +250,8 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     lines = [Text("   ".join(foot))]
     if progress.stall:
         lines.append(Text(progress.stall, "red"))
+    if progress.underperformance is not None:
+        lines.append(Text("{}; likely cause: {}".format(*progress.underperformance), "yellow"))
     panel = Panel(Group(grid, *lines), title=title, title_align="left", expand=False)
     return Constrain(panel, _PANEL_COLUMNS)
 

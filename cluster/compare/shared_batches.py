@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
     from trilith.worker.batch_loop import OpenStream, Passes
+    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.events import EventChunk
     from trilith.worker.stream.preparation import Prepared
 
@@ -127,6 +128,7 @@ class SharedBatches:
         skips: Skips,
         only_uneven: bool,
         is_over: Callable[[], bool],
+        windows: Windows | None,
     ) -> Passes:
         has_begun = any(at for each in standings for at in each.values())
         with self._opening:
@@ -137,7 +139,7 @@ class SharedBatches:
             return self._passes(follower, is_over)
         self._shared.leave(follower)
         return open_stream(
-            self._plan, self._clock, partitions, standings, skips, only_uneven, is_over
+            self._plan, self._clock, partitions, standings, skips, only_uneven, is_over, windows
         )
 
     def _passes(self, follower: int, is_over: Callable[[], bool]) -> Passes:

@@ -236,7 +236,7 @@ class Ownership:
         if state is not None and not continues:
             # Metrics are counted from nothing then, so they are not sent.
             state = replace(state, metrics=what_was_clicked(state.metrics))
-        return Assignment(generation, own, self.skips, state, continues)
+        return Assignment(generation, own, self.skips, state, continues, len(self._known))
 
     def _deal(self, live: dict[int, str]) -> list[int]:
         before = {
@@ -245,7 +245,13 @@ class Ownership:
             if live.get(worker) == owner.process
         }
         wanted = assign(self._known, live, before)
-        changed = sorted(worker for worker, own in wanted.items() if before.get(worker) != own)
+        changed = sorted(
+            worker
+            for worker, own in wanted.items()
+            # A worker that has read all partitions alone must start to align with the others.
+            if before.get(worker) != own
+            or 0 < self._owners[worker].assignment.partitions_in_job == len(own) < len(self._known)
+        )
         if not changed and self._owners.keys() <= wanted.keys():
             return []
         kept = {worker: self._owners[worker] for worker in wanted if worker not in changed}

@@ -23,7 +23,8 @@ LEVELS: tuple[Level, ...] = ("bad", "warning")
 
 # What a problem is about. shard, worker, replica, events: a process that is away; of a shard, the one that leads it. leader,
 # standby: a shard that lacks one. source: it cannot be read. learning, joining: it stands still. trainer: the job behind a
-# model that answers. following: a replica answers, and gets nothing new. weights: what users get is old.
+# model that answers. following: a replica answers, and gets nothing new. weights: what users get is old. quality: the
+# model is worse than the base-rate baseline.
 Kind = Literal[
     "job",
     "paused",
@@ -44,6 +45,7 @@ Kind = Literal[
     "weights",
     "requests",
     "predictions",
+    "quality",
 ]
 
 

@@ -19,6 +19,7 @@ from trilith.cluster.coordinator.status import (
     useless,
 )
 from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
+from trilith.cluster.diagnosis import Underperformance, WorkerSkew, underperformance
 from trilith.cluster.progress import RunProgress
 from trilith.cluster.status_page.health import MISCALIBRATED, problems_of
 from trilith.cluster.status_page.learning_health import stalls
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 
 # A leader that hangs is not waited for: what it said last counts.
 _TABLES_S = 1.0
+# Comparing the model with the baseline takes milliseconds, and the result changes slowly.
+_COMPARE_S = 5.0
 
 
 class RunningJob:
@@ -70,6 +73,7 @@ class RunningJob:
         self._page: StatusPage | None = None
         self._tables: dict[int, list[TableStatus]] = {}
         self._tables_due_s = float("-inf")
+        self._compared: tuple[float, Underperformance | None] = float("-inf"), None
         state = coordinator.job.members.merged()
         self._examples_before = 0 if state is None else state.examples
         self._began_s = coordinator.job.clock.monotonic_s()
@@ -175,7 +179,20 @@ class RunningJob:
             retimed=0 if stream is None else stream.retimed,
             repeated=0 if stream is None else stream.repeated,
             batches_dropped=0 if stream is None else stream.batches_dropped,
+            underperformance=self._underperformance(status.shards),
         )
+
+    def _underperformance(
+        self, shards: Sequence[ShardStatus], final: ProgressiveMetrics | None = None
+    ) -> Underperformance | None:
+        """Compare the model with the base-rate baseline. Until the metrics are final, a recent result is reused."""
+        job, plan = self.coordinator.job, self.coordinator.plan
+        now_s, (due_s, found) = job.clock.monotonic_s(), self._compared
+        if plan.train.predicts and (final is not None or now_s >= due_s):
+            metrics = final or metrics_of(job.members.recently_merged(), plan.train.metrics)
+            found = underperformance(metrics, WorkerSkew.of(shards), plan)
+            self._compared = now_s + _COMPARE_S, found
+        return found
 
     def metrics(self) -> ProgressiveMetrics:
         """Progressive validation of everything learned so far, as far as workers have reported it."""
@@ -239,6 +256,8 @@ class RunningJob:
             history=self.coordinator.history if state == "training" else None,
             held=() if job.hold is None else job.hold.reasons,
             stall=next((one.text for one in found), ""),
+            skew=WorkerSkew.of(shards),
+            underperformance=self._underperformance(shards, metrics if ended or stopped else None),
         )
 
     def result(self, *, ended: bool) -> RunProgress:

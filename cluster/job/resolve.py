@@ -106,6 +106,11 @@ def resolve(
     fit_model = partial(_model_plan, job, n_shards, train.metrics, errors, bases, look)
     model = fit_model(None)
     examples = model.examples
+    if train.max_drift_s is not None and examples.features.is_live:
+        errors.refuse(
+            ("train", "max_drift"),
+            "workers that drift apart would read statistics or histories from an example's future; leave it out",
+        )
     page = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, page, look)
     train = replace(train, grain=model.grain, metrics=replace(train.metrics, shown=shown))

@@ -77,6 +77,8 @@ def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSect
             f"found {train.initial_bias}, but with label.loss {loss.name} predictions begin at the mean of the labels "
             "so far; leave it out",
         )
+    if train.max_wait_s < 1:
+        errors.refuse(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
     if train.max_jump_s == 0:
         errors.refuse(("train", "max_jump"), "found 0; set it above 0, or to null for any jump")
     stages, source = job.settings.stages, job.settings.source
@@ -91,6 +93,7 @@ def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSect
         train,
         batch_size=Defaults(job).batch_size,
         grows=Defaults(job).grows,
+        predicts=job.settings.model.predicts,
         grain=train.grain or "batch",
         passes=train.passes if stages is None else stages.passes,
         metrics=metrics,

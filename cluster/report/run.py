@@ -38,7 +38,10 @@ class Run:
     @property
     def verdict(self) -> Verdict:
         """Whether its predictions are worth more than plain rules."""
-        return verdict_on(self.metrics)
+        verdict, found = verdict_on(self.metrics), self.final.underperformance
+        if found is None:
+            return verdict
+        return Verdict(verdict.good, f"{verdict.text} Likely cause: {found.cause}.")
 
 
 @dataclass(frozen=True, slots=True)

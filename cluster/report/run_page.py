@@ -73,6 +73,7 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
             f"{final.rows_admitted:,} admitted, {final.rows_expired:,} expired",
         ),
         Tile("Quarantined", f"{rejected:,}", "records of no use"),
+        *(Tile(name.capitalize(), value, "") for name, value in final.skew.shown()),
     )
 
 

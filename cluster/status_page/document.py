@@ -7,6 +7,7 @@ import math
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from trilith.cluster.diagnosis import WorkerSkew
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.history import Sample
 
@@ -44,6 +45,7 @@ def document(
         "metrics": status.metrics,
         "quarantined": status.quarantined,
         "repeated": job.repeated,
+        **WorkerSkew.of(status.shards)._asdict(),
         "wanted": asdict(job.wanted),
         "shards": [
             {

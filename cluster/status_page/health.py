@@ -39,8 +39,15 @@ def problems_of(job: JobSnapshot) -> list[Problem]:
             *(problem for rule in _RULES for problem in rule(job)),
             *_of_requests(job.lately),
             *_of_predictions(job),
+            *_of_quality(job),
         ]
     )
+
+
+def _of_quality(job: JobSnapshot) -> Iterator[Problem]:
+    found = job.underperformance
+    if found is not None:
+        yield Problem("warning", found.text, f"likely cause: {found.cause}", "quality")
 
 
 def _of_state(job: JobSnapshot) -> Iterator[Problem]:

@@ -11,6 +11,7 @@ from prometheus_client.core import (
 )
 
 from trilith.cluster.coordinator.reports import CATCHING_UP, LEVELS, TrainerState
+from trilith.cluster.diagnosis import WorkerSkew
 from trilith.cluster.status_page.health import problems_of
 from trilith.serving.request_counts import LATENCY_BUCKETS_S
 
@@ -170,6 +171,22 @@ def _training(job: JobSnapshot) -> Iterator[Metric]:
         "training_batches_dropped",
         "Batches whose gradient was not finite.",
         _one(job.batches_dropped),
+    )
+    skew = WorkerSkew.of(status.shards)
+    yield _gauge(
+        "training_gradient_delay_batches",
+        "Recent mean of the batches applied between a batch's pull and its push.",
+        _one(skew.gradient_delay),
+    )
+    yield _gauge(
+        "training_event_time_spread_seconds",
+        "Recent mean of the event time between the slowest worker and the foremost one.",
+        _one(skew.event_time_spread_s),
+    )
+    yield _counter(
+        "training_batches_behind",
+        "Batches that got no statistics or histories, because their worker was behind the others.",
+        _one(skew.batches_behind),
     )
     yield _gauge(
         "worker_stalled_seconds",

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.cluster.coordinator.reports import JobStatus
+    from trilith.cluster.diagnosis import Underperformance
     from trilith.ps.status import TableStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.heartbeat import WorkerHeartbeat
@@ -31,7 +32,7 @@ class Wanted:
 @dataclass(frozen=True, slots=True)
 class JobSnapshot:
     """A job at one moment. window_positives: of the latest closed window; 0: not known, since
-    its calibration is fine. tables: by shard. joined: None: the job joins nothing itself. late, retimed, repeated,
+    its calibration is fine. tables: by shard. joined: None: the job joins nothing itself. underperformance, late, retimed, repeated,
     batches_dropped: see cluster.progress.RunProgress. absent: see cluster.coordinator.fleet.Fleet. leaders: the processes
     that lead, by shard. standby_faults: why standbys cannot follow just now, by shard. joining: how the joiner
     stands, if the job has one. is_replaced: should the process that tells this end or hang, another takes its place, and the
@@ -55,3 +56,4 @@ class JobSnapshot:
     joining: JoinStanding | None = None
     is_replaced: bool = False
     lately: RequestCounts = field(default_factory=RequestCounts)
+    underperformance: Underperformance | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cache
 from typing import TYPE_CHECKING, Literal
 
 import numpy as np
@@ -35,6 +36,13 @@ class Counted:
         return (" > " if self.after else " & ").join(self.of)
 
 
+@cache
+def _name(of: Counted, outcome: str, measure: str, window_s: int, context: str) -> str:
+    """Return a statistic's name. It is cached because every batch needs all names."""
+    window = format_duration(window_s) if window_s else ""
+    return " ".join(part for part in (of.name, outcome, measure, window, context) if part)
+
+
 @section
 class Statistic(DenseFeature):
     """A number that the stream counted. Its scale is learned, as that of any number. outcome: VIEW, a label, or the column of a mean.
@@ -54,9 +62,7 @@ class Statistic(DenseFeature):
     @property
     def name(self) -> str:
         """Such as "item click rate 1h rank"."""
-        window = format_duration(self.window_s) if self.window_s else ""
-        parts = (self.of.name, self.outcome, self.measure, window, self.context)
-        return " ".join(part for part in parts if part)
+        return _name(self.of, self.outcome, self.measure, self.window_s, self.context)
 
     @property
     def normalised(self) -> bool:

@@ -10,6 +10,7 @@ PULL: Final = "Pull"
 PUSH: Final = "Push"
 FENCE: Final = "Fence"
 POSITIONS: Final = "Positions"
+ALIGN: Final = "Align"
 READ: Final = "Read"
 BASE: Final = "Base"
 

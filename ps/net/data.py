@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal, Protocol
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.ps.alignment import Report, Window
     from trilith.ps.arrays import U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import Pulled, Push, PushReceipt
@@ -14,8 +15,8 @@ if TYPE_CHECKING:
 
 # What the leader alone does, and what whoever holds the shard may do: a leader that has stepped down
 # still hands out its blocks.
-Call = Literal["pull", "push", "fence", "positions", "read", "base"]
-LEADERS_CALLS: frozenset[Call] = frozenset({"pull", "push", "fence", "positions"})
+Call = Literal["pull", "push", "fence", "positions", "align", "read", "base"]
+LEADERS_CALLS: frozenset[Call] = frozenset({"pull", "push", "fence", "positions", "align"})
 
 
 class ShardData(Protocol):
@@ -43,6 +44,10 @@ class ShardData(Protocol):
 
     def positions(self) -> Positions:
         """Per partition, the first offset not applied."""
+        ...
+
+    def align(self, report: Report, wait_s: float) -> Window | None:
+        """See ps.handle.AligningShard."""
         ...
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:

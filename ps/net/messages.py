@@ -6,11 +6,13 @@ a refusal in its place stands for. Arrays read are views of the message's bytes,
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import astuple
+from typing import TYPE_CHECKING, NamedTuple, cast, get_args
 
+from trilith.ps.alignment import Membership, Report, State, Window
 from trilith.ps.errors import CorruptMessageError, ShapeError
 from trilith.ps.faults import error_of, facts_of
-from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients
+from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients
 from trilith.ps.net.selection import Selection
 from trilith.ps.net.wire import F32, U32, U64, Kind, Message, little, seal_message
 from trilith.ps.store.rows import BUCKETS, BucketRange
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 # Far above any real model; a bound on what a head may claim.
 _MAX_RANK = 32
+_MOST_TICK = 1 << 62
 
 
 class Asked(NamedTuple):
@@ -74,17 +77,18 @@ def pulled_answer(pulled: Pulled) -> bytes:
     for name, value in pulled.dense.items():
         dense.append([name, list(value.shape)])
         arrays.append(little(value, F32, f"dense variable {name!r}"))
-    return seal_message(Kind.PULLED, [tables, dense], arrays)
+    return seal_message(Kind.PULLED, [tables, dense, pulled.versions], arrays)
 
 
 def read_pulled_answer(data: bytes) -> Pulled:
     message = _answer(data, Kind.PULLED)
-    with message.reading(2) as head:
+    with message.reading(3) as head:
         rows: dict[str, arrays.F32] = {}
         for entry in head.entries("tables", 3):
             table = _new_name(entry, rows)
             rows[table] = message.array(F32, entry.integer(), entry.integer())
-        return Pulled(rows, _read_dense(message, head))
+        dense, versions = _read_dense(message, head), head.inner("versions")
+        return Pulled(rows, dense, tuple(versions.integer() for _ in range(versions.length)))
 
 
 def push_request(asked: Asked, push: Push) -> bytes:
@@ -99,12 +103,14 @@ def push_request(asked: Asked, push: Push) -> bytes:
                 f"counts {list(part.counts.shape)} do not belong together; give uint64[n], "
                 "float32[n, width], uint32[n]"
             )
-        tables.append([table, *part.grads.shape])
+        tables.append([table, *part.grads.shape, part.projections is not None])
         arrays += [
             little(part.fids, U64, f"fids of table {table!r}"),
             little(part.grads, F32, f"gradients of table {table!r}"),
             little(part.counts, U32, f"counts of table {table!r}"),
         ]
+        if part.projections is not None:
+            arrays.append(little(part.projections, F32, f"projections of table {table!r}"))
     for name, grad in push.dense.items():
         dense.append([name, list(grad.shape)])
         arrays.append(little(grad, F32, f"gradient of dense variable {name!r}"))
@@ -116,13 +122,14 @@ def push_request(asked: Asked, push: Push) -> bytes:
         push.generation,
         tables,
         dense,
+        push.origin and [push.origin.versions[0], push.origin.weight, push.origin.fields],
     ]
     return seal_message(Kind.PUSH, head, arrays)
 
 
 def read_push_request(data: bytes) -> tuple[Asked, Push]:
     message = Message(data, Kind.PUSH)
-    with message.reading(9) as head:
+    with message.reading(10) as head:
         asked = _asked(head)
         spans = tuple(
             Span(at.text(), at.integer(), at.integer()) for at in head.entries("spans", 3)
@@ -131,14 +138,17 @@ def read_push_request(data: bytes) -> tuple[Asked, Push]:
         ingest_us = head.optional_time_us()
         generation = head.integer()
         rows: dict[str, RowGradients] = {}
-        for entry in head.entries("tables", 3):
+        for entry in head.entries("tables", 4):
             table = _new_name(entry, rows)
             n, width = entry.integer(), entry.integer()
             rows[table] = RowGradients(
-                message.array(U64, n), message.array(F32, n, width), message.array(U32, n)
+                message.array(U64, n),
+                message.array(F32, n, width),
+                message.array(U32, n),
+                message.array(F32, n) if entry.flag() else None,
             )
         dense = _read_dense(message, head)
-        return asked, Push(spans, event_ts_us, ingest_us, generation, rows=rows, dense=dense)
+        return asked, Push(spans, event_ts_us, ingest_us, generation, rows, dense, _origin(head))
 
 
 def receipt_answer(receipt: PushReceipt) -> bytes:
@@ -187,6 +197,48 @@ def positions_answer(positions: Positions) -> bytes:
 def read_positions_answer(data: bytes) -> Positions:
     with _answer(data, Kind.REACHED).reading(1) as head:
         return _numbers(head, "positions")
+
+
+def align_request(asked: Asked, report: Report, wait_ms: int) -> bytes:
+    """Encode a worker's report, and how long it waits for a window."""
+    member = report.membership
+    joins = member and [
+        member.partitions,
+        member.partitions_in_job,
+        member.stage,
+        member.batch_size,
+        member.drift_ticks,
+        int(member.timeout_s * 1_000),
+    ]
+    state = [report.state, report.ticks, report.fits_until, report.is_live]
+    return seal_message(Kind.ALIGN, [*asked, *report.reader, *state, joins, wait_ms])
+
+
+def read_align_request(data: bytes) -> tuple[Asked, Report, int]:
+    with Message(data, Kind.ALIGN).reading(11) as head:
+        asked, reader, state = _asked(head), (head.integer(), head.text()), head.text()
+        listed = head.inner("ticks")
+        ticks = tuple(listed.integer(most=_MOST_TICK) for _ in range(listed.length))
+        if state not in get_args(State) or (state == "waiting") != (0 < len(ticks) <= _MAX_RANK):
+            raise head.malformed(f"has the state {state!r:.40} with {len(ticks)} ticks")
+        fits_until, is_live = head.integer(least=-1, most=_MOST_TICK), head.flag()
+        member = head.optional_inner("membership")
+        joins = None if member is None else _membership(member)
+        report = Report(reader, cast("State", state), ticks, fits_until, is_live, joins)
+        return asked, report, head.integer()
+
+
+def window_answer(window: Window | None) -> bytes:
+    """Encode a window; None: the worker must ask again."""
+    return seal_message(Kind.WINDOW, [window and astuple(window)])
+
+
+def read_window_answer(data: bytes) -> Window | None:
+    with _answer(data, Kind.WINDOW).reading(1) as head:
+        one = head.optional_inner("window")
+        if one is None:
+            return None
+        return Window(one.integer(least=-1), one.optional_integer(), one.flag(), one.flag())
 
 
 def read_request(
@@ -262,6 +314,28 @@ def _selection(head: Fields) -> Selection:
     buckets = head.inner("buckets", 2)
     first = buckets.integer(most=BUCKETS)
     return Selection(tuple(tables), BucketRange(first, buckets.integer(first, BUCKETS)))
+
+
+def _origin(head: Fields) -> Origin | None:
+    fields = head.optional_inner("origin")
+    if fields is None:
+        return None
+    version, weight = fields.integer(), fields.take()
+    if not isinstance(weight, float) or not 0 <= weight <= 1:
+        raise fields.malformed(f"has the weight {weight!r:.40}, expected a number from 0 to 1")
+    return Origin((version,), weight, fields.integer(least=1, most=1 << 16))
+
+
+def _membership(fields: Fields) -> Membership:
+    names = fields.inner("partitions")
+    return Membership(
+        tuple(names.text() for _ in range(names.length)),
+        fields.integer(),
+        fields.integer(),
+        fields.integer(least=1),
+        fields.optional_integer(),
+        fields.integer() / 1_000,
+    )
 
 
 def _new_name(entry: Fields, before: Mapping[str, object]) -> str:

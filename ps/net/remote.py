@@ -29,6 +29,7 @@ from trilith.ps.table.arrays import for_kernel
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from trilith.ps.alignment import Report, Window
     from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.clock import Clock
@@ -85,6 +86,7 @@ class RemoteShard:
         self._push: Any = self._channel.stream_stream(connection.path(connection.PUSH))
         self._fence: Any = unary(connection.path(connection.FENCE))
         self._positions: Any = unary(connection.path(connection.POSITIONS))
+        self._align: Any = unary(connection.path(connection.ALIGN))
         self._read: Any = streamed(connection.path(connection.READ))
         self._base: Any = streamed(connection.path(connection.BASE))
         self._changing = threading.Lock()
@@ -140,6 +142,10 @@ class RemoteShard:
     def positions(self) -> Positions:
         request = messages.positions_request(self._asked)
         return messages.read_positions_answer(self.collect(self._begin(self._positions, request)))
+
+    def align(self, report: Report, wait_s: float) -> Window | None:
+        request = messages.align_request(self._asked, report, int(wait_s * 1_000))
+        return messages.read_window_answer(self.collect(self._begin(self._align, request)))
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         """Blocks that follow a cursor, in order; waits up to wait_s for the first, none if none came.
@@ -261,4 +267,5 @@ class _PullUnderWay:
         return Pulled(
             {table: for_kernel(rows) for table, rows in pulled.rows.items()},
             {name: for_kernel(value) for name, value in pulled.dense.items()},
+            pulled.versions,
         )

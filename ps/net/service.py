@@ -50,6 +50,7 @@ class DataService:
                 connection.PUSH: grpc.stream_stream_rpc_method_handler(self.push),
                 connection.FENCE: unary(self.fence),
                 connection.POSITIONS: unary(self.positions),
+                connection.ALIGN: unary(self.align),
                 connection.READ: streamed(self.read),
                 connection.BASE: streamed(self.base),
             },
@@ -124,6 +125,18 @@ class DataService:
 
         del context
         return _answer("positions", work)
+
+    def align(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+        """Return a worker's event-time window, waiting for it as long as requested."""
+
+        def work() -> bytes:
+            asked, report, wait_ms = messages.read_align_request(request)
+            self._check(asked, "align")
+            wait_s = min(wait_ms / 1_000, _LONGEST_WAIT_S)
+            return messages.window_answer(self._data.align(report, wait_s))
+
+        del context
+        return _answer("align", work)
 
     def read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         """The blocks after a cursor, waiting for the first as long as asked."""

@@ -49,11 +49,13 @@ class Kind(IntEnum):
     BASE = 6
     READ_SELECTED = 7
     BASE_SELECTED = 8
+    ALIGN = 9
     PULLED = 17
     RECEIPT = 18
     FENCED = 19
     REACHED = 20
     BLOCK = 21
+    WINDOW = 22
     REFUSAL = 32
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilith.ps.block.log import BlockLog
 from trilith.ps.errors import ForeignBlockError, NotLeadingError, SpecError
-from trilith.ps.messages import Pulled
+from trilith.ps.server.alignment import SharedAligner
 from trilith.ps.server.fair_lock import FairLock
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.status import ShardStatus
@@ -16,9 +16,11 @@ from trilith.ps.status import ShardStatus
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from trilith.ps.alignment import Report, Window
     from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import ExamplePush, Push, PushReceipt
+    from trilith.ps.clock import Clock
+    from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.shard import Shard
     from trilith.ps.stream import Positions
     from trilith.ps.weights import ShardWeights
@@ -83,6 +85,7 @@ class ConcurrentShard:
         self._lock = FairLock()
         self._sealing = threading.Lock()
         self._is_leading = False
+        self._aligner = SharedAligner()
         # What it learned since its last block is in no other copy.
         self._has_led = False
         # The highest epoch number that the current coordinator has used. The shard's own can be higher.
@@ -92,7 +95,7 @@ class ConcurrentShard:
         self._gathered: Block | None = None
         # Where a reader may wait for the first block.
         self._before_log = {begin.block.cursor}
-        self._glance = _glance(shard)
+        self._glance = _glance(shard, self._aligner)
         floats = max((one.width + one.state_width for one in self.spec.tables), default=0)
         self._first_turn_rows = _FIRST_TURN_BYTES // (_ROW_BYTES + _FLOAT_BYTES * floats)
 
@@ -119,7 +122,7 @@ class ConcurrentShard:
         """How it stands; where that takes a while, how it stood last."""
         if self._lock.acquire(_GLANCE_S):
             try:
-                self._glance = _glance(self._shard)
+                self._glance = _glance(self._shard, self._aligner)
             finally:
                 self._lock.release()
         return self._glance
@@ -128,7 +131,7 @@ class ConcurrentShard:
         """Raises NotLeadingError, and what Shard.pull raises."""
         with self._lock:
             self._must_lead("a pull")
-            return Pulled(self._shard.pull(fids), self._shard.pull_dense() if dense else {})
+            return self._shard.begin_pull(fids, dense=dense).result()
 
     def push(self, push: Push) -> PushReceipt:
         """Raises NotLeadingError, and what Shard.push raises."""
@@ -153,6 +156,10 @@ class ConcurrentShard:
         with self._lock:
             self._must_lead("its positions")
             return self._shard.positions()
+
+    def align(self, report: Report, wait_s: float, clock: Clock) -> Window | None:
+        """See SharedAligner.report. Pulls and pushes do not wait for it."""
+        return self._aligner.report(report, wait_s, clock, self._shard.records)
 
     def fence(self, owners: Mapping[str, int]) -> None:
         """Raises NotLeadingError."""
@@ -260,6 +267,7 @@ class ConcurrentShard:
                 self._shard.promote(generation, epoch=max(epoch, at.epoch), follows=after)
                 self.uncommitted.bridge(after)
                 self._before_log.add(after)
+                self._aligner = SharedAligner()
                 self._is_leading = self._has_led = True
 
     def step_down(self) -> None:
@@ -302,6 +310,7 @@ class ConcurrentShard:
                 epoch = max(epoch, present.cursor.epoch)
                 restored.promote(generation, epoch=epoch, follows=self.uncommitted.end)
                 self._shard = restored
+                self._aligner = SharedAligner()
                 self._is_leading = self._has_led = True
 
     def look(self, at: Callable[[Shard], T]) -> T:
@@ -373,7 +382,8 @@ def _rows(shard: Shard) -> dict[str, int]:
     return {table.name: len(shard.table(table.name)) for table in shard.spec.tables}
 
 
-def _glance(shard: Shard) -> ShardGlance:
+def _glance(shard: Shard, aligner: SharedAligner) -> ShardGlance:
+    spread_s, batches_behind = aligner.state()
     stats = shard.stats()
     positions = shard.positions()
     return ShardGlance(
@@ -389,6 +399,9 @@ def _glance(shard: Shard) -> ShardGlance:
             allocated_bytes=sum(table.allocated_bytes for table in stats.tables.values()),
             pushes_applied=stats.pushes_applied,
             pushes_repeated=stats.pushes_repeated,
+            gradient_delay=shard.gradient_delay,
+            event_time_spread_s=spread_s,
+            batches_behind=batches_behind,
         ),
         shard.owners().get(_ROLLBACK, 0),
     )

@@ -10,6 +10,7 @@ from trilith.ps.net.selection import selected
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.ps.alignment import Report, Window
     from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.handle import Pending
@@ -62,6 +63,9 @@ class LocalShard:
 
     def positions(self) -> Positions:
         return self._leader("positions").positions()
+
+    def align(self, report: Report, wait_s: float) -> Window | None:
+        return self._leader("align").align(report, wait_s)
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         self._server.check(*self._of, "read")

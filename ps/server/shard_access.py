@@ -10,6 +10,7 @@ from trilith.ps.net.data import LEADERS_CALLS
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from trilith.ps.alignment import Report, Window
     from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.clock import Clock
@@ -63,6 +64,9 @@ class ShardAccess:
 
     def positions(self) -> Positions:
         return self._holding("its positions").positions()
+
+    def align(self, report: Report, wait_s: float) -> Window | None:
+        return self._holding("a window").align(report, wait_s, self._clock)
 
     def fence(self, owners: Mapping[str, int]) -> None:
         self._holding("a fence").fence(owners)

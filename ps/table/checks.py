@@ -28,6 +28,9 @@ def check_gradients(spec: TableSpec, gradients: RowGradients) -> None:
         )
     if gradients.counts.shape != (n,) or gradients.counts.dtype != np.uint32:
         raise ShapeError(f"table {spec.name!r}: counts must be uint32[{n}]")
+    projections = gradients.projections
+    if projections is not None and (projections.shape != (n,) or projections.dtype != np.float32):
+        raise ShapeError(f"table {spec.name!r}: projections must be float32[{n}]")
 
 
 def check_examples(spec: TableSpec, examples: ExamplePush) -> None:

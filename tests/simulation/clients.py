@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from tests.simulation.cluster import Cluster, Seat
     from tests.simulation.network import Call
+    from trilith.ps.alignment import Report, Window
     from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import Push, PushReceipt
@@ -81,6 +82,9 @@ class ShardClient:
 
     def fence(self, owners: Mapping[str, int]) -> None:
         self._send("fence", lambda server: server.fence(owners)).result()
+
+    def align(self, report: Report, wait_s: float) -> Window | None:
+        return self._send("align", lambda server: server.align(report, wait_s), wait_s).result()
 
     def positions(self) -> Positions:
         return self._send("positions", lambda server: server.positions()).result()

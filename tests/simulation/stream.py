@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.settings import StoreSection
     from trilith.ps.stream import Positions
     from trilith.worker.batch_loop import Passes
+    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.preparation import Prepared
 
 TABLE = "embedding"
@@ -55,7 +57,7 @@ class Stream:
 
     lengths: the number of records in each partition.
     pace_s: the longest time that a worker needs to read a batch.
-    limit: workers wait before a batch that ends beyond this offset; None: they do not.
+    limit: workers wait before the record at this offset; None: they do not.
     """
 
     def __init__(self, scheduler: Scheduler, lengths: Mapping[str, int], pace_s: float) -> None:
@@ -81,17 +83,20 @@ class Stream:
         skips: Skips,
         only_uneven: bool,
         is_over: Callable[[], bool],
+        windows: Windows | None,
     ) -> Passes:
         """Open the stream with the product's reader, slowed to this stream's pace."""
         clock = self._scheduler
-        for number, batches in open_stream(plan, clock, partitions, standings, skips, only_uneven):
+        for number, batches in open_stream(
+            plan, clock, partitions, standings, skips, only_uneven, is_over, windows
+        ):
             yield number, self._paced(batches, is_over)
 
     def _paced(
         self, batches: Iterator[Prepared], is_over: Callable[[], bool]
     ) -> Iterator[Prepared]:
         scheduler = self._scheduler
-        for prepared in batches:
+        for prepared in (part for whole in batches for part in self._split_at_limit(whole)):
             scheduler.sleep(self.pace_s * scheduler.random.random())
             end = max(span.end for span in prepared.batch.spans)
             while self.limit is not None and end > self.limit and not is_over():
@@ -99,6 +104,19 @@ class Stream:
             if is_over():
                 return
             yield prepared
+
+    def _split_at_limit(self, whole: Prepared) -> Iterator[Prepared]:
+        """Alignment cuts batches anywhere, so the one that straddles the limit is split there."""
+        records = whole.records
+        offsets = records.offsets_of(np.arange(records.end - records.begin))
+        before = 0 if self.limit is None else int((offsets < self.limit).sum())
+        if before in (0, len(offsets)):
+            yield whole
+            return
+        row = 0
+        for part in records.split_at(records.begin + before):
+            rows = slice(row, row := row + len(part.places))
+            yield replace(whole, records=part, batch=whole.batch.part(rows, part.spans))
 
 
 def plan_for(

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.worker.batch_loop import OpenStream, Passes
     from trilith.worker.heartbeat import WorkerHeartbeat
     from trilith.worker.state import WorkerState
+    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.event_keys import UniqueEvents
     from trilith.worker.stream.events import Source
 
@@ -142,6 +143,7 @@ def opened(
         skips: Skips,
         only_uneven: bool,
         is_over: Callable[[], bool],
+        windows: Windows | None,
     ) -> Passes:
         for number in range(passes):
             reader = StreamReader(
@@ -150,6 +152,8 @@ def opened(
                 columns=examples.columns,
                 batch_size=batch_size,
                 is_over=is_over,
+                windows=windows,
+                pass_number=number,
             )
             names = [name_in_pass(one, number) for one in partitions]
             stream = reader.read(names, standings, only_uneven=only_uneven)

@@ -217,6 +217,11 @@ class ProgressiveMetrics:
         ranking = self._ranking.window(latest.begin_us // self._windows.window_us)
         return replace(latest, ranking=ranking)
 
+    def latest_windows(self, count: int) -> list[MetricSummary]:
+        """Return the metrics of up to `count` of the latest closed windows, in time order."""
+        found = [] if self._windows is None else self._windows.latest_closed(count)
+        return [window.metrics for window in found]
+
     def windows(self) -> list[WindowSummary]:
         """The kept windows, in time order, including open ones."""
         if self._windows is None:

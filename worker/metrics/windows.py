@@ -183,6 +183,11 @@ class EventTimeWindows:
         closed = self._closed.sums(-1)
         return self._summary(max(closed), closed) if closed else None
 
+    def latest_closed(self, count: int) -> list[WindowSummary]:
+        """Return up to `count` of the latest closed windows, in time order."""
+        closed = self._closed.sums(-count)
+        return [self._summary(number, closed) for number in sorted(closed)]
+
     def merge(self, other: EventTimeWindows) -> None:
         """Add another object's windows. A window that either has closed is closed.
 

@@ -66,7 +66,7 @@ def batches(
                     yield joined(parts)
                     parts, room = [], batch_size
                 continue
-            before = _examples_before(piece, sizes)
+            before = examples_before(piece, sizes)
             first, rest = piece.begin, piece
             at, last = 0, piece.end - first if stop is None else min(piece.end, stop) - first
             while at < last:
@@ -149,7 +149,7 @@ def batches_of_pages(
         yield held
 
 
-def _examples_before(piece: MicroBatch, sizes: Sizes | None) -> I64:
+def examples_before(piece: MicroBatch, sizes: Sizes | None) -> I64:
     """How many examples the first i records come to: int64[n + 1]. One without a row counts as one."""
     if sizes is None:
         return np.arange(piece.end - piece.begin + 1)

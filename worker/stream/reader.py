@@ -17,6 +17,7 @@ import pyarrow as pa
 from trilith.model.event_time import OffsetClock
 from trilith.ps.stream import oldest
 from trilith.worker.errors import SourceError
+from trilith.worker.stream.aligned import TICKS_PER_PASS, Cutting, aligned
 from trilith.worker.stream.batching import batches, batches_of_pages
 from trilith.worker.stream.event_times import BEFORE_ALL, readable_times, timed
 from trilith.worker.stream.events import PREVIEWED_RECORDS, Rejected, close_stream, live, preview
@@ -28,7 +29,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from trilith.model.event_time import EventTimeSpec
+    from trilith.ps.arrays import I64
     from trilith.ps.stream import Positions
+    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.batching import Groups, Sizes
     from trilith.worker.stream.event_times import TimedChunk
     from trilith.worker.stream.events import EventChunk, LiveSource, Source
@@ -47,7 +50,8 @@ class StreamReader:
     worker.stream.event_times.timed. sizes: how many examples a record becomes; None: one.
     at_once: how many batches may come as one (worker.stream.batching). is_over: asked while a live stream is quiet,
     whether it is to end: nobody wants more. on_broken: see worker.stream.merge.merged. groups: records that no batch may part; see
-    worker.stream.batching.batches_of_pages, for size_at as well. It remembers when partitions begin; for one thread at a time.
+    worker.stream.batching.batches_of_pages, for size_at as well. windows: aligns the stream with those of other workers, which may be
+    in another pass; None: there are none. It remembers when partitions begin; for one thread at a time.
     """
 
     def __init__(
@@ -64,6 +68,8 @@ class StreamReader:
         on_broken: Callable[[SourceError], object] | None = None,
         groups: Groups | None = None,
         size_at: Callable[[int], int] | None = None,
+        windows: Windows | None = None,
+        pass_number: int = 0,
     ) -> None:
         self._source = source
         self._event_time = event_time
@@ -76,6 +82,14 @@ class StreamReader:
         self._on_broken = on_broken
         self._groups = groups
         self._size_at = size_at or (lambda _: batch_size)
+        self._windows = windows
+        self._cutting = Cutting(
+            self._times,
+            (lambda _: batch_size * at_once) if groups is None and sizes is None else self._size,
+            sizes,
+            groups,
+            pass_number * TICKS_PER_PASS,
+        )
         self._earliest: dict[str, int] = {}
 
     def read(
@@ -145,6 +159,8 @@ class StreamReader:
         source = live(self._source) if limits is None else None
         wait = None if source is None else partial(self._wait, source)
         pieces = merged(feeds, place, wait=wait, on_broken=self._on_broken)
+        if self._windows is not None and limits is None:
+            pieces = aligned(pieces, self._windows, self._cutting)
         try:
             if self._groups is not None:
                 yield from batches_of_pages(pieces, self._size_at, stop, self._groups)
@@ -159,6 +175,13 @@ class StreamReader:
             )
         except SourceError as error:
             failures.append(error)
+
+    def _size(self, place: int) -> int:
+        return self._batch_size if self._groups is None else self._size_at(place)
+
+    def _times(self, records: MicroBatch) -> I64:
+        clock = self._event_time
+        return clock.of(records.places) if isinstance(clock, OffsetClock) else records.event_ts_us
 
     def _wait(self, source: LiveSource) -> bool:
         """Wait for more; False: nobody wants it."""

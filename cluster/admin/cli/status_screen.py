@@ -20,6 +20,7 @@ from trilith.cluster import figures
 from trilith.cluster.admin.cli import screen
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
 from trilith.cluster.console import console
+from trilith.cluster.diagnosis import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -145,6 +146,7 @@ def _figures(status: JobStatus) -> RenderableType:
         ("epoch", figures.number(status.epoch)),
         ("generation", figures.number(status.generation)),
     ]
+    cells += WorkerSkew.of(status.shards).shown()
     cells += [
         (name.replace("_", " "), figures.number(value, 4)) for name, value in status.metrics.items()
     ]

@@ -259,6 +259,8 @@
     }
     fact("Rows", whole(sum("rows")), `+${short(sum("rows_admitted"))} −${short(sum("rows_expired") + sum("rows_evicted"))}`);
     if (job.event_ts_us) fact("Event time", `${day(job.event_ts_us / 1e6, true)}, ${clock(job.event_ts_us / 1e6, true, true)}`, "UTC");
+    if (job.gradient_delay >= 0.05) fact("Gradient delay", job.gradient_delay.toFixed(1), "batches");
+    if (job.event_time_spread_s >= 1) fact("Event-time spread", seconds(Math.round(job.event_time_spread_s)), "between workers");
     const {gauc, gauc_by_recent_clicks: plain} = job.metrics;
     if (gauc) fact("Order of pages", `GAUC ${shown(gauc, "metric")}`, plain ? `${shown(plain, "metric")} by recent clicks` : "");
     if (job.joined) {

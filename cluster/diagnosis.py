@@ -1,0 +1,109 @@
+"""Detect a model that is worse than the base-rate baseline, and name the likely cause."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.cluster import figures
+from trilith.worker.metrics.summary import together
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.cluster.plan import Plan
+    from trilith.ps.status import ShardStatus
+    from trilith.worker.metrics.progressive import ProgressiveMetrics
+    from trilith.worker.metrics.summary import MetricSummary
+
+# A model must be worse for this long. A new one is often worse at first, and a single window may be unlucky.
+_LEAST_EXAMPLES, _LEAST_WINDOWS = 50_000, 3
+_MOST_WINDOWS = 256
+# Workers that are further apart than this train on different days.
+_LARGE_SPREAD_S = 6 * 3_600.0
+# The delay is large if the examples in flight exceed this share of all examples so far.
+_LARGE_DELAY_SHARE = 0.01
+_MISCALIBRATED = 0.25
+_WEAK_AUC = 0.6
+
+
+class WorkerSkew(NamedTuple):
+    """How far a job's workers are from training like a single one. See ShardStatus."""
+
+    gradient_delay: float = 0.0
+    event_time_spread_s: float = 0.0
+    batches_behind: int = 0
+
+    @staticmethod
+    def of(shards: Sequence[ShardStatus]) -> WorkerSkew:
+        """Return the worst values among the shards."""
+        return WorkerSkew(
+            *(max((getattr(one, name) for one in shards), default=0) for name in WorkerSkew._fields)
+        )
+
+    def shown(self) -> list[tuple[str, str]]:
+        """Return labels and formatted values; none for a job with one worker and no staleness."""
+        if not any(self):
+            return []
+        behind = [("batches without statistics", f"{self.batches_behind:,}")]
+        return [
+            ("gradient delay", f"{self.gradient_delay:.1f} batches"),
+            ("event-time spread", figures.span(self.event_time_spread_s)),
+            *(behind if self.batches_behind else []),
+        ]
+
+
+class Underperformance(NamedTuple):
+    """A description of the recent loss, and its likely cause with what to do about it."""
+
+    text: str
+    cause: str
+
+
+def underperformance(
+    metrics: ProgressiveMetrics, skew: WorkerSkew, plan: Plan
+) -> Underperformance | None:
+    """Return a report if the model has been worse than the base-rate baseline for long, else None."""
+    total, recent = metrics.totals(), []
+    for window in reversed(metrics.latest_windows(_MOST_WINDOWS)):
+        recent.append(window)
+        if len(recent) >= _LEAST_WINDOWS and sum(one.examples for one in recent) >= _LEAST_EXAMPLES:
+            break
+    # Without enough windows, as with a stream that has no event times, the total stands in for them.
+    found = together(recent) if len(recent) >= _LEAST_WINDOWS else total
+    found = found if found.examples >= _LEAST_EXAMPLES else total
+    share = found.share_of_guessing
+    if found.examples < _LEAST_EXAMPLES or share is None or share <= 1:
+        return None
+    return Underperformance(
+        f"The model's loss is {share - 1:.1%} above the base-rate baseline over the last {found.examples:,} examples",
+        _likely_cause(found, total.examples, skew, plan),
+    )
+
+
+def _likely_cause(recent: MetricSummary, examples: int, skew: WorkerSkew, plan: Plan) -> str:
+    train = plan.train
+    if skew.event_time_spread_s > _LARGE_SPREAD_S and (train.max_drift_s or skew.batches_behind):
+        return (
+            f"the workers are {figures.span(skew.event_time_spread_s)} apart in event time; "
+            "lower train.max_drift, or look for a worker that hangs"
+        )
+    in_flight = train.batch_size * skew.gradient_delay
+    if plan.cluster.staleness > 1 and in_flight > examples * _LARGE_DELAY_SHARE:
+        return f"gradients are {skew.gradient_delay:.0f} batches old; lower cluster.staleness"
+    if recent.calibration is not None and abs(recent.calibration - 1) > _MISCALIBRATED:
+        return (
+            f"it predicts {recent.calibration:.2f} times the observed labels; check whether the label rate "
+            "has changed, and train.initial_bias"
+        )
+    by_example = train.grain == "example" or (train.grain == "auto" and len(plan.shards) == 1)
+    if by_example and train.metrics.impressions:
+        return (
+            "it trains on each example before it predicts the next one of the same slate, which misleads it "
+            "if slates have one click each; set train.grain: batch"
+        )
+    if recent.auc is not None and recent.auc < _WEAK_AUC:
+        return (
+            f"the features carry little signal (AUC {recent.auc:.2f}), so it fits noise; "
+            "add `statistics: auto` or more features"
+        )
+    return "its steps are too large for this stream; search for better settings with `trilith tune`"

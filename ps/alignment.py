@@ -1,0 +1,287 @@
+"""Event-time alignment: the windows in which a job's workers read the stream together (ADR 0071).
+
+Each worker reports the event times of its next records. When all have finished the current window, the next one opens at
+the earliest of these times. Times are ticks of two seconds (ps.kernels.tallies). The state is volatile: after a failover,
+workers resume from the shards' positions and report again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+import numpy as np
+
+from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
+
+# A window holds at most this share of the records trained on so far, but at least one batch. A young model changes
+# quickly, so it needs fresh gradients; a mature one tolerates a full batch from every worker.
+_WINDOW_SHARE = 1 / 1_024
+# Smaller batches cost more in calls than they gain in freshness.
+_SMALLEST_BATCH = 8
+# Counts are reported at powers of two, so the true count is on average this much higher.
+_UNREPORTED = 1.4
+_SPREAD_RATE = 1 / 64
+
+State = Literal["waiting", "read", "idle"]
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """The partitions that a worker reads, and the job's rules. A worker sends it with its first report.
+
+    partitions_in_job: how many partitions all workers read together. stage: rises when a job moves on to other partitions.
+    drift_ticks: the shortest window; None: windows are as short as statistics and histories need.
+    timeout_s: how long other workers wait for a silent one.
+    """
+
+    partitions: tuple[str, ...]
+    partitions_in_job: int
+    stage: int
+    batch_size: int
+    drift_ticks: int | None
+    timeout_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """A worker's state in event time.
+
+    reader: identifies its assignment, as the generation and the first partition.
+    state: `waiting` for a window; `read`, the statistics of its batch in the current window; or `idle`, without records.
+    ticks: of its 1st, 2nd, 4th, 8th, ... next example, if it is waiting.
+    fits_until: the last tick up to which its records fit into one batch.
+    is_live: it has caught up with a live stream before, so its wait is limited.
+    """
+
+    reader: tuple[int, str]
+    state: State
+    ticks: tuple[int, ...] = ()
+    fits_until: int = 0
+    is_live: bool = False
+    membership: Membership | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Window:
+    """The permission to train on records up to the tick `end`.
+
+    batch_size: a limit on the examples of each batch; None: there is none.
+    has_barrier: the worker must report `read`, and get a response, before it pushes.
+    is_behind: the shards may hold events that are later than the worker's records.
+    """
+
+    end: int
+    batch_size: int | None = None
+    has_barrier: bool = False
+    is_behind: bool = False
+
+
+@dataclass(slots=True)
+class _Reader:
+    """A worker's assignment. since_s: when it last reported. is_skipped: the others have stopped waiting for it."""
+
+    partitions: set[str]
+    since_s: float
+    state: Literal["waiting", "working", "idle"] = "working"
+    report: Report | None = None
+    # Granted, and not yet fetched by the worker.
+    window: Window | None = None
+    must_read: bool = False
+    is_skipped: bool = False
+    waiting_since_s: float = 0.0
+
+    @property
+    def tick(self) -> int | None:
+        """The tick of its next record when it last asked for a window."""
+        return None if self.report is None else self.report.ticks[0]
+
+
+@dataclass(slots=True)
+class Aligner:
+    """Decides when each worker may train. It has no clock or lock of its own.
+
+    version: rises whenever a report that was left without a response may get one.
+    spread_s, batches_behind: see ps.status.ShardStatus.
+    """
+
+    version: int = 0
+    spread_s: float = 0.0
+    batches_behind: int = 0
+    _rules: Membership | None = None
+    _readers: dict[tuple[int, str], _Reader] = field(default_factory=dict)
+    _awaited_partitions: int = 0
+    _begin: int = 0
+    _window: Window = Window(-1)
+    # Since when a worker has been waiting for the others; None: no worker is waiting.
+    _blocked_s: float | None = None
+    # The shards may hold events up to this tick.
+    _horizon: int = -1
+
+    def report(self, report: Report, now_s: float, records: int) -> Window | None:
+        """Record a worker's state, and return its window, or None if it must wait. A report may be repeated,
+        but without its membership: that starts the reader afresh.
+
+        records: how many the job has trained on.
+        """
+        if report.membership is not None:
+            self._join(report.reader, report.membership, now_s)
+            report = replace(report, membership=None)
+        reader = self._readers.get(report.reader)
+        if reader is None:
+            # Its partitions have other owners, and the shards will reject its pushes.
+            return Window(report.ticks[0] if report.ticks else 0, is_behind=True)
+        reader.since_s = now_s
+        if report.state == "waiting":
+            self._request(reader, report, now_s)
+        else:
+            reader.must_read = False
+        if report.state == "idle":
+            reader.state, reader.window, reader.is_skipped = "idle", None, False
+        self._advance(now_s, records)
+        window: Window | None = Window(self._window.end, is_behind=reader.is_skipped)
+        if report.state == "waiting":
+            window, reader.window = reader.window, None
+            window = window and self._granted(window, report, records)
+        elif report.state == "read" and not reader.is_skipped and self._is_reading():
+            window = None
+        if window is None and self._blocked_s is None:
+            self._blocked_s = now_s
+        return window
+
+    def _granted(self, window: Window, report: Report, records: int) -> Window:
+        """Count a window that a worker fetches, and return it with its limit on the batch size."""
+        assert self._rules is not None  # noqa: S101  # a reader has joined
+        ticks = [one.tick for one in self._readers.values() if one.state != "idle"]
+        slowest = min(tick for tick in ticks if tick is not None)
+        foremost = max(min(window.end, report.fits_until), report.ticks[0])
+        # Readers in different passes over the stream are not compared.
+        spread_s = (foremost - slowest) * TICK_S if foremost - slowest <= MOST_TICK else 0
+        self.spread_s += _SPREAD_RATE * (spread_s - self.spread_s)
+        self.batches_behind += window.is_behind and self._rules.drift_ticks is None
+        if window.has_barrier:
+            return window
+        working = sum(one.state == "working" for one in self._readers.values())
+        share = int(_budget(self._rules, records, working)) // max(working, 1)
+        return replace(window, batch_size=share if share < self._rules.batch_size else None)
+
+    def _join(self, key: tuple[int, str], member: Membership, now_s: float) -> None:
+        """Add a reader. A former owner of its partitions is awaited as long as it has any left."""
+        if self._rules is not None and member.stage < self._rules.stage:
+            return
+        if self._rules is None or member.stage > self._rules.stage:
+            self._readers.clear()
+            self._window, self._horizon, self._awaited_partitions = Window(-1), -1, 0
+        self._rules, self._blocked_s = member, None
+        new = _Reader(set(member.partitions), now_s)
+        for other_key, other in list(self._readers.items()):
+            if other_key[0] > key[0]:
+                new.partitions -= other.partitions
+            elif not other.partitions.isdisjoint(member.partitions):
+                other.partitions -= set(member.partitions)
+                new.is_skipped |= other.is_skipped
+                if not other.partitions:
+                    del self._readers[other_key]
+        if new.partitions:
+            self._readers[key] = new
+        if self._window.end < 0:
+            self._awaited_partitions = member.partitions_in_job
+
+    def _request(self, reader: _Reader, report: Report, now_s: float) -> None:
+        if reader.window is not None and reader.report == report:
+            return
+        tick, window = report.ticks[0], self._window
+        if reader.state == "idle":
+            # Records that arrive late see the events that arrived before them, as they do with one worker.
+            self._horizon = min(self._horizon, tick)
+        if reader.state != "waiting":
+            reader.waiting_since_s = now_s
+        reader.report, reader.window, reader.must_read = report, None, False
+        reader.is_skipped &= tick < self._horizon
+        reader.state = "waiting"
+        is_within = self._begin <= tick <= window.end and not window.has_barrier
+        if reader.is_skipped:
+            reader.window = Window(self._horizon - 1, is_behind=True)
+        elif is_within and not self._is_earlier_waiting():
+            reader.window = Window(window.end, is_behind=self._is_behind(tick))
+        if reader.window is not None:
+            reader.state = "working"
+
+    def _advance(self, now_s: float, records: int) -> None:
+        """Stop waiting for readers that are overdue, and open the next window if all others are ready."""
+        assert self._rules is not None  # noqa: S101  # a reader has joined
+        timeout_s = self._rules.timeout_s
+        readers = [one for one in self._readers.values() if not one.is_skipped]
+        waiting = [one for one in readers if one.state == "waiting"]
+        live = [one for one in waiting if one.report is not None and one.report.is_live]
+        first = min(live, key=lambda one: one.waiting_since_s, default=None)
+        is_urgent = first is not None and now_s - first.waiting_since_s > timeout_s
+        is_overdue = self._blocked_s is not None and now_s - self._blocked_s > timeout_s
+        for reader in readers:
+            is_silent = is_overdue and reader.state != "idle" and now_s - reader.since_s > timeout_s
+            if is_silent or (is_urgent and _holds_back(reader, first)):
+                reader.is_skipped, reader.must_read = True, False
+                self.version += 1
+        if self._is_reading():
+            return
+        if self._window.has_barrier and self._horizon < self._window.end:
+            self._horizon, self._blocked_s = self._window.end, None
+            self.version += 1
+        waiting = [one for one in waiting if not one.is_skipped]
+        if not waiting or any(one.state == "working" and not one.is_skipped for one in readers):
+            return
+        joined = sum(len(one.partitions) for one in self._readers.values())
+        if joined >= self._awaited_partitions or is_overdue:
+            self._open(waiting, self._rules, records)
+
+    def _open(self, waiting: list[_Reader], rules: Membership, records: int) -> None:
+        reports = [one.report for one in waiting if one.report is not None]
+        begin = min(one.ticks[0] for one in reports)
+        budget = _budget(rules, records, len(reports))
+        end = min(_tick_after(reports, budget), *(one.fits_until for one in reports))
+        end = max(end, begin + (rules.drift_ticks or 0))
+        has_barrier = rules.drift_ticks is None and end > begin
+        self._begin, self._window = begin, Window(end, has_barrier=has_barrier)
+        self._awaited_partitions, self._blocked_s = 0, None
+        for reader in waiting:
+            if reader.tick is not None and reader.tick <= end:
+                is_behind = self._is_behind(reader.tick)
+                reader.window = Window(end, None, has_barrier, is_behind)
+                reader.state, reader.must_read = "working", has_barrier
+        if not has_barrier:
+            self._horizon = max(self._horizon, end)
+        self.version += 1
+
+    def _is_reading(self) -> bool:
+        return any(one.must_read for one in self._readers.values())
+
+    def _is_behind(self, tick: int) -> bool:
+        return tick < self._horizon
+
+    def _is_earlier_waiting(self) -> bool:
+        return any(
+            one.state == "waiting" and one.tick is not None and one.tick < self._begin
+            for one in self._readers.values()
+            if not one.is_skipped
+        )
+
+
+def _budget(rules: Membership, records: int, workers: int) -> float:
+    """Return how many examples all workers together may have in flight."""
+    return max(rules.batch_size, records * _WINDOW_SHARE, _SMALLEST_BATCH * workers)
+
+
+def _holds_back(reader: _Reader, waiting: _Reader | None) -> bool:
+    """Return whether a reader has records that are earlier than those of a waiting one."""
+    if waiting is None or waiting.tick is None or reader.state == "idle":
+        return False
+    return reader.tick is None or reader.tick < waiting.tick
+
+
+def _tick_after(reports: list[Report], examples: float) -> int:
+    """Estimate the tick by which the workers together have this many examples."""
+    ticks = np.concatenate([one.ticks for one in reports])
+    more = np.concatenate([2.0 ** np.arange(-1, len(one.ticks) - 1).clip(0) for one in reports])
+    order = np.argsort(ticks, kind="stable")
+    at = np.searchsorted(np.cumsum(more[order]) * _UNREPORTED, examples)
+    return int(ticks[order[at]]) if at < len(order) else max(one.fits_until for one in reports)

@@ -1,0 +1,41 @@
+"""The aligner of a shard server, for many threads: a report waits for its response."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.ps.alignment import Aligner
+
+if TYPE_CHECKING:
+    from trilith.ps.alignment import Report, Window
+    from trilith.ps.clock import Clock
+
+
+class SharedAligner:
+    """An Aligner behind a lock. Workers use the one of shard 0, so alignment does not depend on the coordinator."""
+
+    def __init__(self) -> None:
+        self._aligner = Aligner()
+        self._changed = threading.Condition()
+
+    def report(self, report: Report, wait_s: float, clock: Clock, records: int) -> Window | None:
+        """Return the response to a report, or None if there is none within wait_s. See Aligner.report."""
+        aligner, deadline_s = self._aligner, clock.monotonic_s() + wait_s
+        with self._changed:
+            while True:
+                before, now_s = aligner.version, clock.monotonic_s()
+                window = aligner.report(report, now_s, records)
+                if aligner.version != before:
+                    self._changed.notify_all()
+                if window is not None or now_s >= deadline_s:
+                    return window
+                report = replace(report, membership=None)
+                if not self._changed.wait(deadline_s - now_s):
+                    return None
+
+    def state(self) -> tuple[float, int]:
+        """Return the event-time spread in seconds, and the number of batches that were behind."""
+        with self._changed:
+            return self._aligner.spread_s, self._aligner.batches_behind

@@ -1,0 +1,77 @@
+"""A model that stays worse than the base-rate baseline is reported with its likely cause."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.cluster.status_page.made_up import job_at
+from tests.worker.counted import Page, Stream
+from trilith.cluster.diagnosis import WorkerSkew, underperformance
+from trilith.cluster.status_page.health import problems_of
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+
+HOUR = 10_000
+
+
+def plan(paging="none", **train):
+    return Stream({"p": [Page(0, 1, (1,), ((1,),))]}, paging, changes={"statistics": None}).plan(
+        1_024, **train
+    )
+
+
+def measured(*hours):
+    """Return the metrics of hours in which the logit is (signal * truth + noise * random + bias)."""
+    metrics, rng = ProgressiveMetrics(MetricsSpec(frozen_s=None)), np.random.default_rng(1)
+    for hour, (signal, noise, bias) in enumerate(hours):
+        truth = rng.normal(size=HOUR)
+        labels = rng.random(HOUR) < 1 / (1 + np.exp(-truth))
+        logits = signal * truth + noise * rng.normal(size=HOUR) + bias
+        predictions = (1 / (1 + np.exp(-logits))).astype(np.float32)
+        metrics.update(predictions, labels.astype(np.float32), np.full(HOUR, hour * 3_600 * 10**6))
+    return metrics
+
+
+GOOD, NOISY, OVERCONFIDENT, BIASED = (1, 0, 0), (0, 1, 0), (6, 0, 0), (1, 0, 2)
+
+
+@pytest.mark.parametrize(
+    ("hours", "is_reported"),
+    [
+        ([NOISY] * 4, False),
+        ([NOISY] * 6, True),
+        ([GOOD] * 30 + [NOISY] * 6, True),
+        ([NOISY] * 30 + [GOOD] * 6, False),
+        ([GOOD] * 10 + [NOISY, GOOD], False),
+    ],
+)
+def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
+    assert (underperformance(measured(*hours), WorkerSkew(), plan()) is not None) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("hour", "skew", "options", "advice"),
+    [
+        (NOISY, WorkerSkew(3, 86_400), {"max_drift": "7d"}, "lower train.max_drift"),
+        (NOISY, WorkerSkew(3, 86_400), {}, "little signal"),
+        (BIASED, WorkerSkew(), {}, "times the observed labels"),
+        (NOISY, WorkerSkew(), {"paging": "impression"}, "train.grain: batch"),
+        (NOISY, WorkerSkew(), {"paging": "impression", "grain": "batch"}, "little signal"),
+        (OVERCONFIDENT, WorkerSkew(), {}, "trilith tune"),
+    ],
+)
+def test_the_likely_cause_says_what_to_change(hour, skew, options, advice):
+    assert advice in underperformance(measured(*[hour] * 6), skew, plan(**options)).cause
+
+
+def test_high_staleness_is_named_and_the_status_page_warns():
+    pipelined = plan()
+    pipelined = replace(pipelined, cluster=replace(pipelined.cluster, staleness=16))
+    found = underperformance(measured(*[NOISY] * 6), WorkerSkew(16), pipelined)
+    assert "cluster.staleness" in found.cause
+    job = replace(job_at(100, np.random.default_rng(1)), underperformance=found)
+    [problem] = [one for one in problems_of(job) if one.kind == "quality"]
+    assert "above the base-rate baseline over the last 50,000 examples" in problem.text
+    assert found.cause in problem.advice

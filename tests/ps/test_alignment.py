@@ -1,0 +1,213 @@
+"""The aligner, driven step by step with a manual clock."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from trilith.ps.alignment import Aligner, Membership, Report, Window
+from trilith.ps.net import messages
+
+TIMEOUT_S = 15.0
+BATCH = 64
+MATURE = 10**9
+
+
+class Job:
+    """Workers that each read the partition of their name."""
+
+    def __init__(self, names, drift_ticks=None, records=MATURE):
+        self.aligner, self.now_s, self.records = Aligner(), 0.0, records
+        self._count, self._drift_ticks, self._joined = len(names), drift_ticks, set()
+
+    def report(self, name, state, *ticks, generation=1, partitions=None, is_live=False, stage=0):
+        key, member = (generation, name), None
+        if key not in self._joined:
+            self._joined.add(key)
+            own = partitions or (name,)
+            member = Membership(own, self._count, stage, BATCH, self._drift_ticks, TIMEOUT_S)
+        report = Report(key, state, ticks, ticks[-1] if ticks else 0, is_live, member)
+        return self.aligner.report(report, self.now_s, self.records)
+
+    def ask(self, name, *ticks, **options):
+        return self.report(name, "waiting", *ticks, **options)
+
+
+def in_one_window():
+    """Return a job whose workers a and b have trained on the ticks up to 20."""
+    job = Job("ab")
+    assert job.ask("a", 10, 20) is None
+    assert job.ask("b", 12, 30) == job.ask("a", 10, 20) == Window(20, has_barrier=True)
+    assert job.report("a", "read") is None
+    assert job.report("b", "read") is not None
+    assert job.report("a", "read") is not None
+    return job
+
+
+def test_the_next_window_opens_when_all_workers_have_finished_the_last():
+    job = in_one_window()
+    assert job.ask("a", 21, 40) is None
+    assert job.ask("b", 25, 35) == Window(35, has_barrier=True)
+
+
+def test_a_worker_with_later_records_waits_outside_the_window():
+    job = Job("ab")
+    job.ask("b", 500, 600)
+    assert job.ask("a", 10, 20) == Window(20, has_barrier=True)
+    assert job.report("a", "read") is not None
+    job.now_s = 10 * TIMEOUT_S
+    assert job.ask("a", 21, 30) is not None
+    assert job.ask("b", 500, 600) is None
+
+
+def test_a_window_of_one_tick_needs_no_barrier_and_takes_many_batches():
+    job = Job("ab")
+    job.ask("a", 7, 7)
+    assert job.ask("b", 7, 7) == Window(7)
+    assert [job.ask("a", 7, 7) for _ in range(3)] == [Window(7)] * 3
+
+
+def test_an_idle_worker_holds_nobody_back_and_its_late_records_keep_their_statistics():
+    job = in_one_window()
+    job.report("b", "idle")
+    assert job.ask("a", 100, 100) == Window(100)
+    job.report("a", "idle")
+    assert job.ask("b", 50, 50) == Window(50)
+
+
+@pytest.mark.parametrize("hangs_before_reading", [False, True])
+def test_a_silent_worker_is_skipped_and_gets_no_statistics_until_it_catches_up(
+    hangs_before_reading,
+):
+    job = in_one_window()
+    if hangs_before_reading:
+        job.ask("b", 21, 30)
+        assert job.ask("a", 21, 30) is not None
+    state = ("read",) if hangs_before_reading else ("waiting", 100, 100)
+    assert job.report("a", *state) is None
+    job.now_s += TIMEOUT_S - 1
+    assert job.report("a", *state) is None
+    job.now_s += 2
+    assert job.report("a", *state) is not None
+    assert job.ask("a", 100, 100) == Window(100)
+    assert job.report("b", "read").is_behind
+    assert job.ask("b", 40, 50) == Window(99, is_behind=True)
+    assert job.ask("a", 101, 101) == Window(101)
+    assert job.ask("b", 101, 101) == Window(101)
+    assert job.ask("a", 102, 102) is None
+    assert job.aligner.batches_behind == 1
+
+
+def test_a_pause_of_the_whole_job_skips_nobody():
+    job = in_one_window()
+    job.now_s += 100 * TIMEOUT_S
+    assert job.ask("a", 21, 40) is None
+
+
+def test_a_worker_that_never_starts_is_awaited_for_the_timeout_only():
+    job = Job("ab")
+    assert job.ask("a", 5, 5) is None
+    job.now_s += TIMEOUT_S + 1
+    assert job.ask("a", 5, 5) == Window(5)
+    assert job.ask("b", 1, 1) is None
+    job.report("a", "idle")
+    assert job.ask("b", 1, 1).is_behind
+
+
+def test_the_partitions_of_a_dead_worker_are_awaited_until_another_takes_them():
+    job = Job("abc")
+    for name in "abc":
+        job.ask(name, 10, 10)
+    assert job.ask("a", 10, 10) == job.ask("b", 10, 10) == Window(10)
+    assert job.ask("a", 11, 11) is None
+    assert job.ask("b", 11, 11) is None
+    assert job.ask("b", 10, 10, generation=2, partitions=("b", "c")) == Window(10)
+    assert job.ask("b", 11, 11, generation=2) == Window(11)
+    assert job.ask("c", 11, 11).is_behind
+
+
+def test_a_backlog_holds_back_a_live_stream_for_the_timeout_only():
+    job = in_one_window()
+    for second in range(int(TIMEOUT_S) + 1):
+        job.now_s = second
+        assert job.ask("a", 9_000, 9_000, is_live=True) is None
+        assert job.ask("b", 30 + second, 30 + second) is not None
+    job.now_s += 1
+    assert job.ask("a", 9_000, 9_000, is_live=True) == Window(9_000)
+
+
+def test_a_later_stage_starts_afresh():
+    job = in_one_window()
+    job.ask("live-a", 3, 3, generation=2, stage=1)
+    assert job.ask("live-b", 3, 3, generation=2, stage=1) == Window(3)
+
+
+def test_a_young_model_has_one_batch_in_flight_and_a_mature_one_a_batch_a_worker():
+    sizes = []
+    for records in (0, 1_024 * 2 * BATCH, MATURE):
+        job = Job("abcd", drift_ticks=30, records=records)
+        sizes.append([job.ask(name, 1, 1) for name in "abcd"][-1].batch_size)
+    assert sizes == [BATCH // 4, BATCH // 2, None]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_no_batch_reads_a_later_tick_whatever_the_schedule(seed):
+    """Workers take random turns, and some pause for longer than the timeout."""
+    rng = np.random.default_rng(seed)
+    names = "abcd"
+    job, pushed, checked = Job(names), -1, 0
+    left = {name: sorted(rng.integers(1, 300, rng.integers(5, 80)).tolist()) for name in names}
+
+    def worker(name):
+        nonlocal pushed, checked
+        ticks = left[name]
+        while ticks:
+            while (window := job.ask(name, *ticks[:4:3])) is None:
+                yield
+            batch = [tick for tick in ticks[:4] if tick <= window.end]
+            fits = len(ticks) <= 4 or ticks[4] > window.end or not window.has_barrier
+            yield
+            seen = pushed
+            while (response := job.report(name, "read")) is None:
+                yield
+            if response.is_behind and not window.is_behind:
+                continue
+            assert window.is_behind or seen <= batch[0]
+            checked += not window.is_behind
+            yield
+            batch = batch if fits else [tick for tick in ticks if tick <= window.end]
+            pushed = max(pushed, batch[-1])
+            del ticks[: len(batch)]
+        job.report(name, "idle")
+
+    running, asleep_until = {name: worker(name) for name in names}, dict.fromkeys(names, 0.0)
+    while running:
+        job.now_s += 0.1
+        assert job.now_s < 2_000
+        name = str(rng.choice(list(running)))
+        if job.now_s < asleep_until[name]:
+            continue
+        if rng.random() < 0.003 * (seed % 2):
+            asleep_until[name] = job.now_s + 2 * TIMEOUT_S
+        if next(running[name], "ended") == "ended":
+            del running[name]
+    assert checked
+    assert seed % 2 or job.aligner.batches_behind == 0
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        Report((3, "a"), "idle"),
+        Report((3, "a"), "waiting", (5, 9), 4, True, Membership(("a", "b"), 7, 1, 64, None, 1.5)),
+    ],
+)
+def test_reports_and_windows_survive_the_wire(report):
+    asked = messages.Asked(0, 2, 5)
+    assert messages.read_align_request(messages.align_request(asked, report, 9)) == (
+        asked,
+        report,
+        9,
+    )
+    for window in (None, Window(-1), Window(8, 16, has_barrier=True, is_behind=True)):
+        assert messages.read_window_answer(messages.window_answer(window)) == window

@@ -1,0 +1,202 @@
+"""A worker's side of event-time alignment (ps.alignment): it requests windows and observes their barriers."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ps.alignment import Report, Window
+from trilith.worker.errors import WorkerError
+from trilith.worker.stream.events import close_stream
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.ps.alignment import Membership
+    from trilith.ps.clock import Clock
+    from trilith.ps.handle import AligningShard
+    from trilith.worker.learners import Learner, Outcome, Ready
+
+# The defaults of train.max_drift and train.max_wait. The wait is longer than the coordinator takes to reassign the partitions
+# of a silent worker, so that these seldom fall behind.
+MAX_DRIFT_S, MAX_WAIT_S = 60.0, 15.0
+# How long one call waits for a response. The training thread must also answer checkpoints, so it waits less.
+_READER_WAIT_S, _TRAINER_WAIT_S = 0.25, 0.05
+# A worker reports at least this often while it trains, as a sign of life.
+_REPORT_EVERY_S = 1.0
+
+
+class LeftBehindError(WorkerError):
+    """The other workers stopped waiting before this one had read its statistics. It must read the batch again."""
+
+
+class Alignment:
+    """The alignment of one worker, from taking up its partitions until it leaves them.
+
+    The reading thread calls window(), hand_over(), drain(), idle() and guarded(). The training thread calls the other methods.
+    is_over: returns whether the worker is leaving; it also records that the worker has nothing to train on.
+    """
+
+    def __init__(
+        self,
+        shard: AligningShard,
+        generation: int,
+        membership: Membership,
+        clock: Clock,
+        is_over: Callable[[], bool],
+    ) -> None:
+        self.is_strict = membership.drift_ticks is None
+        self._shard = shard
+        self._reader = (generation, membership.partitions[0])
+        self._membership: Membership | None = membership
+        self._clock = clock
+        self._is_over = is_over
+        self._window: Window | None = None
+        self._reported_s = 0.0
+        self._is_idle = self._is_live = self._is_at_barrier = False
+        self._trained = threading.Condition()
+        # Records that were handed to the training thread, and those of them that the shards have acknowledged.
+        self._handed_over = self._acknowledged = self._before_window = 0
+
+    def window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
+        """Wait for the window that includes the next record. Return None if the worker is leaving. See Report."""
+        window = self._window
+        if window is not None and ticks[0] <= window.end and self._is_recent():
+            is_plain = not (window.has_barrier or (self.is_strict and window.is_behind))
+            if is_plain and window.batch_size is None:
+                return window
+        # Without statistics, the next window is read while the last one is trained on.
+        if not self.drain(None if self.is_strict else self._before_window):
+            return None
+        self._before_window = self._handed_over
+        report = Report(self._reader, "waiting", tuple(ticks), fits_until, self._is_live)
+        while (granted := self._report(report, _READER_WAIT_S)) is None:
+            if self._is_over():
+                return None
+        self._window, self._is_idle, self._is_at_barrier = granted, False, granted.has_barrier
+        return granted
+
+    def hand_over(self, records: int) -> None:
+        """Count records that go to the training thread."""
+        self._handed_over += records
+
+    def drain(self, records: int | None = None) -> bool:
+        """Wait until the shards have acknowledged this many records, by default all. Return False if the worker is leaving."""
+        wanted = self._handed_over if records is None else records
+        with self._trained:
+            while not self._trained.wait_for(lambda: self._acknowledged >= wanted, _TRAINER_WAIT_S):
+                if self._is_over():
+                    return False
+        return True
+
+    def idle(self) -> None:
+        """Let the other workers go on, because the live stream has no records for now."""
+        self._is_live = True
+        if not self._is_idle and (not self.is_strict or self.drain()):
+            self.finish()
+
+    def finish(self) -> None:
+        """Report that this worker has no records."""
+        self._report(Report(self._reader, "idle"), 0.0)
+        self._is_idle = True
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the shards may hold events that are later than the batches in flight."""
+        return self._window is not None and self._window.is_behind
+
+    def guarded(self, batches: Iterator[Ready]) -> Iterator[Ready]:
+        """Yield the batches. Those behind the shards are counted, but get no statistics or histories: these would be of their future."""
+        try:
+            for ready in batches:
+                prepared = ready.prepared
+                if prepared.seen is not None and self.is_behind:
+                    seen = prepared.seen._replace(learned=np.full(prepared.batch.size, -1))
+                    yield ready._replace(prepared=replace(prepared, seen=seen))
+                else:
+                    yield ready
+        finally:
+            close_stream(batches)
+
+    def acknowledge(self, records: int) -> None:
+        """Count records that all shards have applied."""
+        with self._trained:
+            self._acknowledged += records
+            self._trained.notify_all()
+
+    def may_push(self) -> bool:
+        """Return whether a batch whose statistics were just read may be pushed. Waits briefly.
+
+        Raises LeftBehindError if these statistics may include later events.
+        """
+        if self._window is None or self._is_idle or (self._is_recent() and not self._is_at_barrier):
+            return True
+        response = self._report(Report(self._reader, "read"), _TRAINER_WAIT_S)
+        if response is None:
+            self._is_over()
+            return False
+        if response.is_behind and self.is_strict and not self.is_behind:
+            raise LeftBehindError
+        self._is_at_barrier = False
+        return True
+
+    def _is_recent(self) -> bool:
+        return self._clock.monotonic_s() - self._reported_s < _REPORT_EVERY_S
+
+    def _report(self, report: Report, wait_s: float) -> Window | None:
+        began_s = self._clock.monotonic_s()
+        response = self._shard.align(replace(report, membership=self._membership), wait_s)
+        self._membership, self._reported_s = None, began_s
+        return response
+
+
+class AlignedLearner:
+    """A Learner that holds each batch until it may be pushed, and reports acknowledged batches to the alignment."""
+
+    def __init__(self, learner: Learner, alignment: Alignment) -> None:
+        self._learner = learner
+        self._alignment = alignment
+        self._held: Ready | None = None
+
+    @property
+    def is_full(self) -> bool:
+        return self._held is not None or self._learner.is_full
+
+    @property
+    def has_next(self) -> bool:
+        return self._held is not None or self._learner.has_next
+
+    def offer(self, ready: Ready) -> None:
+        self._held = ready
+        self._release()
+
+    def advance(self) -> None:
+        """Train on the next batch, or return early if it is still held."""
+        if not self._learner.has_next:
+            self._release()
+        if self._learner.has_next:
+            self._learner.advance()
+
+    def collect(self) -> Sequence[Outcome]:
+        outcomes = self._learner.collect()
+        if outcomes:
+            batches = [outcome.prepared.records for outcome in outcomes]
+            self._alignment.acknowledge(sum(one.end - one.begin for one in batches))
+        return outcomes
+
+    def land(self) -> None:
+        self._learner.land()
+
+    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
+        return self._learner.close()
+
+    def sweep(self, deadline_s: float) -> bool:
+        return self._learner.sweep(deadline_s)
+
+    def _release(self) -> None:
+        if self._held is not None and self._alignment.may_push():
+            ready, self._held = self._held, None
+            self._learner.offer(ready)

@@ -1,0 +1,167 @@
+"""Cut a worker's stream at the ends of the event-time windows that all workers share (ps.alignment)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+import numpy as np
+
+from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
+from trilith.worker.errors import SourceError
+from trilith.worker.stream.batching import examples_before
+from trilith.worker.stream.events import close_stream
+from trilith.worker.stream.micro_batch import joined
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterator, Sequence
+
+    from trilith.ps.alignment import Window
+    from trilith.ps.arrays import I64
+    from trilith.worker.stream.batching import Groups, Sizes
+    from trilith.worker.stream.micro_batch import MicroBatch
+
+# Ticks of a later pass over the stream come after all ticks of an earlier one.
+TICKS_PER_PASS = 1 << 32
+
+
+class Windows(Protocol):
+    """The source of windows; see worker.alignment.Alignment."""
+
+    def window(self, ticks: Sequence[int], fits_until: int) -> Window | None: ...
+
+    def hand_over(self, records: int) -> None: ...
+
+    def drain(self) -> bool: ...
+
+    def idle(self) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Cutting:
+    """The rules by which a stream is cut into batches.
+
+    times: returns the event time of each row, in microseconds. size_at: returns the most examples that are read at once,
+    from a place on. sizes, groups: see worker.stream.batching. first_tick: is added to all ticks.
+    """
+
+    times: Callable[[MicroBatch], I64]
+    size_at: Callable[[int], int]
+    sizes: Sizes | None = None
+    groups: Groups | None = None
+    first_tick: int = 0
+
+
+def aligned(
+    pieces: Iterator[MicroBatch | None], windows: Windows, cutting: Cutting
+) -> Iterator[MicroBatch | None]:
+    """Yield the same records, each once its window is open. A None follows each piece, so that no batch spans two."""
+    buffer = _Buffer(cutting)
+    try:
+        for piece in pieces:
+            if piece is not None:
+                buffer.add(piece)
+            if not (yield from _released(buffer, windows, flush=piece is None)):
+                return
+            if piece is None:
+                windows.idle()
+    except SourceError:
+        yield from _released(buffer, windows, flush=True)
+        raise
+    finally:
+        close_stream(pieces)
+    if (yield from _released(buffer, windows, flush=True)):
+        windows.drain()
+
+
+def _released(
+    buffer: _Buffer, windows: Windows, *, flush: bool
+) -> Generator[MicroBatch | None, None, bool]:
+    """Yield buffered records until less than a batch is left, or with flush none. Return False if the worker is leaving."""
+    while buffer.has_batch or (flush and not buffer.is_empty):
+        window = windows.window(*buffer.outlook())
+        if window is None:
+            return False
+        piece = buffer.take(window)
+        windows.hand_over(piece.end - piece.begin)
+        yield piece
+        yield None
+    return True
+
+
+class _Buffer:
+    """Records that wait for their window.
+
+    A record's tick is that of the latest event time up to it, as in worker.stream.merge. A slate has the tick of its last record.
+    """
+
+    def __init__(self, cutting: Cutting) -> None:
+        self._cutting = cutting
+        self._held: MicroBatch | None = None
+        self._ticks: I64 = np.empty(0, np.int64)
+        # For each record and for the end: how many examples come before, and the first record of its slate.
+        self._before: I64 = np.zeros(1, np.int64)
+        self._slate_begins: I64 = np.zeros(1, np.int64)
+        self._latest = cutting.first_tick
+
+    @property
+    def is_empty(self) -> bool:
+        return not len(self._ticks)
+
+    @property
+    def has_batch(self) -> bool:
+        """Whether there are more records than fit into one batch."""
+        return self._fitting(self._size()) < len(self._ticks)
+
+    def add(self, piece: MicroBatch) -> None:
+        cutting = self._cutting
+        held = self._held = piece if self._held is None else joined([self._held, piece])
+        rows, count = held.places - held.begin, held.end - held.begin
+        ticks = np.full(count, self._latest)
+        own = np.clip(cutting.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
+        ticks[rows] = np.maximum(own + cutting.first_tick, self._latest)
+        ticks = np.maximum.accumulate(ticks)
+        if len(rows):
+            ticks[: rows[0]] = ticks[rows[0]]
+        self._before = examples_before(held, cutting.sizes)
+        self._slate_begins = np.arange(count + 1)
+        if cutting.groups is not None and len(rows):
+            groups = cutting.groups(held.columns)
+            edges = np.concatenate([[0], rows[1:][groups[1:] != groups[:-1]], [count]])
+            ticks = np.repeat(ticks[edges[1:] - 1], np.diff(edges))
+            self._slate_begins[:-1] = np.repeat(edges[:-1], np.diff(edges))
+        self._ticks = ticks
+
+    def outlook(self) -> tuple[list[int], int]:
+        """Return the ticks of the 1st, 2nd, 4th, ... example, and the last tick up to which all records fit into one batch."""
+        fitting = self._fitting(self._size())
+        before = self._before[: fitting + 1] - self._before[0]
+        marks = (1 << np.arange(int(before[-1]).bit_length())) - 1
+        ticks = self._ticks[np.searchsorted(before, marks, "right") - 1]
+        fits_until = self._ticks[fitting] - 1 if fitting < len(self._ticks) else self._ticks[-1]
+        return ticks.tolist(), int(fits_until)
+
+    def take(self, window: Window) -> MicroBatch:
+        """Remove the next records of a window, at most one batch of them."""
+        assert self._held is not None  # noqa: S101  # the caller has checked
+        count = int(np.searchsorted(self._ticks, window.end, "right"))
+        full = self._fitting(self._size())
+        if window.batch_size is not None:
+            # The limit never splits a slate.
+            first_slate = int(np.searchsorted(self._slate_begins, self._slate_begins[0], "right"))
+            count = min(count, max(self._fitting(window.batch_size), first_slate))
+        count = max(min(count, full), 1)
+        count = int(self._slate_begins[count] - self._slate_begins[0]) or count
+        piece, self._held = self._held.split_at(self._held.begin + count)
+        self._latest = int(self._ticks[count - 1])
+        self._ticks, self._before = self._ticks[count:], self._before[count:]
+        self._slate_begins = self._slate_begins[count:]
+        return piece
+
+    def _size(self) -> int:
+        return self._cutting.size_at(0 if self._held is None else self._held.begin)
+
+    def _fitting(self, examples: int) -> int:
+        """Return how many records have at most this many examples together, but at least one."""
+        count = int(np.searchsorted(self._before, self._before[0] + examples, "right")) - 1
+        return max(count, 1)
