@@ -13,8 +13,8 @@ from trilith.ps.client import RoutingClient
 from trilith.ps.dense import DenseSpec
 from trilith.ps.dense_slices import MIN_SLICED_SIZE, Slice, join_deltas, join_on_read, slice_of
 from trilith.ps.errors import NonFiniteGradientError, ShapeError, SpecError
-from trilith.ps.messages import Push
-from trilith.ps.optimizers import OPTIMIZERS, AdaGrad, RunningMean
+from trilith.ps.messages import Origin, Push
+from trilith.ps.optimizers import OPTIMIZERS, AdaGrad, Adam, RunningMean
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 
@@ -62,6 +62,21 @@ def test_weights_and_state_do_not_depend_on_the_number_of_shards(optimizer, give
         found.append((pulled, state_of(shards)))
     assert found[0][0].keys() == {"large", "small"}
     assert found[1:] == [found[0]] * 2
+
+
+@pytest.mark.usefixtures("small_threshold")
+def test_delayed_gradients_move_slices_as_they_move_the_whole_variable() -> None:
+    found = []
+    for count in (1, 3):
+        shards = shards_of(count, DenseSpec("large", SHAPE, Adam(), init_scale=0.5))
+        client, rng = RoutingClient(shards), np.random.default_rng(1)
+        for step in range(6):
+            if step % 3 == 0:
+                origin = Origin(client.begin_pull({}, dense=True).result().versions, 1.0, 1)
+            push = push_of(step, large=rng.standard_normal(SHAPE, np.float32))
+            client.push(replace(push, origin=origin))
+        found.append(state_of(shards))
+    assert found[0] == found[1]
 
 
 def test_each_shard_holds_an_equal_part_of_large_variables_only() -> None:
