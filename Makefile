@@ -74,10 +74,10 @@ $(EXPERIMENTS)/.installed: $(INSTALLED)
 demo: $(INSTALLED)
 	$(BIN)/trilith demo --out runs/demo
 
-test: $(INSTALLED_DEV) $(INSTALLED_TORCH)
+test: $(INSTALLED_DEV) $(INSTALLED_TORCH) kernels
 	$(BIN)/python -m tests.run unit
 
-test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS)
+test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS) kernels
 	$(BIN)/python -m tests.run system
 
 # What tests call, compiled before they want it.

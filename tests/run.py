@@ -44,8 +44,7 @@ def run_system() -> bool:
 
 
 def main(tier: str) -> None:
-    """Compile the kernels and run a tier. Exits with 1 if a test failed."""
-    subprocess.run([sys.executable, "-m", "tests.compiled"], cwd=ROOT, check=True)
+    """Run a tier. Exits with 1 if a test failed."""
     began_s = time.monotonic()
     passed = {"unit": run_unit, "system": run_system}[tier]()
     took_s = time.monotonic() - began_s

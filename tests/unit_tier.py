@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
+from functools import cache
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -52,6 +53,7 @@ def is_unit_test(item: pytest.Item) -> bool:
 def guarded() -> Iterator[None]:
     """Apply the rules of the unit tier to the main thread. Threads that other tests have left are not affected."""
     offenses: list[str] = []
+    _install_audit_hook()
     with pytest.MonkeyPatch.context() as patch:
         _forbid(patch, time, "sleep", "sleeps")
         _forbid(patch, threading.Condition, "wait", "waits in real time", _has_timeout)
@@ -130,4 +132,7 @@ def _audit(event: str, _: tuple[Any, ...]) -> None:
         _reject(_AUDITED[event])
 
 
-sys.addaudithook(_audit)
+@cache
+def _install_audit_hook() -> None:
+    """Install the hook at the first unit test. It cannot be removed, and slows every `id()` and `open()` of a process."""
+    sys.addaudithook(_audit)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from concurrent.futures import Executor, Future
 from typing import TYPE_CHECKING
 
 import fsspec
@@ -11,6 +12,7 @@ import pytest
 from tests.more import more
 from tests.ps.store.s3_server import BUCKET, s3_server
 from trilith.ps.clock import ManualClock
+from trilith.ps.store import base_reader
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -21,6 +23,24 @@ if TYPE_CHECKING:
 
 
 _NUMBERS = itertools.count()
+
+
+class _InPlace(Executor):
+    """Runs each call as it is submitted."""
+
+    def submit(self, fn, /, *args):
+        future = Future()
+        try:
+            future.set_result(fn(*args))
+        except Exception as error:  # noqa: BLE001  # result() raises it
+            future.set_exception(error)
+        return future
+
+
+@pytest.fixture
+def no_reader_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Read bases in the calling thread. On a busy machine, a thread start for each of a thousand reads is slow."""
+    monkeypatch.setattr(base_reader, "ThreadPoolExecutor", lambda *_, **__: _InPlace())
 
 
 @pytest.fixture(scope="session")

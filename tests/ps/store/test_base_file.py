@@ -147,6 +147,7 @@ def read_all(location: Location) -> None:
     reader.verify()
 
 
+@pytest.mark.usefixtures("no_reader_thread")
 def test_every_flipped_byte_is_detected() -> None:
     files, location, _ = stored(13)
     whole = files.files[NAME]
@@ -157,6 +158,16 @@ def test_every_flipped_byte_is_detected() -> None:
         files.files[NAME] = bytes(damaged)
         with pytest.raises(CorruptFileError, match="shard-0002"):
             read_all(location)
+
+
+def test_damage_that_the_reader_thread_finds_is_raised_to_the_caller() -> None:
+    files, location, _ = stored(13)
+    last = [*BaseReader(location, 2, AT).tables.values()][-1].sections[-1]
+    damaged = bytearray(files.files[NAME])
+    damaged[last.offset] ^= 1
+    files.files[NAME] = bytes(damaged)
+    with pytest.raises(CorruptFileError, match="does not match its checksum"):
+        read_all(location)
 
 
 def test_every_truncation_and_every_extension_is_detected() -> None:

@@ -39,6 +39,8 @@ def test_a_node_starts_and_admits_only_users_with_its_token(tmp_path: Path) -> N
     environment = {
         **{name: value for name, value in os.environ.items() if not name.startswith("RAY_AUTH")},
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        # After SIGTERM, `ray start --block` would wait 30 s for the node to drain.
+        "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
     }
 
     def as_user(name: str) -> dict[str, str]:
