@@ -96,10 +96,11 @@ def _likely_cause(recent: MetricSummary, examples: int, skew: WorkerSkew, plan: 
             "has changed, and train.initial_bias"
         )
     by_example = train.grain == "example" or (train.grain == "auto" and len(plan.shards) == 1)
-    if by_example and train.metrics.impressions:
+    if by_example and plan.examples.features.statistics is None:
+        # See "Training example by example" in docs/workers.md.
         return (
-            "it trains on each example before it predicts the next one of the same slate, which misleads it "
-            "if slates have one click each; set train.grain: batch"
+            "training example by example lets the weights of known IDs drift away from zero, where new IDs start; "
+            "set train.grain: batch, or add `statistics: auto`"
         )
     if recent.auc is not None and recent.auc < _WEAK_AUC:
         return (

@@ -37,6 +37,7 @@ CLAIMS = {
     "confidence": "whether the model knows how sure it is (McMahan et al., 6)",
     "freshness": "a model that is days old (He et al., figure 2)",
     "spectrum": "from a new model each day to one that learns from each event, and tiers",
+    "workers": "model quality with 1 to 32 workers",
     "forgetting": "what replay keeps of the past",
     "bandit": "what exploration costs and saves",
 }

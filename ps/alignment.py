@@ -17,6 +17,8 @@ from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
 # A window holds at most this share of the records trained on so far, but at least one batch. A young model changes
 # quickly, so it needs fresh gradients; a mature one tolerates a full batch from every worker.
 _WINDOW_SHARE = 1 / 1_024
+# The first steps of a new model are so large that even one batch in flight makes it oscillate.
+_FIRST_WINDOW, _FIRST_SHARE = 64, 1 / 8
 # Smaller batches cost more in calls than they gain in freshness.
 _SMALLEST_BATCH = 8
 # Counts are reported at powers of two, so the true count is on average this much higher.
@@ -162,7 +164,7 @@ class Aligner:
         if window.has_barrier:
             return window
         working = sum(one.state == "working" for one in self._readers.values())
-        share = int(_budget(self._rules, records, working)) // max(working, 1)
+        share = max(int(_budget(self._rules, records, working)) // max(working, 1), 1)
         return replace(window, batch_size=share if share < self._rules.batch_size else None)
 
     def _join(self, key: tuple[int, str], member: Membership, now_s: float) -> None:
@@ -268,7 +270,8 @@ class Aligner:
 
 def _budget(rules: Membership, records: int, workers: int) -> float:
     """Return how many examples all workers together may have in flight."""
-    return max(rules.batch_size, records * _WINDOW_SHARE, _SMALLEST_BATCH * workers)
+    usual = max(rules.batch_size, records * _WINDOW_SHARE, _SMALLEST_BATCH * workers)
+    return min(usual, max(_FIRST_WINDOW, records * _FIRST_SHARE))
 
 
 def _holds_back(reader: _Reader, waiting: _Reader | None) -> bool:

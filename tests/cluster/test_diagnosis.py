@@ -16,8 +16,8 @@ from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 HOUR = 10_000
 
 
-def plan(paging="none", **train):
-    return Stream({"p": [Page(0, 1, (1,), ((1,),))]}, paging, changes={"statistics": None}).plan(
+def plan(**train):
+    return Stream({"p": [Page(0, 1, (1,), ((1,),))]}, "none", changes={"statistics": None}).plan(
         1_024, **train
     )
 
@@ -55,11 +55,11 @@ def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
     ("hour", "skew", "options", "advice"),
     [
         (NOISY, WorkerSkew(3, 86_400), {"max_drift": "7d"}, "lower train.max_drift"),
-        (NOISY, WorkerSkew(3, 86_400), {}, "little signal"),
+        (NOISY, WorkerSkew(3, 86_400), {"shards": 2}, "little signal"),
         (BIASED, WorkerSkew(), {}, "times the observed labels"),
-        (NOISY, WorkerSkew(), {"paging": "impression"}, "train.grain: batch"),
-        (NOISY, WorkerSkew(), {"paging": "impression", "grain": "batch"}, "little signal"),
-        (OVERCONFIDENT, WorkerSkew(), {}, "trilith tune"),
+        (NOISY, WorkerSkew(), {}, "train.grain: batch"),
+        (NOISY, WorkerSkew(), {"grain": "batch"}, "little signal"),
+        (OVERCONFIDENT, WorkerSkew(), {"grain": "batch"}, "trilith tune"),
     ],
 )
 def test_the_likely_cause_says_what_to_change(hour, skew, options, advice):
