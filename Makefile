@@ -56,9 +56,11 @@ $(PANDAS): $(INSTALLED_DEV)
 	touch $@
 
 # PyTorch's build for processors, first and by itself: from files that pip is told of (find-links), else from PyTorch's index.
+install_torch = $(1) -m pip install --quiet --no-deps --no-compile --no-index "$(TORCH)" 2>/dev/null || \
+	$(1) -m pip install --quiet --no-deps --no-compile --extra-index-url $(TORCH_INDEX) "$(TORCH)"
+
 $(INSTALLED_TORCH): $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --no-deps --no-compile --no-index "$(TORCH)" 2>/dev/null || \
-		$(BIN)/python -m pip install --quiet --no-deps --no-compile --extra-index-url $(TORCH_INDEX) "$(TORCH)"
+	$(call install_torch,$(BIN)/python)
 	$(INSTALL) '.[torch]'
 	touch $@
 
@@ -68,7 +70,8 @@ $(INSTALLED_BENCH): $(INSTALLED_TORCH)
 
 $(EXPERIMENTS)/.installed: $(INSTALLED)
 	test -x $(EXPERIMENTS)/bin/python || $(PYTHON) -m venv $(EXPERIMENTS)
-	$(CURDIR)/scripts/install.sh $(EXPERIMENTS)/bin/python '.[experiments]'
+	$(call install_torch,$(EXPERIMENTS)/bin/python)
+	$(CURDIR)/scripts/install.sh $(EXPERIMENTS)/bin/python '.[experiments,torch]'
 	touch $@
 
 demo: $(INSTALLED)
