@@ -224,7 +224,7 @@ class ModelAnswers:
                 else:
                     found = self._predictor.predict(query)
                 if self._impressions is not None:
-                    request_id = self._impressions.offer(query, found, request_id)
+                    request_id = self._impressions.offer(query, found, request_id, caller)
         finally:
             self.turns.release()
         self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
@@ -268,7 +268,7 @@ class ModelAnswers:
             self.turns.release()
         request_id = request.request_id
         if self._impressions is not None and best.items:
-            request_id = self._impressions.offer(best.query, best.prediction, request_id)
+            request_id = self._impressions.offer(best.query, best.prediction, request_id, caller)
         if self._answers is not None:
             self._answers.inc()
         prediction = pb.PredictResponse.FromString(self._write(best.prediction, request_id))

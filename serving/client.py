@@ -43,6 +43,7 @@ class PredictClient(ServiceClient):
         tls: Tls | None = None,
         clock: Clock | None = None,
         rng: random.Random | None = None,
+        receipts: bool = True,
     ) -> None:
         """targets: host:port, one or more, in a string with commas between them; or a function that returns the present ones
         (cluster.admin.client.from_admin), which is called every refresh_s, and at once if
@@ -51,11 +52,14 @@ class PredictClient(ServiceClient):
         hedge_after_s: if a server has not answered after this, another one is asked as well, and
         the first answer counts; None: never. token: itself, or a file with it. tls: None: plain
         text. rng: draws the waits. Raises ConfigError without targets, SpecError for a file that cannot be used.
+
+        receipts: tell servers which responses were used, so that the others yield no impressions. Turn it off
+        behind a proxy that spreads the calls of one connection over several servers.
         """
         said = OwnToken(token)
         super().__init__(
             targets,
-            lambda target, clock: Upstream(target, said, tls, clock),
+            lambda target, clock: Upstream(target, said, tls, clock, receipts=receipts),
             timeout_s=timeout_s,
             retry=retry,
             hedge_after_s=hedge_after_s,

@@ -19,10 +19,16 @@ import xxhash
 
 from trilith.model.arrow import take
 from trilith.model.assemble import concatenated, select
+from trilith.ps.attention import Attention
+from trilith.ps.clock import SystemClock
+from trilith.serving.errors import TooLateError
+from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, AwaitedReceipts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from trilith.ps.clock import Clock
+    from trilith.serving.answers import Caller
     from trilith.serving.config import ImpressionSettings
     from trilith.serving.metrics import ServingMetrics
     from trilith.serving.prediction import Prediction
@@ -48,6 +54,8 @@ _LONGEST_BYTES = 256 << 10
 _AT_ONCE, _GATHER_S = 2_000, 0.02
 # How long a stop waits for what is still to be written.
 _CLOSE_S = 5.0
+# How often responses that wait for a receipt are checked for their timeout.
+_POLL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,13 +74,17 @@ class _Answered(NamedTuple):
 
 
 class ImpressionLog:
-    """Writes impressions in a thread of its own; a request only leaves a reference. For any thread."""
+    """Writes impressions in a thread of its own; a request only leaves a reference. For any thread.
+
+    The impressions of a response that the client did not use are discarded (serving.receipts).
+    """
 
     def __init__(
         self,
         sink: ImpressionSink,
         metrics: ServingMetrics,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
+        clock: Clock | None = None,
     ) -> None:
         """sink: what it raises costs the records it was given. new_id: for requests without an id."""
         self._settings = sink.settings
@@ -80,6 +92,9 @@ class ImpressionLog:
         self._metrics = metrics
         self._new_id = new_id
         self._waiting: deque[_Answered] = deque()
+        self._held = AwaitedReceipts[_Answered]()
+        # A process that was paused has not read the receipts that came meanwhile.
+        self._attention = Attention(clock or SystemClock())
         self._counting = threading.Lock()
         self._bytes = 0
         self._there = threading.Event()
@@ -87,12 +102,20 @@ class ImpressionLog:
         self._thread = threading.Thread(target=self._run, name="impressions", daemon=True)
         self._thread.start()
 
-    def offer(self, query: Query, prediction: Prediction, request_id: str) -> str:
-        """Have the candidates of an answer written, if they are in the sample; the request's id."""
+    def offer(self, query: Query, prediction: Prediction, request_id: str, caller: Caller) -> str:
+        """Queue the shown candidates of a response, if it is in the sample, and return the request's ID.
+
+        Raises TooLateError if the caller has stopped waiting: it must not get a response without impressions.
+        """
         request_id = request_id or self._new_id()
         if not self._is_in_sample(request_id):
             return request_id
         shown = min(query.size, self._settings.top or query.size)
+        left_s = caller.time_remaining()
+        if not caller.is_active() or (left_s is not None and left_s <= 0):
+            self._metrics.impressions_unused.inc(self._shown(query, prediction))
+            raise TooLateError
+        receipt = _receipt_of(caller)
         candidates = query.candidates.get_total_buffer_size()
         if prediction.known is not None:
             candidates += prediction.known.nbytes
@@ -100,15 +123,30 @@ class ImpressionLog:
         size = candidates + context * shown
         is_too_much = candidates // query.size + context > _LONGEST_BYTES
         with self._counting:
-            is_too_much |= len(self._waiting) >= _MOST_WAITING or self._bytes + size > _MOST_BYTES
+            is_too_much |= len(self._waiting) + len(self._held) >= _MOST_WAITING
+            is_too_much |= self._bytes + size > _MOST_BYTES
             if not is_too_much:
                 self._bytes += size
-                self._waiting.append(_Answered(request_id, query, prediction, size))
+                answered = _Answered(request_id, query, prediction, size)
+                if receipt is None:
+                    self._waiting.append(answered)
+                else:
+                    self._discard(self._held.hold(receipt, answered, self._attention.look()))
         if is_too_much:
             self._metrics.impressions_dropped.inc(query.size)
             return request_id
         self._there.set()
         return request_id
+
+    def take_receipts(self, used: Iterable[str], unused: Iterable[str]) -> None:
+        """Write the impressions of the responses that a client used, and discard the others."""
+        for receipt in used:
+            with self._counting:
+                self._waiting.extend(self._held.take(receipt, used=True))
+        for receipt in unused:
+            with self._counting:
+                self._discard(self._held.take(receipt, used=False))
+        self._there.set()
 
     def close(self) -> None:
         """Write what waits, within a few seconds, and end. Idempotent."""
@@ -120,11 +158,40 @@ class ImpressionLog:
         share = self._settings.sample
         return share >= 1.0 or xxhash.xxh3_64_intdigest(request_id.encode()) < share * 2.0**64
 
+    def _shown(self, query: Query, prediction: Prediction) -> int:
+        """Count the impressions of a response."""
+        if prediction.slate is not None:
+            return len(prediction.slate.candidates)
+        return min(query.size, self._settings.top or query.size)
+
+    def _discard(self, unused: Iterable[_Answered]) -> None:
+        """Count unused responses, and free their capacity. The lock must be held."""
+        for one in unused:
+            self._bytes -= one.size
+            self._metrics.impressions_unused.inc(self._shown(one.query, one.prediction))
+
+    def _release_overdue(self) -> None:
+        """Queue the responses whose receipts are overdue, or that take too much memory. Most of them were used."""
+        with self._counting:
+            held, now_s = self._held, self._attention.look()
+            excess_bytes = self._bytes - _MOST_BYTES // 2
+            while held and (
+                held.is_overdue(now_s)
+                or len(held) > _MOST_WAITING // 2
+                or excess_bytes > 0
+                or self._closed.is_set()
+            ):
+                one = held.take_oldest()
+                excess_bytes -= one.size
+                self._waiting.append(one)
+                self._metrics.impressions_unconfirmed.inc(self._shown(one.query, one.prediction))
+
     def _run(self) -> None:
-        while self._waiting or not self._closed.is_set():
-            self._there.wait()
+        while self._waiting or self._held or not self._closed.is_set():
+            self._there.wait(_POLL_S if self._held else None)
             self._closed.wait(_GATHER_S)
             self._there.clear()
+            self._release_overdue()
             while self._waiting:
                 count = min(len(self._waiting), _AT_ONCE)
                 answered = [self._waiting.popleft() for _ in range(count)]
@@ -149,6 +216,13 @@ class ImpressionLog:
             self._metrics.impressions_dropped.inc(records.num_rows)
         else:
             self._metrics.impressions.inc(records.num_rows)
+
+
+def _receipt_of(caller: Caller) -> str | None:
+    """Return the receipt that a gRPC call announces, or None."""
+    metadata: Any = getattr(caller, "invocation_metadata", tuple)()
+    receipt: str = next((value for key, value in metadata if key == RECEIPT_KEY), "")
+    return receipt if 0 < len(receipt) <= LONGEST_RECEIPT else None
 
 
 def impressions(

@@ -11,7 +11,13 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, make
 from trilith.ps.listening import why_unavailable
 from trilith.ps.net.web_server import WebServer
 from trilith.serving.errors import ServerStartError
-from trilith.serving.request_counts import LATENCY, LATENCY_BUCKETS_S, REQUESTS, request_counts
+from trilith.serving.request_counts import (
+    LATENCY,
+    LATENCY_BUCKETS_S,
+    REQUESTS,
+    UNUSED,
+    request_counts,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -85,6 +91,16 @@ class ServingMetrics:
             "Candidates shown that were not, since too many waited or the stream could not be written.",
             registry=self.registry,
         )
+        self.impressions_unused = Counter(
+            UNUSED,
+            "Impressions that were discarded because the client did not use the response.",
+            registry=self.registry,
+        )
+        self.impressions_unconfirmed = Counter(
+            "trilith_serving_impressions_unconfirmed",
+            "Impressions that were written although the receipt that the client announced did not arrive.",
+            registry=self.registry,
+        )
         self._gauge(
             "staleness_seconds", "Age of the weights of the live model; NaN until ready."
         ).set_function(lambda: _or_nan(self.live.staleness_s()))
@@ -125,7 +141,7 @@ class ServingMetrics:
 
     def requests(self) -> RequestCounts:
         self._count()
-        counted = (self._requests, self._latency)
+        counted = (self._requests, self._latency, self.impressions_unused)
         families = (family for one in counted for family in one.collect())
         return request_counts(sample[:3] for family in families for sample in family.samples)
 

@@ -28,6 +28,42 @@ else:
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 
 @typing.final
+class ReportRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    USED_FIELD_NUMBER: builtins.int
+    UNUSED_FIELD_NUMBER: builtins.int
+    @property
+    def used(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def unused(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        used: collections.abc.Iterable[builtins.str] | None = ...,
+        unused: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["unused", b"unused", "used", b"used"]) -> None: ...
+
+Global___ReportRequest: typing_extensions.TypeAlias = ReportRequest
+
+@typing.final
+class ReportResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WRITES_IMPRESSIONS_FIELD_NUMBER: builtins.int
+    writes_impressions: builtins.bool
+    """If false, this server needs no receipts."""
+    def __init__(
+        self,
+        *,
+        writes_impressions: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["writes_impressions", b"writes_impressions"]) -> None: ...
+
+Global___ReportResponse: typing_extensions.TypeAlias = ReportResponse
+
+@typing.final
 class PredictRequest(google.protobuf.message.Message):
     """Send either `context` and `candidates`, or `packed`."""
 

@@ -240,3 +240,92 @@ class Predict(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class ReceiptsStub(object):
+    """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
+
+    A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
+    characters, new for each attempt. The server then holds the response's impressions until the receipt arrives over the
+    same connection. Without a receipt, it writes them after 10 seconds.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Report = channel.unary_unary(
+                '/trilith.serving.v1.Receipts/Report',
+                request_serializer=trilith_dot_serving_dot_predict__pb2.ReportRequest.SerializeToString,
+                response_deserializer=trilith_dot_serving_dot_predict__pb2.ReportResponse.FromString,
+                _registered_method=True)
+
+
+class ReceiptsServicer(object):
+    """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
+
+    A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
+    characters, new for each attempt. The server then holds the response's impressions until the receipt arrives over the
+    same connection. Without a receipt, it writes them after 10 seconds.
+    """
+
+    def Report(self, request, context):
+        """Takes the receipts of any number of calls. It is safe to repeat. It needs the token of Predict, but does not count
+        toward that token's rate.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_ReceiptsServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Report': grpc.unary_unary_rpc_method_handler(
+                    servicer.Report,
+                    request_deserializer=trilith_dot_serving_dot_predict__pb2.ReportRequest.FromString,
+                    response_serializer=trilith_dot_serving_dot_predict__pb2.ReportResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'trilith.serving.v1.Receipts', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('trilith.serving.v1.Receipts', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Receipts(object):
+    """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
+
+    A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
+    characters, new for each attempt. The server then holds the response's impressions until the receipt arrives over the
+    same connection. Without a receipt, it writes them after 10 seconds.
+    """
+
+    @staticmethod
+    def Report(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.serving.v1.Receipts/Report',
+            trilith_dot_serving_dot_predict__pb2.ReportRequest.SerializeToString,
+            trilith_dot_serving_dot_predict__pb2.ReportResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

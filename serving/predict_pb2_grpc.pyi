@@ -234,3 +234,75 @@ class PredictServicer(metaclass=abc.ABCMeta):
         """Returns what is served: the features that a request may carry, and how fresh the weights are."""
 
 def add_PredictServicer_to_server(servicer: PredictServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+
+_ReceiptsReportType = typing_extensions.TypeVar(
+    '_ReceiptsReportType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.ReportRequest,
+        trilith.serving.predict_pb2.ReportResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.ReportRequest,
+        trilith.serving.predict_pb2.ReportResponse,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.ReportRequest,
+        trilith.serving.predict_pb2.ReportResponse,
+    ],
+)
+
+class ReceiptsStub(typing.Generic[_ReceiptsReportType]):
+    """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
+
+    A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
+    characters, new for each attempt. The server then holds the response's impressions until the receipt arrives over the
+    same connection. Without a receipt, it writes them after 10 seconds.
+    """
+
+    @typing.overload
+    def __init__(self: ReceiptsStub[
+        grpc.UnaryUnaryMultiCallable[
+            trilith.serving.predict_pb2.ReportRequest,
+            trilith.serving.predict_pb2.ReportResponse,
+        ],
+    ], channel: grpc.Channel) -> None: ...
+
+    @typing.overload
+    def __init__(self: ReceiptsStub[
+        grpc.aio.UnaryUnaryMultiCallable[
+            trilith.serving.predict_pb2.ReportRequest,
+            trilith.serving.predict_pb2.ReportResponse,
+        ],
+    ], channel: grpc.aio.Channel) -> None: ...
+
+    Report: _ReceiptsReportType
+    """Takes the receipts of any number of calls. It is safe to repeat. It needs the token of Predict, but does not count
+    toward that token's rate.
+    """
+
+ReceiptsAsyncStub: typing_extensions.TypeAlias = ReceiptsStub[
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.serving.predict_pb2.ReportRequest,
+        trilith.serving.predict_pb2.ReportResponse,
+    ],
+]
+
+class ReceiptsServicer(metaclass=abc.ABCMeta):
+    """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
+
+    A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
+    characters, new for each attempt. The server then holds the response's impressions until the receipt arrives over the
+    same connection. Without a receipt, it writes them after 10 seconds.
+    """
+
+    @abc.abstractmethod
+    def Report(
+        self,
+        request: trilith.serving.predict_pb2.ReportRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.serving.predict_pb2.ReportResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.ReportResponse]]:
+        """Takes the receipts of any number of calls. It is safe to repeat. It needs the token of Predict, but does not count
+        toward that token's rate.
+        """
+
+def add_ReceiptsServicer_to_server(servicer: ReceiptsServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

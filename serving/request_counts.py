@@ -18,6 +18,7 @@ LATENCY_BUCKETS_S = (
 OK = "OK"
 
 REQUESTS, LATENCY = "trilith_serving_requests", "trilith_serving_latency_seconds"
+UNUSED = "trilith_serving_impressions_unused"
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,11 +27,13 @@ class RequestCounts:
 
     by_code: by gRPC status. by_latency: int[len(LATENCY_BUCKETS_S) + 1], how many took longer than the bucket before,
     and at most as long as this one; empty: none was measured. total_s: of all of them.
+    unused_impressions: discarded because the client did not use the response, including those of Recommend.
     """
 
     by_code: Mapping[str, int] = field(default_factory=dict)
     by_latency: tuple[int, ...] = ()
     total_s: float = 0.0
+    unused_impressions: int = 0
 
     @property
     def answered(self) -> int:
@@ -48,7 +51,8 @@ class RequestCounts:
         by_latency = tuple(n - m for n, m in zip(self.by_latency, earlier, strict=False))
         if min((*by_code.values(), *by_latency), default=0) < 0:
             return self
-        return RequestCounts(by_code, by_latency, self.total_s - before.total_s)
+        unused = self.unused_impressions - before.unused_impressions
+        return RequestCounts(by_code, by_latency, self.total_s - before.total_s, unused)
 
     def percentile_s(self, percent: float) -> float | None:
         """How long so many percent of the calls took at most, read off the buckets; None of no calls."""
@@ -69,8 +73,10 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
     """Of the names, labels and values that a server has for Prometheus (serving.metrics)."""
     by_code: dict[str, int] = {}
     upto: dict[float, int] = {}
-    total_s = 0.0
+    total_s, unused = 0.0, 0
     for name, labels, value in samples:
+        if name == f"{UNUSED}_total":
+            unused += int(value)
         if labels.get("method") != "Predict":
             continue
         if name == f"{REQUESTS}_total":
@@ -85,6 +91,7 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
         by_code,
         tuple(here - below for here, below in zip(counts, [0, *counts], strict=False)),
         total_s,
+        unused,
     )
 
 
@@ -92,11 +99,12 @@ def together(counts: Iterable[RequestCounts]) -> RequestCounts:
     """Of several servers."""
     by_code: dict[str, int] = {}
     by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)
-    total_s = 0.0
+    total_s, unused = 0.0, 0
     for one in counts:
+        unused += one.unused_impressions
         for code, n in one.by_code.items():
             by_code[code] = by_code.get(code, 0) + n
         for place, n in enumerate(one.by_latency):
             by_latency[place] += n
         total_s += one.total_s
-    return RequestCounts(by_code, tuple(by_latency), total_s)
+    return RequestCounts(by_code, tuple(by_latency), total_s, unused)

@@ -15,10 +15,12 @@ from trilith.serving.impressions import ImpressionLog
 from trilith.serving.metrics import MetricsPage, ServingMetrics
 from trilith.serving.model_server import ModelServer
 from trilith.serving.router import ModelRouter
-from trilith.serving.service import SERVICE, PredictService
+from trilith.serving.service import SERVICE, PredictService, ReceiptsService
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    import grpc
 
     from trilith.ps.clock import Clock
     from trilith.ps.net.http_server import HttpServer
@@ -55,7 +57,7 @@ class PredictServer(ModelServer):
         self._is_rehearsed = is_rehearsed
         self._page: MetricsPage | None = None
         self._impressions = (
-            None if impressions is None else ImpressionLog(impressions, self.metrics)
+            None if impressions is None else ImpressionLog(impressions, self.metrics, clock=clock)
         )
         self._clock = clock
         self._own = self._answers_of(predictor)
@@ -73,7 +75,7 @@ class PredictServer(ModelServer):
                 bounds_wait=True,
                 shares_port=self.config.shares_port,
             ),
-            PredictService(self.router).register,
+            self._register,
             refused=self.metrics.observe_refusal,
             never_waits=lambda method: method == "Predict" and router.never_waits,
         )
@@ -164,6 +166,10 @@ class PredictServer(ModelServer):
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait until the server has stopped; False where the time ran out first."""
         return self._server.wait(timeout_s)
+
+    def _register(self, server: grpc.Server) -> None:
+        PredictService(self.router).register(server)
+        ReceiptsService(self._impressions, self.config.tokens).register(server)
 
     def _http_server(self) -> HttpServer:
         # Not before it is wanted: aiohttp takes a tenth of a second to load.

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import grpc
 
+from trilith.ps.clock import SystemClock
 from trilith.ps.faults import shortened
 from trilith.ps.net.call_threads import aside
+from trilith.ps.net.connection import said_token
+from trilith.ps.net.tokens import Tokens
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import ServingError
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.ps.net.tokens import TokenSource
+    from trilith.serving.impressions import ImpressionLog
     from trilith.serving.router import ModelRouter, Routed
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Predict"].full_name
@@ -73,6 +81,40 @@ class PredictService:
             return self._router.describe(request.model)
         except ServingError as error:
             _abort(context, error)
+
+
+class ReceiptsService:
+    """Takes the receipts of clients (serving.receipts). Thread-safe.
+
+    It is a service of its own so that an overloaded server, which has the most unused responses, does not shed its calls.
+    """
+
+    def __init__(self, impressions: ImpressionLog | None, tokens: Sequence[TokenSource]) -> None:
+        """Take the tokens of Predict, without their rate limits. Raises SpecError for an unusable token file."""
+        self._impressions = impressions
+        unlimited = [replace(one, calls_per_s=None) for one in tokens]
+        self._tokens = Tokens(unlimited, SystemClock()) if tokens else None
+
+    def register(self, server: grpc.Server) -> None:
+        """Add the service to a server, before it starts."""
+        handler: grpc.RpcMethodHandler[Any, Any] = grpc.unary_unary_rpc_method_handler(
+            self.Report, pb.ReportRequest.FromString, pb.ReportResponse.SerializeToString
+        )
+        name = pb.DESCRIPTOR.services_by_name["Receipts"].full_name
+        server.add_generic_rpc_handlers(
+            (grpc.method_handlers_generic_handler(name, {"Report": handler}),)
+        )
+
+    def Report(  # noqa: N802  # gRPC calls this name
+        self, request: pb.ReportRequest, context: grpc.ServicerContext
+    ) -> pb.ReportResponse:
+        if self._tokens is not None:
+            refusal = self._tokens.refusal(said_token(context.invocation_metadata()))
+            if refusal is not None:
+                context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal.why)
+        if self._impressions is not None:
+            self._impressions.take_receipts(request.used, request.unused)
+        return pb.ReportResponse(writes_impressions=self._impressions is not None)
 
 
 def _abort(context: grpc.ServicerContext, error: ServingError) -> NoReturn:

@@ -216,13 +216,24 @@ class ServiceClient:
     def _race(self, begun: BegunCall, hedge_after_s: float) -> Any:
         """The answer of a server that was asked, or of a second one if that takes too long."""
         assert begun.server is not None  # noqa: S101  # there is a call
+        asked, winner = {begun.call: begun.server}, None
+        try:
+            winner, answer = self._first_answer(begun, hedge_after_s, asked)
+            return answer
+        finally:
+            for call, server in asked.items():
+                server.settle(call, used=call is winner)
+
+    def _first_answer(
+        self, begun: BegunCall, hedge_after_s: float, asked: dict[Any, Upstream]
+    ) -> tuple[Any, Any]:
+        """Return the first call that succeeds, and its response. Add the hedged calls to `asked`."""
         done: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        asked = {begun.call: begun.server}
         begun.call.add_done_callback(done.put)
         failure: PredictError | None = None
         left_s = self._left_s(begun.deadline_s)
-        wait_s = min(hedge_after_s, left_s)
-        while asked:
+        wait_s, ended = min(hedge_after_s, left_s), 0
+        while ended < len(asked):
             try:
                 call = done.get(timeout=max(wait_s, 0.0))
             except queue.Empty:
@@ -235,9 +246,9 @@ class ServiceClient:
                         asked[hedge] = other
                         hedge.add_done_callback(done.put)
                 continue
-            by = asked.pop(call)
+            by, ended = asked[call], ended + 1
             try:
-                answer = self._accepted(call.result(), by)
+                return call, self._accepted(call.result(), by)
             except grpc.FutureCancelledError:
                 failure = NoReplicaError("the client was closed", by.target)
             except grpc.RpcError as error:
@@ -246,13 +257,8 @@ class ServiceClient:
                     break
             except NoReplicaError as error:
                 failure = error
-            else:
-                for slow in asked:
-                    slow.cancel()
-                return answer
-        for call in asked:
-            call.cancel()
-        raise failure or PredictTimeoutError("no answer within the deadline", begun.server.target)
+        target = asked[begun.call].target
+        raise failure or PredictTimeoutError("no answer within the deadline", target)
 
     def _accepted(self, answer: Any, server: Upstream) -> Any:
         """The answer, if it can be used. Raises NoReplicaError: another server is to be asked."""

@@ -21,6 +21,8 @@ from trilith.serving.errors import (
     ServerFaultError,
     TooLargeError,
 )
+from trilith.serving.receipt_sender import ReceiptSender
+from trilith.serving.receipts import RECEIPT_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -85,6 +87,9 @@ _TOO_LARGE = "larger than max"
 # Errors of one server: another may answer.
 ASK_ANOTHER = (NoReplicaError, PredictTimeoutError, BusyError)
 
+# The methods whose responses become impressions.
+_SHOWING = ("Predict", "Recommend")
+
 # A server that did not answer is passed over this long, even if its health says SERVING.
 _BENCHED_S = 1.0
 # One that has too much to do, which a moment changes.
@@ -107,7 +112,10 @@ class Upstream:
         tls: Tls | None,
         clock: Clock,
         service: Service = PREDICT,
+        *,
+        receipts: bool = False,
     ) -> None:
+        """Connect to a server. receipts: tell it which responses were used (serving.receipts)."""
         self.target = target
         self._clock = clock
         self._token = token
@@ -118,6 +126,9 @@ class Upstream:
         self._calls: dict[str, Any] = {
             method.name: getattr(stub, method.name) for method in service.descriptor.methods
         }
+        self._receipts = ReceiptSender(self._channel, token, clock) if receipts else None
+        # The receipts of the calls of ask_soon() that are not settled yet.
+        self._unsettled: dict[Any, str | None] = {}
         self._lock = threading.Lock()
         self._is_serving = False
         self._has_failed = False
@@ -143,27 +154,61 @@ class Upstream:
     def ask(self, method: str, request: object, timeout_s: float) -> Any:
         """Call, and return the answer. Raises a PredictError; NoReplicaError: ask another server."""
         self._begin()
+        receipt, metadata = self._announce(method)
+        response = None
         try:
-            return self._calls[method](
-                request, timeout=max(timeout_s, 0.0), metadata=self._token.metadata
-            )
+            response = self._calls[method](request, timeout=max(timeout_s, 0.0), metadata=metadata)
         except grpc.RpcError as error:
             failure = self.error_of(error)
+            if isinstance(failure, BusyError | RequestRefusedError):
+                receipt = None  # the server computed no response
+        else:
+            return response
         finally:
+            if method in _SHOWING:
+                self._send_receipt(receipt, response)
             self._end()
         raise failure
 
     def ask_soon(self, method: str, request: object, timeout_s: float) -> Any:
         """Start a call. Returns gRPC's future of the answer; error_of() converts its errors.
 
-        Raises NoReplicaError if the call cannot be started.
+        Pass the future to settle() in the end. Raises NoReplicaError if the call cannot be started.
         """
         self._begin()
-        call = self._calls[method].future(
-            request, timeout=max(timeout_s, 0.0), metadata=self._token.metadata
-        )
-        call.add_done_callback(lambda _: self._end())
+        receipt, metadata = self._announce(method)
+        call = self._calls[method].future(request, timeout=max(timeout_s, 0.0), metadata=metadata)
+        if self._receipts is not None and method in _SHOWING:
+            self._unsettled[call] = receipt
+        else:
+            call.add_done_callback(lambda _: self._end())
         return call
+
+    def settle(self, call: Any, *, used: bool) -> None:
+        """End a call of ask_soon(): cancel it if it still runs, and tell the server whether its response was used."""
+        call.cancel()
+        if call in self._unsettled:
+            self._send_receipt(self._unsettled.pop(call), call.result() if used else None)
+            self._end()
+
+    def _announce(self, method: str) -> tuple[str | None, tuple[tuple[str, str], ...]]:
+        """Return the receipt of a new call, or None if it needs none, and the call's metadata."""
+        metadata = self._token.metadata
+        if self._receipts is None or method not in _SHOWING:
+            return None, metadata
+        receipt = self._receipts.new_receipt()
+        return receipt, metadata if receipt is None else (*metadata, (RECEIPT_KEY, receipt))
+
+    def _send_receipt(self, receipt: str | None, used: Any) -> None:
+        """Queue a call's receipt. used: its response; None: the caller gets none from this call."""
+        if self._receipts is None:
+            return
+        if isinstance(used, pb.PredictResponse):
+            self._receipts.note_response(used.request_id)
+        elif used is not None and used.items:
+            self._receipts.note_response(used.prediction.request_id)
+        if receipt is not None:
+            self._receipts.send(receipt, used=used is not None)
 
     def error_of(self, error: grpc.RpcError) -> PredictError:
         """The PredictError for a gRPC error. Benches a server that did not answer."""
@@ -206,9 +251,11 @@ class Upstream:
             self.close()
 
     def close(self) -> None:
-        """Close the connection at once; calls under way fail."""
+        """Send the last receipts, and close the connection; calls in flight fail."""
         with self._lock:
             self._closed = True
+        if self._receipts is not None:
+            self._receipts.close()
         self._closing.set()
         self._channel.close()
 
@@ -224,7 +271,8 @@ class Upstream:
             is_over = self._retired and self._under_way == 0
             self._closed |= is_over
         if is_over:
-            self.close()
+            # The last receipts may take a second, which the caller must not wait for.
+            threading.Thread(target=self.close, name=f"close {self.target}", daemon=True).start()
 
     def _watch(self) -> None:
         """Follow the health of the server until it is closed."""
@@ -249,3 +297,5 @@ class Upstream:
         self._has_failed = not serving
         if serving:
             self._benched_until_s = None
+        elif self._receipts is not None:
+            self._receipts.note_reconnect()

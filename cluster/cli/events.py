@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import takewhile
 from pathlib import Path  # noqa: TC003  # typer reads it
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -224,8 +225,11 @@ def _streams(folder: Path) -> dict[str, dict[str, Any]]:
     from trilith.worker.log.retention import committed_offsets
     from trilith.worker.log.segment import segments
     from trilith.worker.log.streams import LogStreams
+    from trilith.worker.sources.file_source import natural_key
 
     names = LogStreams(folder, SystemClock()).names()
+    partitions = (one for one in folder.glob("*/*") if one.name.isdecimal() and segments(one))
+    names = sorted([*names, *(str(one.relative_to(folder)) for one in partitions)], key=natural_key)
     if not names:
         raise SourceError(folder.name, 0, f"{folder} holds no streams; check the path")
     found = {}
@@ -243,7 +247,9 @@ def _streams(folder: Path) -> dict[str, dict[str, Any]]:
 @events_app.command()
 def tail(
     path: Annotated[Path, typer.Argument(metavar="STREAM", help="The folder of the stream.")],
-    records: Annotated[int, typer.Option("-n", min=0, help="How many of the newest.")] = 10,
+    records: Annotated[
+        int, typer.Option("-n", min=0, help="How many of the newest, in each partition.")
+    ] = 10,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Go on with those that come, until Ctrl-C.")
     ] = False,
@@ -262,10 +268,18 @@ def tail(
         source = LogSource(path, follow=False)
         if follow:
             source = LogSource(path)
-        for partition in source.partitions():
-            begin = max(0, source.records(partition) - records)
-            for chunk in source.read(partition, begin):
-                for record in chunk.columns.to_pylist():
-                    typer.echo(json.dumps(record, default=str, ensure_ascii=False))
-                if chunk.is_quiet:
-                    source.wait(_WAIT_S)
+        readers = {
+            name: source.read(name, max(0, source.records(name) - records))
+            for name in source.partitions()
+        }
+        while True:
+            for reader in readers.values():
+                for chunk in takewhile(lambda chunk: not chunk.is_quiet, reader):
+                    for record in chunk.columns.to_pylist():
+                        typer.echo(json.dumps(record, default=str, ensure_ascii=False))
+            if not follow:
+                return
+            source.wait(_WAIT_S)
+            readers |= {
+                one: source.read(one, 0) for one in source.partitions() if one not in readers
+            }

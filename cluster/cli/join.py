@@ -82,6 +82,7 @@ def _progress(process: JoinerProcess) -> str:
         "waiting": process.waiting,
         "corrections": counts.corrections,
         "duplicates": counts.duplicates,
+        "of unused responses": counts.discarded,
         "too late": counts.too_late,
         "unusable": counts.unusable_impressions + counts.unusable_actions,
         "actions": counts.actions,

@@ -9,6 +9,7 @@ from trilith.serving.client import PredictClient
 from trilith.serving.prediction import Prediction
 from trilith.worker.errors import SinkError
 from trilith.worker.events_service.client import EventsClient
+from trilith.worker.joiner.spec import UNUSED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -125,6 +126,16 @@ class Client:
                 "event_ts_us": self._clock.now_us() if event_ts_us is None else event_ts_us,
             },
         )
+
+    def discard(
+        self, request: Prediction | str, item: object = None, *, event_ts_us: int | None = None
+    ) -> None:
+        """Report that a response, or one item of it, was not shown, so that it yields no example.
+
+        Call it within the shortest window of the job. Responses that predict() and recommend() did not return need
+        no report. The arguments and errors are those of feedback().
+        """
+        self.feedback(request, item, UNUSED, event_ts_us=event_ts_us)
 
     def append(self, stream: str, records: Record | Iterable[Record]) -> None:
         """Append to a stream of the events service; see worker.events_service.client.EventsClient.append."""

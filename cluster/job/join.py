@@ -19,6 +19,9 @@ from trilith.ps.section import Duration, Size, Text, at_most, bounded, key
 
 _Stream = Annotated[str, bounded(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,199}$")]
 
+# Each partition of the embedded log holds four files open.
+MOST_PARTITIONS = 128
+
 
 class JoinedLabelSection(Section):
     """A column of the examples that actions decide."""
@@ -52,6 +55,13 @@ class JoinKafkaSection(Section):
         "msgpack",
         default="json",
     )
+    partitioner: Literal["murmur2", "crc32"] = key(
+        "The hash by which producers map `request_id`, as the message key, to a partition. murmur2 is the "
+        "default of Kafka's Java client, crc32 that of librdkafka. With it, each of several joiners reads only "
+        "its own partitions. It cannot change once several joiners have started.",
+        "crc32",
+        default="murmur2",
+    )
     registry: RegistrySection | None = registry_key()
     tls: KafkaTlsSection | None = kafka_tls_key()
     sasl: KafkaSaslSection | None = sasl_key()
@@ -84,6 +94,14 @@ class JoinSection(Section):
     actions: _Stream = key("The stream of what was done with it.", "actions", default="actions")
     examples: _Stream = key(
         "The stream that examples are written to.", "joined", default="examples"
+    )
+    partitions: int | None = key(
+        "How many partitions of examples to write, so that as many workers can train. The number "
+        "can grow between runs, but never shrinks. null: one for each worker.",
+        8,
+        ge=1,
+        le=MOST_PARTITIONS,
+        default=None,
     )
     labels: dict[str, JoinedLabelSection] = key(
         "Labels of the examples, by the names of their columns.",

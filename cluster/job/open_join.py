@@ -2,29 +2,34 @@
 
 from __future__ import annotations
 
+import logging
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.cluster.job.job_columns import named_columns
+from trilith.cluster.job.join import MOST_PARTITIONS
 from trilith.cluster.job.live_sources import EmbeddedLogSource
 from trilith.cluster.job.open_kafka import check_registry, client_settings, registry_of
 from trilith.cluster.job_document import ErrorLocations
 from trilith.ps.clock import SystemClock
-from trilith.worker.errors import JoinSpecError, JoinStoreError
+from trilith.worker.errors import JoinSpecError, JoinStoreError, SinkError
 from trilith.worker.joiner.spec import ITEM, REQUEST, SCORE, TIME, JoinSpec, LabelSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
     from trilith.cluster.job.job_file import Job
     from trilith.cluster.job.join import JoinSection
     from trilith.worker.joiner.process import JoinPlan
+    from trilith.worker.joiner.store import JoinState
     from trilith.worker.sink import EventSink
     from trilith.worker.stream.events import Source
 
-    # Impressions, actions, and where examples go.
-    Streams = tuple[Source, Source, EventSink]
+logger = logging.getLogger(__name__)
 
 # Hidden, so that no stream has this name.
 _STATE = ".joined"
@@ -103,18 +108,56 @@ def awaits_first_events(job: Job) -> bool:
     return path.is_relative_to(streams_folder(job)) and not path.exists()
 
 
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """One of several joiners, and how it reads and writes.
+
+    partitions: how many partitions of examples all joiners together should write. saved: its state, if it ran before.
+    """
+
+    number: int
+    parts: int
+    follow: bool
+    partitions: int
+    saved: JoinState | None
+
+    def written(self, available: int | None = None) -> range:
+        """Return the numbers of its partitions of examples: at least one, and all that it wrote before.
+
+        available: how many partitions the topic has; None: there is no limit.
+        """
+        wanted = self.partitions if available is None else min(self.partitions, available)
+        before = 1 if self.saved is None else self.saved.partitions
+        return range(
+            self.number, max(wanted, self.number + (before - 1) * self.parts + 1), self.parts
+        )
+
+
+class _Streams(NamedTuple):
+    """The opened streams of a joiner. partitioner: see JoinPlan."""
+
+    impressions: Source
+    actions: Source
+    sinks: Sequence[EventSink]
+    partitioner: str | None = None
+
+
 @contextmanager
 def open_join(
-    job: Job, part: int = 0, parts: int = 1, *, follow: bool = True
+    job: Job, part: int = 0, parts: int = 1, *, follow: bool = True, workers: int | None = None
 ) -> Iterator[JoinPlan]:
-    """What a joiner needs, open for as long as it runs. part: which of several joiners it is, from 0 on.
+    """Open the streams of a joiner for as long as it runs.
 
-    follow: go on as the streams grow; else all windows end with them. Raises JobFileError,
-    worker.errors.SourceError, SinkError, JoinSpecError, JoinStoreError.
+    part: which of several joiners it is, from 0.
+    follow: continue as the streams grow; otherwise all windows end with them.
+    workers: how many train on the examples; None: as in the job file.
+    Raises JobFileError, worker.errors.SourceError, SinkError, JoinSpecError, JoinStoreError.
     """
     from trilith.worker.joiner.process import JoinPlan, consumer_of
+    from trilith.worker.joiner.store import saved_state
 
-    errors, section = ErrorLocations(job.document), job.settings.join
+    settings = job.settings
+    errors, section = ErrorLocations(job.document), settings.join
     if not 0 <= part < parts:
         raise JoinSpecError(f"part {part + 1} of {parts}: there is none; count from 1")
     spec = join_spec(job, errors)
@@ -128,13 +171,16 @@ def open_join(
             f"{state} was written in another number of parts ({', '.join(sorted(others))}); keep that number, or "
             "join into a new stream"
         )
+    workers = workers or max(settings.train.workers, settings.cluster.workers)
+    partitions = section.partitions or min(workers, MOST_PARTITIONS)
+    own = _Part(part, parts, follow, partitions, saved_state(state / consumer))
     opened = _log_streams if section.kafka is None else _topics
-    with opened(job, section, errors, part, parts, follow=follow) as (impressions, actions, sink):
+    with opened(job, section, errors, own) as streams:
         yield JoinPlan(
             spec,
-            impressions,
-            actions,
-            sink,
+            streams.impressions,
+            streams.actions,
+            streams.sinks[0],
             state / consumer,
             memory_bytes=section.memory,
             commit_every_s=section.commit_every,
@@ -143,41 +189,51 @@ def open_join(
             max_ahead_us=_microseconds(section.max_ahead),
             part=part,
             parts=parts,
+            more_sinks=streams.sinks[1:],
+            partitioned_by=settings.train.metrics.impression_column or REQUEST,
+            partitioner=streams.partitioner,
         )
 
 
 @contextmanager
 def _log_streams(
-    job: Job, section: JoinSection, errors: ErrorLocations, part: int, parts: int, *, follow: bool
-) -> Iterator[Streams]:
-    """Streams of the embedded log."""
+    job: Job, section: JoinSection, errors: ErrorLocations, part: _Part
+) -> Iterator[_Streams]:
+    """Open streams of the embedded log."""
     from trilith.worker.joiner.process import consumer_of
     from trilith.worker.log.streams import LogStreams
     from trilith.worker.sources.log_source import LogSource
 
     del errors
-    folder, skip_lost = streams_folder(job), section.on_lost == "skip"
-    # Numbered streams in one folder are the partitions of a source.
-    within, name = (
-        (folder, section.examples) if parts == 1 else (folder / section.examples, str(part))
+    folder, name = streams_folder(job), consumer_of(part.number, part.parts)
+    source = partial(
+        LogSource, follow=part.follow, skip_lost=section.on_lost == "skip", is_timed=True
     )
-    with LogStreams(within, SystemClock()) as streams:
-        yield (
-            LogSource(
-                folder / section.impressions, follow=follow, skip_lost=skip_lost, is_timed=True
-            ),
-            LogSource(folder / section.actions, follow=follow, skip_lost=skip_lost, is_timed=True),
-            streams.sink(name, consumer_of(part, parts)),
+    with (
+        LogStreams(folder, SystemClock()) as streams,
+        LogStreams(folder / section.examples, SystemClock()) as numbered,
+    ):
+        # A single joiner's first partition is the stream's own log, so adding workers moves no data.
+        yield _Streams(
+            source(folder / section.impressions),
+            source(folder / section.actions),
+            [
+                streams.sink(section.examples, name)
+                if number == 0 and part.parts == 1
+                else numbered.sink(str(number), name)
+                for number in part.written()
+            ],
         )
 
 
 @contextmanager
 def _topics(
-    job: Job, section: JoinSection, errors: ErrorLocations, part: int, parts: int, *, follow: bool
-) -> Iterator[Streams]:
-    """Topics of a broker; each part has a partition of the examples to itself."""
+    job: Job, section: JoinSection, errors: ErrorLocations, part: _Part
+) -> Iterator[_Streams]:
+    """Open topics of a broker. No two joiners write the same partition of the examples."""
     from trilith.worker.joiner.process import consumer_of
     from trilith.worker.kafka.connection import KafkaTopic
+    from trilith.worker.kafka.shared_topic import Share, SharedTopic
     from trilith.worker.kafka.sink import KafkaSink
     from trilith.worker.kafka.source import KafkaSource, KafkaView
 
@@ -186,16 +242,38 @@ def _topics(
     settings = client_settings(kafka, job.document.folder, errors, "join", "kafka")
     view = KafkaView(
         kafka.payload,
-        follow=follow,
+        follow=part.follow,
         skip_lost=section.on_lost == "skip",
-        vouch=follow,
+        vouch=part.follow,
         registry=registry_of(kafka, job.document.folder, errors, "join", "kafka"),
         counted_us=TIME,
     )
-    yield (
-        KafkaSource(KafkaTopic(kafka.servers, section.impressions, settings), view),
-        KafkaSource(KafkaTopic(kafka.servers, section.actions, settings), view),
-        KafkaSink(
-            KafkaTopic(kafka.servers, section.examples, settings), consumer_of(part, parts), part
-        ),
+    # Joiners that were started by an earlier release keep their requests, which are in all partitions.
+    is_shared = part.parts > 1 and (part.saved is None or part.saved.partitioner is not None)
+    share = Share(
+        part.number, part.parts, REQUEST, kafka.partitioner, f"trilith-{section.examples}-joiners"
     )
+
+    def source(name: str) -> Source:
+        topic = KafkaTopic(kafka.servers, name, settings)
+        return SharedTopic(topic, view, share) if is_shared else KafkaSource(topic, view)
+
+    impressions, actions = source(section.impressions), source(section.actions)
+    sink = partial(
+        KafkaSink,
+        KafkaTopic(kafka.servers, section.examples, settings),
+        consumer_of(part.number, part.parts),
+    )
+    first = sink(part.number)
+    if first.topic_partitions < part.partitions:
+        shortage = (
+            f"topic {section.examples} has {first.topic_partitions} partition(s), so only as many workers train; "
+            f"give it {part.partitions}"
+        )
+        if section.partitions is not None:
+            raise SinkError(f"{shortage}, or lower join.partitions")
+        logger.warning("%s", shortage)
+    # Each sink waits for the broker to end the last transaction of its partition.
+    with ThreadPoolExecutor() as threads:
+        more = list(threads.map(sink, part.written(first.topic_partitions)[1:]))
+    yield _Streams(impressions, actions, [first, *more], kafka.partitioner if is_shared else None)

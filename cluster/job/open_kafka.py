@@ -7,6 +7,7 @@ import ssl
 from typing import TYPE_CHECKING
 
 from trilith.ps.local_path import local_path
+from trilith.worker.joiner.spec import REQUEST
 from trilith.worker.kafka.connection import KafkaTopic
 from trilith.worker.kafka.producer import TopicProducer
 from trilith.worker.kafka.registry import Registry
@@ -69,7 +70,9 @@ def open_producer(
     payload: PayloadFormat = "json"
     if section.payload == "msgpack" or section.payload == "arrow":
         payload = section.payload
-    return TopicProducer(KafkaTopic(section.servers, topic, settings), payload).append
+    return TopicProducer(
+        KafkaTopic(section.servers, topic, settings), payload, REQUEST, section.partitioner
+    ).append
 
 
 def registry_of(

@@ -117,6 +117,8 @@ def resolve(
     kept = store_section(job, errors, store)
     serve = serve_section(job, errors, None if spread is None else cluster.replicas)
 
+    workers = train.workers if spread is None else cluster.workers
+
     def open_all(examples: ExampleSpec) -> Source:
         return open_staged(
             job,
@@ -145,7 +147,7 @@ def resolve(
         events=events_section(job, errors),
         streams=streams_folder(job) if settings.events or settings.join else None,
         actions="actions" if settings.join is None else settings.join.actions,
-        open_join=None if settings.join is None else partial(open_join, job),
+        open_join=None if settings.join is None else partial(open_join, job, workers=workers),
         open_topic=impressions_topic(job, errors),
         cluster=cluster,
         make_shards=model.make_shards,

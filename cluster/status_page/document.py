@@ -71,6 +71,7 @@ def document(
                 "staleness_p99_s": one.status.staleness_p99_s,
                 "answered": one.counts.requests.answered,
                 "failed": one.counts.requests.calls - one.counts.requests.answered,
+                "unused_impressions": one.counts.requests.unused_impressions,
                 "error": one.status.last_error,
             }
             for one in job.replicas

@@ -313,6 +313,12 @@ def _serving(job: JobSnapshot) -> Iterator[Metric]:
         ],
         ("replica", "code"),
     )
+    yield _counter(
+        "serving_unused_impressions",
+        "Impressions that a replica discarded because the client did not use the response.",
+        [((one.replica,), one.counts.requests.unused_impressions) for one in replicas],
+        by,
+    )
     latency = HistogramMetricFamily(
         "trilith_serving_prediction_seconds", "How long calls to Predict took.", labels=by
     )
@@ -417,6 +423,7 @@ def _joining(job: JobSnapshot) -> Iterator[Metric]:
             (("duplicate",), joined.duplicates),
             (("too late",), joined.too_late),
             (("unusable impression",), joined.unusable_impressions),
+            (("response not used",), joined.discarded),
             (("action too late",), joined.actions_late),
             (("action without impression",), joined.actions_alone),
             (("unusable action",), joined.unusable_actions),

@@ -5,17 +5,22 @@ from __future__ import annotations
 import json
 import random
 import threading
+from collections import Counter
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from tests.cluster.fleet.counting import newest
 from tests.cluster.fleet.local.operated import caught_up
 from tests.cluster.jobs import TORCH, job_text, write_job
 from tests.cluster.serving import serving
 from tests.conditions import until
+from tests.faults.closed_loop import records
 from tests.more import more
 from tests.worker.kafka.broker import broker, make_topic, produce
+from trilith import Client
+from trilith.cluster.coordinator.stream_state import state_in
 from trilith.cluster.errors import JobFileError
 from trilith.cluster.job import load_job, parse_job, resolve
 from trilith.cluster.progress import RunProgress
@@ -90,16 +95,50 @@ def test_the_model_learns_from_what_it_showed(tmp_path: Path, model) -> None:
 
 
 @pytest.mark.system
-def test_the_loop_closes_over_a_broker(tmp_path: Path) -> None:
+def test_several_workers_train_once_on_each_used_response(tmp_path: Path) -> None:
+    """The job restarts with more workers, and then with fewer. Every tenth response is not shown."""
+    used, clock = 0, SystemClock()
+    for workers in (1, 3, 2):
+        train = {"workers": workers}
+        with (
+            looping(tmp_path, train=train, store={"url": "kept"}) as (run, wait_learned),
+            Client(run.addresses, run.events_address, timeout_s=60.0) as client,
+        ):
+            for number in range(60):
+                request_id, now_us = f"{workers}-{number}", clock.now_us()
+                if number % 10:
+                    used += len(TWO)
+                    client.feedback(request_id, 1, event_ts_us=now_us)
+                else:
+                    client.discard(request_id, event_ts_us=now_us)
+                client.flush()
+                client.predict({"user_id": 7}, TWO, request_id=request_id, event_ts_us=now_us)
+            wait_learned(used)
+            owned = run.coordinator.job.ownership.owned()
+    assert sorted(Counter(owned.values()).values()) == [1, 2]
+    job = tmp_path / "job.yaml"
+    examples = records(job, "examples")
+    assert Counter((one["item"], one["click"]) for one in examples) == {(1, 1): 162, (2, 0): 162}
+    plan, manifest = resolve(load_job(job)), newest(tmp_path)
+    assert manifest.positions == {name: plan.source.records(name) for name in owned}
+    assert all(manifest.positions.values())
+    assert state_in(manifest).examples == used == len(examples)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("workers", [1, *more([2])])
+def test_the_loop_closes_over_a_broker(tmp_path: Path, workers: int) -> None:
     """What is shown, clicked and learned from are topics; a click is a message of whoever has it."""
     pytest.importorskip("confluent_kafka")
     with broker() as servers:
         for topic in ("impressions", "actions", "examples"):
-            make_topic(servers, topic, 1)
+            make_topic(servers, topic, workers)
         source = {"format": "kafka", "servers": servers, "topic": "examples"}
         join = {**LOOP["join"], "kafka": {"servers": servers}}
         with (
-            looping(tmp_path, events=None, source=source, join=join) as (run, wait_learned),
+            looping(
+                tmp_path, events=None, source=source, join=join, train={"workers": workers}
+            ) as (run, wait_learned),
             PredictClient(run.addresses, timeout_s=60.0) as predict,
         ):
             clicks, now_us = [], SystemClock().now_us()

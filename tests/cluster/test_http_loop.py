@@ -10,6 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
 from tests.cluster.serving import serving
 from tests.cluster.shop import shop_job
@@ -17,6 +18,7 @@ from tests.cluster.test_closed_loop import LOOP, looping
 from tests.conditions import until
 from tests.web import DEADLINE_S, Web
 from trilith import Between, Client, Not
+from trilith.cluster.cli.app import app
 from trilith.cluster.job import load_job, resolve
 from trilith.ps.net.tls import Tls
 from trilith.ps.net.tokens import TokenSource
@@ -122,6 +124,7 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
         ("/v1/events/a?producer=shop", {"n": 1}, "together with sequence"),
         ("/v1/events/a?producer=shop&sequence=0", {"n": 1}, "sequence"),
         ("/v1/feedback", {"item": "lamp"}, "missing required field `request_id`"),
+        ("/v1/feedback", {"request_id": "r"}, "missing required field `item`"),
         ("/v1/feedback", {"request_id": "r", "item": 1, "label": 1}, "unknown field `label`"),
     ],
 )
@@ -129,6 +132,21 @@ def test_wrong_events_are_told_why(loop, path: str, body, told: str) -> None:
     status, _, message = loop[0].ask(path, body).error
     assert status == 400
     assert told in message
+
+
+def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path) -> None:
+    join = {"labels": {"click": {"window": "10m"}}}
+    with looping(tmp_path, features=FEATURES, serve=SERVE, join=join) as (run, _):
+        web = web_of(run)
+        for request_id in ("used", "timed out"):
+            web.ask("/v1/predict", {"request_id": request_id, "candidates": [{"item": "lamp"}]})
+        assert (
+            web.ask("/v1/feedback", {"request_id": "timed out", "action": "unused"}).body["records"]
+            == 1
+        )
+    result = CliRunner().invoke(app, ["join", str(tmp_path / "job.yaml"), "--to-end"])
+    assert "2 impressions, 1 examples, 0 waiting, 1 of unused responses" in result.output
+    assert [one["request_id"] for one in records_of(tmp_path / "events" / "examples")] == ["used"]
 
 
 def test_no_web_page_teaches_a_job_without_tokens(loop) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from typer.testing import CliRunner
 
 from tests.cluster.jobs import job_text, write_job
+from tests.conditions import until
 from tests.worker.joiner.reference import Action, Impression, examples_in, expected, records
 from trilith.cluster.cli.app import app
 from trilith.cluster.errors import JobFileError
@@ -16,6 +18,7 @@ from trilith.cluster.job.open_join import open_join
 from trilith.cluster.job.open_source import NoSource
 from trilith.ps.clock import SystemClock
 from trilith.worker.errors import JoinSpecError, JoinStoreError
+from trilith.worker.joiner.process import JoinerProcess
 from trilith.worker.log.retention import committed_offsets
 from trilith.worker.log.streams import LogStreams
 from trilith.worker.sources.log_source import LogSource
@@ -29,12 +32,17 @@ ACTED = [Action(one.request_id, one.item, one.event_ts_us + S, "click") for one 
 JOIN: dict[str, Any] = {"labels": {"click": {"window": "10s"}}}
 
 
-def write_streams(folder: Path) -> None:
+def write_streams(folder: Path, shown: Any = SHOWN, acted: Any = ACTED) -> None:
     with LogStreams(folder, SystemClock()) as streams:
-        for name, each in (("impressions", SHOWN), ("actions", ACTED)):
-            batch = records(each)
-            assert batch is not None
-            streams.stream(name).append(batch)
+        for name, each in (("impressions", shown), ("actions", acted)):
+            log, batch = streams.stream(name), records(each)
+            if batch is not None:
+                log.append(batch)
+
+
+def take_more(joiner: JoinerProcess) -> None:
+    before = joiner.counts.impressions
+    until(lambda: joiner.advance() and joiner.counts.impressions > before, "it has read more")
 
 
 def joined(folder: Path, stream: str) -> list[Any]:
@@ -65,6 +73,38 @@ def test_the_command_joins_streams_of_the_log(tmp_path: Path, parts: int) -> Non
         open_join(load_job(job), 0, 2),
     ):
         pass
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("parts", "logs"), [(1, ["", "/1", "/2", "/3"]), (2, ["/0", "/1", "/2", "/3"])]
+)
+def test_partitions_follow_the_workers_and_never_shrink(
+    tmp_path: Path, parts: int, logs: list[str]
+) -> None:
+    shown = [Impression(f"r{i // 2}", i % 2, i // 2 * S) for i in range(300)]
+    events = tmp_path / "events"
+    sizes = []
+    for begin, workers in ((0, 1), (100, 4), (200, 2)):
+        write_streams(events, shown[begin : begin + 100], [])
+        job = load_job(write_job(tmp_path, join={**JOIN, "policy": "fake_negatives"}))
+        for part in range(parts):
+            with (
+                open_join(job, part, parts, workers=workers) as plan,
+                JoinerProcess(plan) as joiner,
+            ):
+                take_more(joiner)
+                joiner.commit()
+        status = json.loads(
+            CliRunner().invoke(app, ["events", "status", str(events), "--json"]).output
+        )
+        sizes.append({name: one["end"] for name, one in status.items() if "examples" in name})
+    assert len(sizes[0]) == parts
+    assert list(sizes[1]) == list(sizes[2]) == [f"examples{log}" for log in logs]
+    assert all(sizes[2][name] > sizes[1][name] > 0 for name in sizes[1])
+    assert examples_in(plan.spec, joined(events, "examples")) == expected(plan.spec, shown, [])
+    tail = CliRunner().invoke(app, ["events", "tail", str(events / "examples"), "-n", "2"])
+    assert len(tail.output.splitlines()) == 2 * len(logs)
 
 
 def test_a_part_that_does_not_exist_is_refused(tmp_path: Path) -> None:

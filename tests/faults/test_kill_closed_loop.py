@@ -7,6 +7,7 @@ kills, and what the model is worth after them, with TRILITH_FAULTS=1 (make fault
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import time
@@ -48,6 +49,26 @@ def test_every_impression_is_learned_once_with_its_label(tmp_path: Path, *, coun
         assert loop.counted() == (len(examples), sum(one["click"] for one in examples))
     elif ALL:
         assert gap_to_the_oracle(examples, loop.taste) < 0.01
+
+
+@pytest.mark.system
+@pytest.mark.more
+@pytest.mark.timeout(900)
+def test_the_number_of_workers_may_change_at_each_kill(tmp_path: Path) -> None:
+    seed = seed_of()
+    print(f"seed {seed}")
+    rng = random.Random(seed)  # noqa: S311
+    with ClosedLoop(tmp_path, per_s=100.0, counts=True) as loop:
+        for workers in (2, 4, 4, 1, 3):
+            time.sleep(rng.uniform(0.5, 4.0))
+            job = json.loads(loop.job.read_text())
+            job["train"] = {**job.get("train", {}), "workers": workers}
+            loop.job.write_text(json.dumps(job))
+            loop.begin_again()
+        time.sleep(2.0)
+        examples = loop.finish()
+    assert sorted(one.name for one in (tmp_path / "events" / "examples").glob("?")) == [*"123"]
+    assert loop.counted() == (len(examples), sum(one["click"] for one in examples))
 
 
 def gap_to_the_oracle(examples: list[dict[str, Any]], taste: Taste) -> float:

@@ -35,6 +35,9 @@ class Server:
         answer.set_result(self.ask(method, request, timeout_s))
         return answer
 
+    def settle(self, call: Future[str], *, used: bool) -> None:
+        """Send no receipt."""
+
     def close(self) -> None:
         """It has no connection."""
 

@@ -18,6 +18,7 @@ from trilith.worker import events_pb2 as pb
 from trilith.worker.events_service.relay import EventsRelay, RelayError
 from trilith.worker.events_service.server import EventsLimits
 from trilith.worker.events_service.settings import EventsServiceSection
+from trilith.worker.joiner.spec import UNUSED
 
 # A call without a deadline waits so long for a service, as while one process takes over from another.
 _PATIENCE_S = 20.0
@@ -35,8 +36,18 @@ class Feedback(Struct, forbid_unknown_fields=True):
     """What a user did with an item that an answer showed."""
 
     request_id: Annotated[str | int, Meta(description="Of the answer.")]
-    item: Annotated[str | int, Meta(description="As serve.impressions.item identifies it.")]
-    action: str = "click"
+    item: Annotated[
+        str | int | None,
+        Meta(
+            description="As serve.impressions.item identifies it. Required unless action is unused."
+        ),
+    ] = None
+    action: Annotated[
+        str,
+        Meta(
+            description="unused: the response, or this item of it, was not shown, and yields no example."
+        ),
+    ] = "click"
     value: float = 1.0
     event_ts_us: Annotated[int | None, Meta(description="When it was done; null: now.")] = None
 
@@ -161,6 +172,9 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
     said = decoded_json(_FEEDBACKS, body)
     several = said if isinstance(said, list) else [said]
     for one in several:
+        if one.item is None and one.action != UNUSED:
+            why = f"missing required field `item`; only the action {UNUSED} may omit it"
+            raise HttpError("INVALID_ARGUMENT", why)
         if one.event_ts_us is None:
             one.event_ts_us = now_us
     return msgspec.json.Encoder().encode_lines(several)

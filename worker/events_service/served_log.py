@@ -207,6 +207,8 @@ class ServedLogSource:
         for log in self._describe(away_s).logs:
             first = log.first if self._begin == "beginning" else log.next
             self._names.add(log.name, log.identity, first)
+        # A log that is added from now on holds only new records.
+        self._begin = "beginning"
 
     def _describe(self, away_s: float) -> pb.DescribeResponse:
         """What the service says of the stream. away_s: how long to wait for one that is away."""

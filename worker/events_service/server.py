@@ -47,7 +47,7 @@ class EventsLimits:
     """
 
     threads: int = 64
-    readers: int = 32
+    readers: int = 256
     max_calls: int = 512
     max_message_bytes: int = 16 << 20
     max_pending_bytes: int = 128 << 20

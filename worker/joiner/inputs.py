@@ -8,7 +8,7 @@ time counts in which it was asked again and again.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from trilith.worker.joiner.records import AFTER_ALL, BEFORE_ALL, newest_time, without_times_after
 from trilith.worker.stream.events import recognise
@@ -34,6 +34,20 @@ _PATIENCE_S = 0.05
 _MOMENT_S = 1.0
 # Whoever could not deliver during a pause tries again within so long.
 _AGAIN_S = 10.0
+
+
+@runtime_checkable
+class SharedSource(Protocol):
+    """A source that knows which of its records belong to this joiner.
+
+    has_new_partitions: whether partitions() must be called before the watermark advances.
+    """
+
+    has_new_partitions: bool
+
+    def own(self, chunk: EventChunk) -> EventChunk:
+        """Return a chunk with only this joiner's rows in its columns. Raises SourceError."""
+        ...
 
 
 class Taken(NamedTuple):
@@ -143,12 +157,14 @@ class Inputs:
         time is further ahead of the clock when it is appended, or where nobody knows when that was, read. away_us: how long nobody has read them before.
         """
         self._sources = sources
+        self._shared = {name: one for name, one in sources.items() if isinstance(one, SharedSource)}
         self._positions = {name: dict(positions.get(name, {})) for name in sources}
         self._clock = clock
         self._lateness_us = lateness_us
         self._idle_s = idle_s
         self._max_ahead_us = max_ahead_us
         self._away_us = away_us
+        self._is_closed = False
         self._partitions: dict[tuple[str, str], _Partition] = {}
         for stream, source in sources.items():
             recognise(source, self._positions[stream])
@@ -178,6 +194,7 @@ class Inputs:
         return max(held, default=0) / 1e6
 
     def close(self) -> None:
+        self._is_closed = True
         for one in self._partitions.values():
             one.chunks.close()
 
@@ -188,7 +205,8 @@ class Inputs:
         """
         found = self._next(self._clock.monotonic_s() + timeout_s)
         # Afterwards: what came during a pause must not be taken before partitions that came then are known.
-        if self._clock.monotonic_s() >= self._looked_at_s + _LOOK_EVERY_S:
+        is_due = self._clock.monotonic_s() >= self._looked_at_s + _LOOK_EVERY_S
+        if is_due or any(one.has_new_partitions for one in self._shared.values()):
             self._look()
         return found
 
@@ -257,12 +275,15 @@ class Inputs:
         self._positions[one.stream][one.name] = chunk.span.end
         one.newest_us = max(one.newest_us, newest_time(chunk.columns, self.latest_us))
         self.newest_us = max(self.newest_us, one.newest_us)
-        return Taken(one.stream, chunk)
+        shared = self._shared.get(one.stream)
+        return Taken(one.stream, chunk if shared is None else shared.own(chunk))
 
     def _answers(self, source: Source, partition: str, begin: int) -> Iterator[_Answer]:
         """The chunks of a partition; a live source is asked again once it may have more. For a thread of its own."""
         taken_us = self.newest_us
         for chunk in source.read(partition, begin):
+            if self._is_closed:
+                return  # a silent source yields nothing at which its thread could be stopped
             if not chunk.is_silent:
                 yield _Answer(chunk, self._clock.monotonic_s(), taken_us)
             if chunk.is_quiet:

@@ -3,7 +3,7 @@
 Law: each impression gives exactly one example (and, where the policy corrects, at most one correction a label),
 with the labels that its actions within their windows say, in whatever order and however often records come.
 It holds for records that come before event time has gone on by JoinSpec.remember_us; what comes later is
-counted and left out.
+counted and left out. Nothing more is written for an impression once the client has reported it as unused.
 """
 
 from __future__ import annotations
@@ -20,13 +20,17 @@ from trilith.worker.joiner.keys import in_part, keys_of
 from trilith.worker.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
+    UNUSED_ITEM,
+    UNUSED_REQUEST,
     Acted,
     JoinCounts,
     Shown,
     actions_for,
     event_times,
+    unused_in,
 )
 from trilith.worker.joiner.segments import Segments
+from trilith.worker.joiner.spec import UNUSED
 from trilith.worker.joiner.written import WrittenKeys
 from trilith.worker.kernels.joining import FIRST, LARGEST, LAST, NEVER
 
@@ -76,6 +80,9 @@ class Joiner:
         self._part, self._parts = part, parts
         self._entries = Entries()
         self._written = WrittenKeys(spec.remember_us)
+        # The first half of the key of an unused item; the second half for an unused request.
+        self._unused = WrittenKeys(spec.close_us + spec.remember_us)
+        self._takes_unused = all(label.action != UNUSED for label in spec.labels)
         self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
         self._keeps = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
         self._bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
@@ -103,6 +110,8 @@ class Joiner:
         self._entries.reserve(n)
         shown, rows, new = (None, None, _NONE) if impressions is None else self._show(impressions)
         acted, touched = self._act(actions) if actions is not None else (None, _NONE)
+        if actions is not None and self._takes_unused:
+            acted = self._take_unused(actions, acted)
         tallies = [] if self.spec.tallied is None else self._tally(rows, new, touched)
         watermark_us = max(self.watermark_us, watermark_us)
         self.watermark_us = max(
@@ -113,6 +122,7 @@ class Joiner:
         if self.spec.policy == "fake_negatives":
             examples += self._correct(np.unique(np.concatenate([touched, *written])))
         self._written.forget(self.oldest_us)
+        self._unused.forget(self.oldest_us)
         return Joined(
             in_order(examples),
             shown,
@@ -141,6 +151,9 @@ class Joiner:
 
     def restore_acted(self, acted: Acted) -> None:
         """Know actions again; after all impressions."""
+        is_report = acted.labels >= UNUSED_ITEM
+        self._note_unused(acted.where(is_report))
+        acted = acted.where(~is_report)
         entries = self._entries.find(acted.keys)
         open_still = self._entries.phase[entries] != ENDED
         self._link(entries[open_still], acted.where(open_still))
@@ -243,7 +256,27 @@ class Joiner:
 
     def _usable_actions(self, records: pa.RecordBatch) -> Acted:
         """The actions that some label wants, once for each."""
-        found, usable = actions_for(records, self.spec.labels, self._latest_us)
+        return self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
+
+    def _take_unused(self, records: pa.RecordBatch, acted: Acted | None) -> Acted | None:
+        """Record the reports of unused responses, and return them with `acted`, to be saved."""
+        found = unused_in(records, self._latest_us)
+        if found is None:
+            return acted
+        reports = self._own_usable(*found)
+        self._note_unused(reports)
+        return reports if acted is None else acted.followed_by(reports)
+
+    def _note_unused(self, reports: Acted) -> None:
+        low, high = reports.keys.T
+        self._unused.add(np.where(reports.labels == UNUSED_REQUEST, high, low), reports.times_us)
+
+    def _is_unused(self, entries: I32) -> Bool:
+        table, unused = self._entries, self._unused
+        return unused.contains_ever(table.low[entries]) | unused.contains_ever(table.high[entries])
+
+    def _own_usable(self, found: Acted, usable: Bool) -> Acted:
+        """Count the actions of this part, and return its usable ones."""
         own = in_part(found.keys, self._part, self._parts)
         self.counts.actions += int(np.count_nonzero(own))
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
@@ -252,11 +285,15 @@ class Joiner:
     def _tally(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[Due]:
         """What is to be counted at once: new impressions, with their entries, and new actions, of entries that were touched."""
         table, tallies = self._entries, []
-        if rows is not None:
+        is_used = ~self._is_unused(new)
+        if rows is not None and is_used.any():
+            if not is_used.all():
+                rows, new = where(rows, is_used), new[is_used]
             shape = (len(new), len(self.spec.labels))
             nothing = Chosen(np.zeros(shape), np.full(shape, -1, np.int64))
             tallies.append(tallies_of(rows, self.spec, nothing, table.shown_us[new], shown=True))
         entries = np.unique(np.concatenate([new, touched]))
+        entries = entries[~self._is_unused(entries)]
         return tallies + self._outcomes(*self._new_actions(entries))
 
     def _new_actions(self, entries: I32) -> tuple[I32, Chosen, Bool]:
@@ -295,7 +332,7 @@ class Joiner:
             table.phase[alone] = ENDED
             due = due[np.argsort(table.shown_us[due], kind="stable")]
             is_written = table.phase[due] == WRITTEN
-            first, second = due[~is_written], due[is_written]
+            first, second = self._without_unused(due[~is_written]), due[is_written]
             if len(first):
                 examples += self._write(first)
                 written.append(first)
@@ -308,6 +345,15 @@ class Joiner:
                 examples += self._correct(second)
                 self._end(second)
         return examples, written
+
+    def _without_unused(self, entries: I32) -> I32:
+        """Discard the due impressions of unused responses, and return the others."""
+        is_unused = self._is_unused(entries)
+        if discarded := int(np.count_nonzero(is_unused)):
+            self.counts.discarded += discarded
+            self.waiting -= discarded
+            self._end(entries[is_unused])
+        return entries[~is_unused]
 
     def _write(self, entries: I32) -> list[Due]:
         self.counts.examples += len(entries)
@@ -328,6 +374,7 @@ class Joiner:
         """What is to be said now of examples that were written."""
         table = self._entries
         entries = entries[(table.phase[entries] == WRITTEN) & table.has_actions(entries)]
+        entries = entries[~self._is_unused(entries)]
         if not len(entries):
             return []
         chosen = self._choose(entries, self.spec.longest_us)

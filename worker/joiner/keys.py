@@ -30,18 +30,24 @@ def keys_of(records: pa.RecordBatch) -> tuple[U64, Bool]:
 
     Without an item a record is about the request as a whole. The second half is the request's alone.
     """
-    n = records.num_rows
-    if REQUEST not in records.schema.names or n == 0:
-        return np.zeros((n, 2), np.uint64), np.zeros(n, np.bool_)
-    requests, _ = texts(records[REQUEST])
-    distinct, numbers = dictionary(requests)
-    names: list[Any] = distinct.cast(pa.binary()).to_pylist()
-    digests = b"".join([xxh3_128_digest(name) for name in names]) + bytes(16)
-    keys = np.frombuffer(digests, np.uint64).reshape(-1, 2)[numbers]
-    if ITEM in records.schema.names:
+    keys, has_request = hashes_of(records, REQUEST)
+    if ITEM in records.schema.names and records.num_rows:
         items = column_fids(np.uint64(0), identifiers(records[ITEM])[0])
         keys[:, 0] += items * _SPREAD
-    return keys, (numbers >= 0) & ~empty_text(requests)
+    return keys, has_request
+
+
+def hashes_of(records: pa.RecordBatch, column: str) -> tuple[U64, Bool]:
+    """Hash a column's values as strings. Return uint64[n, 2], and bool[n], whether each record has a value."""
+    n = records.num_rows
+    if column not in records.schema.names or n == 0:
+        return np.zeros((n, 2), np.uint64), np.zeros(n, np.bool_)
+    values, _ = texts(records[column])
+    distinct, numbers = dictionary(values)
+    names: list[Any] = distinct.cast(pa.binary()).to_pylist()
+    digests = b"".join([xxh3_128_digest(name) for name in names]) + bytes(16)
+    hashes = np.frombuffer(digests, np.uint64).reshape(-1, 2)[numbers]
+    return hashes, (numbers >= 0) & ~empty_text(values)
 
 
 def in_part(keys: U64, part: int, parts: int) -> Bool:

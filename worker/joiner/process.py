@@ -3,11 +3,11 @@
 1. Take records in and find what is due; so far only memory has changed.
 2. Commit the state, the positions up to which records were taken, and the examples under the next sequence,
    in one transaction.
-3. Append the examples to the sink under that sequence.
+3. Append the examples to their partitions under that sequence.
 
 A crash before 2 leaves the last commit: the same records are read again. After a crash between 2 and 3 the
-next start appends the examples that were committed; after 3 it does so in vain, since the sink has their
-sequence. So every example is written once, whatever the chunks in which records come the second time.
+next start appends the examples that were committed; after 3 it does so in vain, since the partitions have their
+sequence. The commit also records how the examples are split, which a restart may change. So every example is written once, whatever the chunks in which records come the second time.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ from trilith.worker.arrow import concatenated
 from trilith.worker.errors import JoinStoreError
 from trilith.worker.joiner.inputs import Inputs
 from trilith.worker.joiner.joiner import Joiner
-from trilith.worker.joiner.records import AFTER_ALL, BEFORE_ALL
+from trilith.worker.joiner.outputs import Outputs
+from trilith.worker.joiner.records import AFTER_ALL, BEFORE_ALL, UNUSED_ITEM
 from trilith.worker.joiner.segments import Segments
+from trilith.worker.joiner.spec import REQUEST
 from trilith.worker.joiner.store import Changes, Era, JoinState, JoinStore
 from trilith.worker.stream.events import retained
 
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
     import threading
     from collections.abc import Callable, Sequence
     from pathlib import Path
+
+    import pyarrow as pa
 
     from trilith.ps.clock import Clock
     from trilith.worker.joiner.records import Acted, JoinCounts
@@ -56,6 +60,9 @@ class JoinPlan:
     folder: for the state, of this part alone. memory_bytes: how much the columns of waiting impressions may
     take in memory; the others are read from the folder when they are due. commit_every_s: how long an
     example waits at most to be written. lateness_us, idle_s, max_ahead_us: see Inputs.
+
+    sink, more_sinks: one for each partition of the examples. partitioned_by: examples with the same value in this
+    column share a partition. partitioner: see JoinState; if it is set, both sources are SharedSources.
     """
 
     spec: JoinSpec
@@ -70,6 +77,9 @@ class JoinPlan:
     max_ahead_us: int = 300_000_000
     part: int = 0
     parts: int = 1
+    more_sinks: Sequence[EventSink] = ()
+    partitioned_by: str = REQUEST
+    partitioner: str | None = None
 
     @property
     def consumer(self) -> str:
@@ -96,6 +106,7 @@ class JoinerProcess:
         self._plan = plan
         self._clock = SystemClock() if clock is None else clock
         self._store = JoinStore(plan.folder)
+        self._outputs = Outputs([plan.sink, *plan.more_sinks])
         try:
             self._state, self._joiner = self._recover()
             self._sources = {IMPRESSIONS: plan.impressions, ACTIONS: plan.actions}
@@ -110,6 +121,7 @@ class JoinerProcess:
                 away_us=self._away_us(),
             )
         except BaseException:
+            self._outputs.close()
             self._store.close()
             raise
         self._changes = Changes()
@@ -200,7 +212,7 @@ class JoinerProcess:
             oldest_us=joiner.oldest_us,
         )
         if examples is not None:
-            self._plan.sink.append(examples, state.sequence)  # 3
+            self._append(examples, state)  # 3
         self._state, self._changes = state, Changes()
         self._unsaved = self._unwritten_bytes = 0
         self._first_open = joiner.segments.newest
@@ -208,6 +220,9 @@ class JoinerProcess:
         self._committed_s = self._clock.monotonic_s()
         if self._committed_s >= self._kept_s + _KEEP_EVERY_S:
             self._keep()
+
+    def _append(self, examples: pa.RecordBatch, state: JoinState) -> None:
+        self._outputs.append(examples, state.sequence, state.partitions, state.partitioned_by)
 
     def _keep(self) -> None:
         """Let streams delete what is not needed any more."""
@@ -220,6 +235,7 @@ class JoinerProcess:
     def close(self) -> None:
         """Stop reading and give the folder back; what was not committed is taken in again next time."""
         self._inputs.close()
+        self._outputs.close()
         self._store.close()
 
     def _away_us(self) -> int:
@@ -232,16 +248,29 @@ class JoinerProcess:
     def _recover(self) -> tuple[JoinState, Joiner]:
         """The state as of the last commit, whose examples are in the sink then."""
         plan, saved = self._plan, self._store.state()
-        state = JoinState() if saved is None else saved
-        examples = self._store.examples()
-        if plan.sink.last_sequence > state.sequence:
+        state = JoinState(partitioner=plan.partitioner) if saved is None else saved
+        examples, outputs = self._store.examples(), self._outputs
+        if state.partitioner != plan.partitioner:
             raise JoinStoreError(
-                f"{plan.folder} is behind the examples: these have sequence {plan.sink.last_sequence}, the state "
+                f"{plan.folder} shares requests between joiners by {state.partitioner or 'xxh3'}, not by "
+                f"{plan.partitioner or 'xxh3'}; restore join.kafka.partitioner, or join into a new stream"
+            )
+        if state.partitions > len(outputs):
+            raise JoinStoreError(
+                f"{plan.folder} wrote {state.partitions} partitions of examples, but only {len(outputs)} are open; "
+                "restore the missing ones, or join into a new stream"
+            )
+        if outputs.last_sequence > state.sequence:
+            raise JoinStoreError(
+                f"{plan.folder} is behind the examples: these have sequence {outputs.last_sequence}, the state "
                 f"{state.sequence}. Give the joiner the folder it had, or a new stream for its examples"
             )
         if examples is not None:
-            plan.sink.append(examples, state.sequence)
-        joiner = restored(plan.spec, state, self._store, plan.part, plan.parts)
+            self._append(examples, state)
+        state = replace(state, partitions=len(outputs), partitioned_by=plan.partitioned_by)
+        # Shared sources pass on only this joiner's records.
+        share = (plan.part, plan.parts) if plan.partitioner is None else (0, 1)
+        joiner = restored(plan.spec, state, self._store, *share)
         return with_era(state, plan.spec, joiner.segments.newest), joiner
 
 
@@ -268,7 +297,9 @@ def _renumbered(actions: Acted, labels: Sequence[str], spec: JoinSpec) -> Acted:
     names = [label.name for label in spec.labels]
     if names == [*labels]:
         return actions
-    now = np.array([names.index(name) if name in names else -1 for name in labels])
+    now = np.arange(256)
+    now[:UNUSED_ITEM] = -1
+    now[: len(labels)] = [names.index(name) if name in names else -1 for name in labels]
     numbers = now[actions.labels]
     return actions._replace(labels=numbers.astype(np.uint8)).where(numbers >= 0)
 

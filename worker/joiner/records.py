@@ -9,12 +9,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.model.arrow import filled_words, nulls
+from trilith.model.arrow import empty_text, filled_words, nulls
 from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
 from trilith.worker.arrow import arrow_array
 from trilith.worker.joiner.keys import keys_of
-from trilith.worker.joiner.spec import ACTION, TIME, VALUE
+from trilith.worker.joiner.spec import ACTION, ITEM, TIME, UNUSED, VALUE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,13 +24,16 @@ if TYPE_CHECKING:
 
 # Far enough from the ends of 64 bits that a window can be added.
 BEFORE_ALL, AFTER_ALL = -(1 << 61), 1 << 61
+# Stands in Acted.labels for the action UNUSED of one item, or of a whole request. Real labels have lower numbers.
+UNUSED_ITEM, UNUSED_REQUEST = 254, 255
 
 
 @dataclass(slots=True)
 class JoinCounts:
     """What became of every record.
 
-    impressions = examples + duplicates + too_late + unusable_impressions + those that wait. actions: those that
+    impressions = examples + duplicates + too_late + unusable_impressions + discarded + those that wait.
+    discarded: impressions of responses that the client reported as unused. actions: those that
     a label wants, once for each label; late: their impression had ended; alone: none came for them, or it ended
     before a restart and is not known any more. What belongs to other parts is not counted.
     """
@@ -45,12 +48,13 @@ class JoinCounts:
     unusable_actions: int = 0
     examples: int = 0
     corrections: int = 0
+    discarded: int = 0
 
     @property
     def waiting(self) -> int:
         """Impressions that wait for what becomes of them."""
         ended = self.examples + self.duplicates + self.too_late + self.unusable_impressions
-        return self.impressions - ended
+        return self.impressions - ended - self.discarded
 
 
 class Shown(NamedTuple):
@@ -73,6 +77,15 @@ class Acted(NamedTuple):
         """Some of them, bool[n]."""
         return Acted(self.keys[mask], self.labels[mask], self.values[mask], self.times_us[mask])
 
+    def followed_by(self, more: Acted) -> Acted:
+        """Concatenate these actions and more."""
+        return Acted(
+            np.concatenate([self.keys, more.keys]),
+            np.concatenate([self.labels, more.labels]),
+            np.concatenate([self.values, more.values]),
+            np.concatenate([self.times_us, more.times_us]),
+        )
+
 
 def actions_for(
     records: pa.RecordBatch, labels: Sequence[LabelSpec], latest_us: int
@@ -94,6 +107,22 @@ def actions_for(
         values = np.where(found.missing, 1.0, found.values)
         usable &= np.isfinite(values)
     return Acted(keys, numbers, values, times_us), usable
+
+
+def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[Acted, Bool] | None:
+    """Return the reports of unused responses among actions, and bool[n], which are valid; None if there are none."""
+    if ACTION not in records.schema.names:
+        return None
+    rows = np.flatnonzero(_equal(texts(records[ACTION])[0], UNUSED))
+    if not len(rows):
+        return None
+    records = records.take(arrow_array(rows))
+    keys, has_request = keys_of(records)
+    times_us, timed = event_times(records, latest_us)
+    labels = np.full(len(rows), UNUSED_REQUEST, np.uint8)
+    if ITEM in records.schema.names:
+        labels[~empty_text(texts(records[ITEM])[0])] = UNUSED_ITEM
+    return Acted(keys, labels, np.ones(len(rows)), times_us), has_request & timed
 
 
 def newest_time(records: pa.RecordBatch, latest_us: int) -> int:

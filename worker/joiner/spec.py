@@ -11,6 +11,8 @@ from trilith.worker.errors import JoinSpecError
 REQUEST, ITEM, ACTION, VALUE, TIME = "request_id", "item", "action", "value", "event_ts_us"
 # Whether an example corrects one that was written before; what it counts, by the score of its impression.
 CORRECTS, WEIGHT, SCORE = "corrects", "weight", "score"
+# The action by which a client reports that it did not use a response, unless a label has this action.
+UNUSED = "unused"
 # A second example counts for no more than that, however sure the model was.
 MOST_WEIGHT = 100.0
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import struct
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
@@ -21,6 +21,7 @@ import pyarrow as pa
 from trilith.worker.arrow import concatenated, one_batch
 from trilith.worker.errors import JoinStoreError
 from trilith.worker.joiner.records import AFTER_ALL, BEFORE_ALL, Acted, JoinCounts, Shown
+from trilith.worker.joiner.spec import REQUEST
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -30,10 +31,13 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.worker.joiner.joiner import Joined
 
-_VERSION = 2
+_VERSION = 3
+# Version 2 lacks some fields, whose defaults describe it.
+_READABLE = (2, _VERSION)
 # Address space, of which a file takes what it needs.
 _LARGEST = 1 << 40
 _PAYLOAD, _KEYS, _ACTIONS, _STATE, _EXAMPLES = b"p", b"k", b"a", b"s", b"x"
+_DATA = "data.mdb"
 _PLACE = struct.Struct(">II")
 _LAST_PART = 0xFFFFFFFF
 _KEY = np.dtype([("low", "<u8"), ("high", "<u8"), ("shown_us", "<i8")])
@@ -78,6 +82,8 @@ class JoinState:
     newest_us: the largest event time of all records.
 
     sequence: that of the newest examples; 0: there were none. eras: the last one is that of this state.
+    partitions, partitioned_by: over how many partitions the newest examples are split, and by which column.
+    partitioner: the hash of Kafka that assigns requests to several joiners; None: worker.joiner.keys.in_part does.
     """
 
     positions: dict[str, Positions] = field(default_factory=dict)
@@ -86,6 +92,9 @@ class JoinState:
     sequence: int = 0
     counts: JoinCounts = field(default_factory=JoinCounts)
     eras: tuple[Era, ...] = ()
+    partitions: int = 1
+    partitioned_by: str = REQUEST
+    partitioner: str | None = None
 
     def encode(self) -> bytes:
         packed: bytes = msgpack.packb({"version": _VERSION, **asdict(self)})
@@ -95,7 +104,7 @@ class JoinState:
     def decode(cls, data: bytes) -> Self:
         """Raises JoinStoreError for the state of another version."""
         found = msgpack.unpackb(data)
-        if found.pop("version") != _VERSION:
+        if found.pop("version") not in _READABLE:
             raise JoinStoreError(
                 "the joiner's state was written by another version; run that one until its streams have "
                 "ended, or begin with an empty folder"
@@ -155,7 +164,7 @@ class JoinStore:
                 f"{folder} is in use by another joiner; stop that one, or give each a part of its own"
             ) from error
         self._folder = folder
-        data = folder / "data.mdb"
+        data = folder / _DATA
         # When something was last committed, by the wall clock; where nothing ever was: after all others.
         self.written_us = data.stat().st_mtime_ns // 1_000 if data.exists() else AFTER_ALL
         # The lock is ours: LMDB needs none of its own.
@@ -330,6 +339,14 @@ class JoinStore:
             for place, newest_us in self._newest_us.items()
             if newest_us < oldest_us and place[1] != newest
         ]
+
+
+def saved_state(folder: Path) -> JoinState | None:
+    """Read the state of a joiner that is not running; None if it has none. Raises JoinStoreError."""
+    if not (folder / _DATA).exists():
+        return None
+    with closing(JoinStore(folder)) as store:
+        return store.state()
 
 
 def _key(kind: bytes, segment: int, part: int) -> bytes:

@@ -42,11 +42,23 @@ class WrittenKeys:
         for part in np.unique(parts).tolist():
             own = np.flatnonzero(parts == part)
             for run in self._runs.get(part, ()):
-                at = np.minimum(np.searchsorted(run, keys[own]), len(run) - 1)
-                found[own] |= run[at] == keys[own]
+                found[own] |= _is_in(keys[own], run)
+        return found
+
+    def contains_ever(self, keys: U64) -> Bool:
+        """Return bool[n], which keys were added with any time."""
+        found = np.zeros(len(keys), np.bool_)
+        for runs in self._runs.values():
+            for run in runs:
+                found |= _is_in(keys, run)
         return found
 
     def forget(self, shown_before_us: int) -> None:
         """Forget the keys of impressions that were shown before a time, at least all but an eighth."""
         for part in [p for p in self._runs if (p + 1) * self._part_us <= shown_before_us]:
             del self._runs[part]
+
+
+def _is_in(keys: U64, run: U64) -> Bool:
+    found: Bool = run[np.minimum(np.searchsorted(run, keys), len(run) - 1)] == keys
+    return found

@@ -40,7 +40,8 @@ class Reading:
     next: the offset after what was taken, or waits to be. heard_s: when something came of it, in seconds listened. n_bytes: of the messages'
     values. is_at_end: all there is has been fetched, up to offset `end`. is_gone: the next message is not there. is_paused: enough of it waits, and
     no more is fetched. fault: the broker's last answer, if it was an error. cut_off_at: where the log ended before it grew
-    again, if that is below what was read.
+    again, if that is below what was read. thread: the one that last took its messages.
+    is_replaced: the partition was closed or opened again.
     """
 
     next: int
@@ -53,6 +54,8 @@ class Reading:
     is_paused: bool = False
     fault: str | None = None
     cut_off_at: int | None = None
+    thread: int | None = None
+    is_replaced: bool = False
 
 
 class TopicConsumer:
@@ -89,13 +92,16 @@ class TopicConsumer:
             if opened is None or self._readings.get(partition) is opened:
                 self._drop(partition)
 
-    def take(self, partition: int) -> list[Message]:
-        """The next messages; none: there are no more at present, or is_gone(), or no broker answers.
+    def take(self, partition: int, opened: Reading | None = None) -> list[Message]:
+        """Return the next messages; none if there are no more now, or is_gone(), or no broker responds.
 
-        Raises SourceError where the client cannot go on.
+        opened: return none if this reading was replaced. Raises SourceError if the client cannot continue.
         """
         with self._lock:
+            if opened is not None and opened.is_replaced:
+                return []
             own = self._readings[partition]
+            own.thread = threading.get_ident()
             while not (own.messages or own.is_at_end or own.is_gone):
                 self._fetch(_FETCH_S)
                 if self._attention.look() > own.heard_s + _PATIENCE_S:
@@ -139,7 +145,8 @@ class TopicConsumer:
 
     def fault(self, partition: int) -> str | None:
         """What is wrong, in the broker's words, where nothing came since."""
-        return self._readings[partition].fault or self._errors.newest
+        own = self._readings.get(partition)
+        return (own and own.fault) or self._errors.newest
 
     def is_down(self, answered_s: float) -> bool:
         """Whether no broker answers, as far as is known. answered_s: when one last answered somebody else."""
@@ -148,9 +155,11 @@ class TopicConsumer:
         return down_s is not None and down_s > max(heard_s, answered_s)
 
     def wait(self, timeout_s: float) -> None:
-        """Return once a message of any partition is there, or after timeout_s."""
+        """Wait up to timeout_s for a message. Unread messages of other threads' partitions do not end the wait."""
         with self._lock:
-            if not any(own.messages for own in self._readings.values()):
+            readings, thread = self._readings.values(), threading.get_ident()
+            mine = [own for own in readings if own.thread == thread]
+            if not any(own.messages for own in mine or readings):
                 self._fetch(timeout_s)
 
     def bounds(self, partition: int, timeout_s: float) -> tuple[int, int]:
@@ -187,8 +196,10 @@ class TopicConsumer:
 
     def _drop(self, partition: int) -> None:
         own = self._readings.pop(partition, None)
-        if own is not None and not own.is_paused:
-            self._consumer.incremental_unassign([self._at(partition)])
+        if own is not None:
+            own.is_replaced = True
+            if not own.is_paused:
+                self._consumer.incremental_unassign([self._at(partition)])
 
     def _fetch(self, timeout_s: float) -> None:
         """Sort what the client has by partition."""

@@ -51,7 +51,10 @@ class _Append:
 
 
 class KafkaSink:
-    """An EventSink; records are JSON objects. Producers that share a partition must have names of their own."""
+    """An EventSink; records are JSON objects. Producers that share a partition must have names of their own.
+
+    topic_partitions: how many partitions the topic has.
+    """
 
     def __init__(self, topic: KafkaTopic, producer: str, partition: int = 0) -> None:
         """producer: the same after a restart, and nobody else's.
@@ -73,6 +76,7 @@ class KafkaSink:
         # Why the broker did not take messages, by their places.
         self._refused: dict[int, Any] = {}
         self._newest = _Append()
+        self.topic_partitions = 0
         self._begin()
 
     @property
@@ -218,7 +222,8 @@ class KafkaSink:
         """What the topic has of this producer's newest append."""
         committed = {**self._topic.settings, "isolation.level": "read_committed"}
         reader = TopicConsumer(replace(self._topic, settings=committed))
-        if self._partition not in self._answered(reader.partitions):
+        self.topic_partitions = len(self._answered(reader.partitions))
+        if self._partition >= self.topic_partitions:
             raise SinkError(f"there is no partition {self._where}; make the topic first")
         oldest, end = self._answered(reader.bounds, self._partition)
         at = max(oldest, end - _LOOKED_AT)

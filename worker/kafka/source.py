@@ -244,7 +244,7 @@ class KafkaSource:
         heard_s = again_s = vouched_s = 0.0
         try:
             while True:
-                messages = self._consumer.take(number)
+                messages = self._consumer.take(number, opened)
                 now_s = attention.look()
                 if self._identity is not None and self._identity.is_another:
                     raise SourceError(partition, begin, _ANOTHER)
@@ -253,7 +253,11 @@ class KafkaSource:
                         begin = chunk.span.end
                         yield chunk
                     heard_s = attention.look()
-                elif self._consumer.is_gone(number):
+                elif opened.is_replaced:
+                    # A partition that moves between two workers of a process has two readers for a moment.
+                    _pause(_AGAIN_S)
+                    opened = self._consumer.open(number, first + begin // stride)
+                elif opened.is_gone and not opened.messages:
                     if now_s >= again_s:
                         again_s = now_s + _AGAIN_S
                         offset = first + begin // stride
@@ -264,14 +268,14 @@ class KafkaSource:
                         yield from lost_chunks(partition, begin, end, self._payload.columns)
                         begin = max(begin, end)
                         opened = self._consumer.open(number, oldest)
-                elif not self._view.follow and self._consumer.is_at_end(number):
+                elif not self._view.follow and opened.is_at_end and not opened.messages:
                     return
                 if self._identity is not None:
                     self._identity.look()
                 if messages:
                     continue
                 if self._view.follow:
-                    is_at_end = self._consumer.is_at_end(number)
+                    is_at_end = opened.is_at_end and not opened.messages
                     if self._view.vouch and is_at_end:
                         is_at_end = now_s >= vouched_s and self._consumer.is_still_at_end(
                             number, _GLANCE_S
@@ -358,11 +362,15 @@ class KafkaSource:
                 raise SourceError(
                     self._topic.topic, 0, f"there is no such topic at {self._topic.servers}"
                 )
-            for number in numbers:
+            for number in self._select(numbers):
                 if number not in self._names:
                     first = self._bounds(number)[0 if begin == "beginning" else 1]
                     suffix = f"+{first}" if first else ""
                     self._names[number] = f"{self._topic.topic}/{number}{suffix}"
+
+    def _select(self, numbers: Sequence[int]) -> Sequence[int]:
+        """Choose which of the topic's partitions to read."""
+        return numbers
 
     def _bounds(self, number: int) -> tuple[int, int]:
         try:

@@ -24,8 +24,9 @@ if TYPE_CHECKING:
 
     from trilith.worker.stream.events import EventChunk
 
-# How often a log is looked at for new records; a look takes microseconds.
-_POLL_S = 0.002
+# How often a log is looked at for new records; a look takes microseconds. A stream of many logs has a reader for each,
+# and they poll less often, so that together they cost about the same.
+_POLL_S, _SLOWEST_POLL_S = 0.002, 0.02
 # Clients try for so long to send their records (worker.events_service.sender).
 _HELD_US = 180_000_000
 
@@ -56,7 +57,7 @@ class WriterWatch:
 
 
 class LogSource:
-    """A log as a partition; or each log in a folder's numbered sub-folders.
+    """A stream whose partitions are the log in its folder and the logs in its numbered subfolders.
 
     Its partitions are called as worker.sources.log_names says. For any thread.
     """
@@ -86,10 +87,10 @@ class LogSource:
         self._follow = follow
         self._begin = begin
         self._pause = pause
-        # By identity: the logs, their partitions' names, and up to where each was read.
+        # By identity: the logs, their partitions' names, and which thread read each up to where.
         self._logs: dict[str, LogReader] = {}
         self._names = LogNames()
-        self._read_to: dict[str, int] = {}
+        self._read_to: dict[str, tuple[int, int]] = {}
         self._finding = threading.Lock()
         self._find()
         if not self._logs and follow:
@@ -157,11 +158,14 @@ class LogSource:
         return self._reading(partition, begin, follow=self._follow)
 
     def wait(self, timeout_s: float) -> None:
-        for _ in range(max(1, round(timeout_s / _POLL_S))):
+        """Wait for records in the logs that this thread reads, or in any log if it reads none."""
+        poll_s, thread = min(_POLL_S * len(self._logs), _SLOWEST_POLL_S), threading.get_ident()
+        for _ in range(max(1, round(timeout_s / poll_s))):
             read_to = list(self._read_to.items())
-            if any(self._logs[identity].watermark().end > end for identity, end in read_to):
+            own = [one for one in read_to if one[1][0] == thread] or read_to
+            if any(self._logs[identity].watermark().end > end for identity, (_, end) in own):
                 return
-            self._pause(min(_POLL_S, timeout_s))
+            self._pause(min(poll_s, timeout_s))
 
     def _reading(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
         log, first = self._log(partition, begin)
@@ -170,7 +174,7 @@ class LogSource:
             yield from records.read_to(log.present_end())
             writer = WriterWatch(log)
             while follow:
-                self._read_to[log.identity] = first + records.next
+                self._read_to[log.identity] = (threading.get_ident(), first + records.next)
                 yield quiet_chunk(partition, records.next, is_silent=writer.is_silent())
                 yield from records.read_to(log.watermark())
         except (CorruptSegmentError, OSError) as error:
@@ -201,18 +205,13 @@ class LogSource:
 
     def _open_new(self, known: Collection[Path]) -> None:
         try:
-            if is_log(self._path):
-                folders = [self._path]
-            elif self._path.is_dir():
-                folders = [
-                    one for one in self._path.iterdir() if one.name.isdecimal() and is_log(one)
-                ]
-            else:
-                folders = []
-            for folder in folders:
-                if folder not in known:
+            inside = self._path.iterdir() if self._path.is_dir() else ()
+            for folder in [self._path, *(one for one in inside if one.name.isdecimal())]:
+                if folder not in known and is_log(folder):
                     log = LogReader(folder)
-                    self._names.add(folder.name, log.identity, self._begin_of(log))
+                    # A log that was added since this source opened holds only new records.
+                    first = log.first if known else self._begin_of(log)
+                    self._names.add(folder.name, log.identity, first)
                     self._logs[log.identity] = log
         except (CorruptSegmentError, OSError) as error:
             raise SourceError(self._path.name, 0, str(error)) from error

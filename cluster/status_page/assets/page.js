@@ -267,6 +267,8 @@
       fact("Impressions", whole(job.joined.impressions), `${short(job.joined.waiting)} wait`);
       fact("Actions", whole(job.joined.actions));
     }
+    const unused = job.replicas.reduce((total, one) => total + one.unused_impressions, job.joined ? job.joined.discarded : 0);
+    if (unused) fact("Discarded", whole(unused), "impressions of unused responses");
     const quarantined = Object.entries(job.quarantined).sort((one, other) => other[1] - one[1]);
     fact("Quarantined", whole(quarantined.reduce((total, [, n]) => total + n, 0)), quarantined.length ? quarantined[0][0] : "");
     if (job.repeated) fact("Repeated", whole(job.repeated), "left out");

@@ -80,6 +80,23 @@ def test_a_followed_topic_goes_on_and_says_that_it_is_quiet(servers: str) -> Non
     assert more == [3, 4]
 
 
+def test_two_readers_of_one_partition_each_get_every_message(servers: str) -> None:
+    """A partition has two readers while it moves between the workers of one process."""
+    name = topic(servers)
+    produce(servers, name, numbered(0, 2))
+    shared = source(servers, name, follow=True)
+    old, new = (shared.read(f"{name}/0", 0) for _ in range(2))
+
+    def take(reader: Iterator[EventChunk]) -> list[object]:
+        return ids(itertools.islice((chunk for chunk in reader if not chunk.is_quiet), 1))
+
+    assert take(old) == take(new) == [0, 1]
+    produce(servers, name, numbered(2, 4))
+    assert take(old) == [2, 3]
+    produce(servers, name, numbered(4, 6))
+    assert take(new)[:2] == [2, 3]
+
+
 def test_partitions_are_one_stream_and_an_empty_one_holds_nothing_up(servers: str) -> None:
     name = topic(servers, 3)
     produce(servers, name, numbered(0, 500), partition=0)

@@ -93,7 +93,7 @@ def test_every_impression_is_learned_once(
             "serve", serve, sync_interval="200ms", impressions={"item": "item_id", "top": TOP}
         ),
         admin=guarded.section("admin", "127.0.0.1:0"),
-        cluster={"encrypt": True},
+        cluster={"encrypt": True, "workers": 2},
     )
     job = JobText.read(file, spread=Spread(), serve=True)
     said: list[str] = []
@@ -153,7 +153,8 @@ def test_every_impression_is_learned_once(
     assert Counter(examples) == Counter(list(joined(file)))
     # Of the folder itself; the workers read it through the service, under the same names.
     plan, manifest = job.plan(source=True), newest(tmp_path)
-    assert list(manifest.positions) == list(plan.source.partitions())
+    assert sorted(manifest.positions) == sorted(plan.source.partitions())
+    assert [position > 0 for position in manifest.positions.values()] == [True, True]
     assert counts(tmp_path, plan, manifest) == Occurrences(plan).up_to(manifest.positions)
     [own] = drawn
     assert own.tls is not None
