@@ -31,10 +31,15 @@ class HeartbeatDelta(NamedTuple):
 
 
 class DesiredDelta(NamedTuple):
-    """A response, relative to the response of the request's base. is_accepted: False if that base is unknown."""
+    """A response, relative to the response of the request's base. is_accepted: False if that base is unknown.
+
+    busy: why the coordinator takes no heartbeats now. Raising that through Ray would cost it far more CPU, for every
+    worker of a job that is starting.
+    """
 
     is_accepted: bool
     delta: Delta | None = None
+    busy: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +66,8 @@ class DeltaSender:
         for base in (self._last, _NO_BASE):
             delta = delta_of(base.heartbeat, heartbeat)
             response = self._send(HeartbeatDelta(heartbeat.worker, exchange, base.id, delta))
+            if response.busy is not None:
+                raise JobBusyError(response.busy)
             if response.is_accepted:
                 desired: DesiredWorkerState = with_delta(base.desired, response.delta)
                 self._last = _Exchange(exchange, heartbeat, desired)
@@ -77,12 +84,15 @@ class DeltaReceiver:
         self._known: dict[int, tuple[_Exchange, ...]] = {}
 
     def receive(self, request: HeartbeatDelta) -> DesiredDelta:
-        """Rebuild a heartbeat and respond to it. Raises what `respond` raises."""
+        """Rebuild a heartbeat and respond to it."""
         known = (_NO_BASE, *self._known.get(request.worker, ()))
         base = next((one for one in known if one.id == request.base), None)
         if base is None:
             return DesiredDelta(is_accepted=False)
         heartbeat = with_delta(base.heartbeat, request.delta)
-        desired = self._respond(heartbeat)
+        try:
+            desired = self._respond(heartbeat)
+        except JobBusyError as error:
+            return DesiredDelta(is_accepted=False, busy=str(error))
         self._known[request.worker] = _Exchange(request.exchange, heartbeat, desired), base
         return DesiredDelta(is_accepted=True, delta=delta_of(base.desired, desired))

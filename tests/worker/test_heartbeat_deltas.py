@@ -185,3 +185,17 @@ def test_only_changes_are_sent_also_after_a_lost_response() -> None:
     assert idle[0] < 200 < 50_000 < whole[0]
     assert trained[0] < whole[0] / 4
     assert trained[1] < 100 < 1_000 < whole[1]
+
+
+def test_a_busy_coordinator_responds_once_and_the_worker_raises() -> None:
+    calls = []
+
+    def respond(heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
+        calls.append(heartbeat)
+        raise JobBusyError("it is starting")
+
+    receiver = DeltaReceiver(respond)
+    worker = Worker(0, 1, lambda request: over_the_wire(receiver.receive(request)))
+    with pytest.raises(JobBusyError, match=r"^it is starting$"):
+        worker.sender.worker_heartbeat(worker.heartbeat)
+    assert calls == [worker.heartbeat]
