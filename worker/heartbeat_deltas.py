@@ -1,4 +1,4 @@
-"""Heartbeats between processes: each message carries only what has changed since the last completed exchange.
+"""Heartbeats between processes: each message carries only what has changed since the previous one.
 
 Both ends still see whole states. A delta names its base, the exchange that it builds on. If the coordinator does not have
 that base, because it was restarted or a message came very late, the worker sends the whole heartbeat at once.
@@ -22,11 +22,12 @@ _ExchangeId = tuple[str, int]
 
 
 class HeartbeatDelta(NamedTuple):
-    """A request. base: None if delta holds the whole heartbeat."""
+    """A request. base: None if delta holds the whole heartbeat. has_response: whether the worker got the base's."""
 
     worker: int
     exchange: _ExchangeId
     base: _ExchangeId | None
+    has_response: bool
     delta: Delta | None
 
 
@@ -59,18 +60,25 @@ class DeltaSender:
         self._send = send
         self._sent = 0
         self._last = _NO_BASE
+        # The latest exchange, if its response did not arrive.
+        self._unanswered: list[_Exchange] = []
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
         self._sent += 1
         exchange = heartbeat.process, self._sent
-        for base in (self._last, _NO_BASE):
-            delta = delta_of(base.heartbeat, heartbeat)
-            response = self._send(HeartbeatDelta(heartbeat.worker, exchange, base.id, delta))
+        # A slow coordinator has probably received that one. Sending it all again would slow it down further.
+        bases = [*self._unanswered, self._last, _NO_BASE]
+        self._unanswered = [_Exchange(exchange, heartbeat)]
+        for base in bases:
+            delta, has_response = delta_of(base.heartbeat, heartbeat), base.desired is not None
+            response = self._send(
+                HeartbeatDelta(heartbeat.worker, exchange, base.id, has_response, delta)
+            )
             if response.busy is not None:
                 raise JobBusyError(response.busy)
             if response.is_accepted:
                 desired: DesiredWorkerState = with_delta(base.desired, response.delta)
-                self._last = _Exchange(exchange, heartbeat, desired)
+                self._last, self._unanswered = _Exchange(exchange, heartbeat, desired), []
                 return desired
         raise JobBusyError("the coordinator rejected a whole heartbeat")
 
@@ -80,7 +88,7 @@ class DeltaReceiver:
 
     def __init__(self, respond: Callable[[WorkerHeartbeat], DesiredWorkerState]) -> None:
         self._respond = respond
-        # By worker: the latest exchange, and its base, on which the worker builds again if the response is lost.
+        # By worker: the latest exchange, and its base, on which the worker builds if its next request is lost too.
         self._known: dict[int, tuple[_Exchange, ...]] = {}
 
     def receive(self, request: HeartbeatDelta) -> DesiredDelta:
@@ -95,4 +103,5 @@ class DeltaReceiver:
         except JobBusyError as error:
             return DesiredDelta(is_accepted=False, busy=str(error))
         self._known[request.worker] = _Exchange(request.exchange, heartbeat, desired), base
-        return DesiredDelta(is_accepted=True, delta=delta_of(base.desired, desired))
+        known_desired = base.desired if request.has_response else None
+        return DesiredDelta(is_accepted=True, delta=delta_of(known_desired, desired))

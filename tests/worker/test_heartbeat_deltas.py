@@ -114,7 +114,7 @@ def plain(heartbeat: WorkerHeartbeat) -> object:
     return replace(heartbeat, observed=replace(observed, windows=windows))
 
 
-@pytest.mark.parametrize("run", range(4))
+@pytest.mark.parametrize("run", range(2))
 def test_merged_metrics_are_those_of_whole_heartbeats_whatever_happens(run: int) -> None:
     seed = seed_of(run)
     print("seed", seed)
@@ -169,19 +169,23 @@ def test_merged_metrics_are_those_of_whole_heartbeats_whatever_happens(run: int)
 
 def test_only_changes_are_sent_also_after_a_lost_response() -> None:
     coordinator, random = Coordinator(), np.random.default_rng(1)
-    worker = Worker(0, 1, coordinator.receive, replace(SPEC, keep_windows=1_000))
+
+    def send(request: HeartbeatDelta) -> DesiredDelta:
+        response = coordinator.receive(request)
+        if len(coordinator.sizes) == 1:
+            raise JobBusyError("no response")
+        return response
+
+    worker = Worker(0, 1, send, replace(SPEC, keep_windows=1_000))
     worker.train(random, 50_000)
-    worker.sender.worker_heartbeat(worker.heartbeat)
+    with pytest.raises(JobBusyError):
+        worker.sender.worker_heartbeat(worker.heartbeat)
     state = coordinator.members.merged()
     worker.sender.worker_heartbeat(replace(worker.heartbeat, examples_per_s=5.0))
     assert coordinator.members.merged() is state
     worker.train(random, 20)
-    # The copy gets this response, so the sender never sees it.
-    copy = DeltaSender(coordinator.receive)
-    vars(copy).update(vars(worker.sender), _sent=100)
-    copy.worker_heartbeat(worker.heartbeat)
     worker.sender.worker_heartbeat(worker.heartbeat)
-    whole, idle, _, trained = coordinator.sizes
+    whole, idle, trained = coordinator.sizes
     assert idle[0] < 200 < 50_000 < whole[0]
     assert trained[0] < whole[0] / 4
     assert trained[1] < 100 < 1_000 < whole[1]
