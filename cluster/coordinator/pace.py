@@ -10,6 +10,8 @@ _HEARTBEATS_PER_S = 128
 _LONGEST_BEAT_S = 4.0
 # Up to 16 shards are polled every second.
 _POLLS_PER_S = 16
+# At 16 shards, that is the default serve.sync_interval.
+_SEALS_PER_POLL = 4
 # Merging takes up to 2 ms for each worker.
 _MERGED_PER_S, _ALWAYS_MERGED = 40, 4
 
@@ -32,3 +34,8 @@ def poll_s(shards: int) -> float:
 def metrics_age_s(workers: int) -> float:
     """Return how old the merged metrics in a status may be while workers train."""
     return workers / _MERGED_PER_S if workers > _ALWAYS_MERGED else 0.0
+
+
+def seal_s(shards: int, sync_interval_s: float) -> float:
+    """Return the time between two epochs."""
+    return max(sync_interval_s, poll_s(shards) / _SEALS_PER_POLL)

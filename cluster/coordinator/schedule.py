@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.cluster.coordinator.pace import seal_s
 from trilith.ps.errors import PsError
 from trilith.worker.errors import WorkerStateError
 
@@ -59,17 +61,18 @@ class Schedule:
         self.state_error: WorkerStateError | None = None
 
     def seal(self) -> None:
-        """Seal an epoch every sync_interval_s, unless a checkpoint has just done so."""
+        """Seal an epoch every sync_interval_s (less often with many shards), unless a checkpoint has just done so."""
         job, checkpoints = self._job, self._checkpoints
-        every_s = job.plan.serve.sync_interval_s
+        every_s = seal_s(job.shards, job.plan.serve.sync_interval_s)
         pause_s, seen = every_s, checkpoints.seals
         while not job.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
+            every_s = seal_s(job.shards, job.plan.serve.sync_interval_s)
             ago_s = job.clock.monotonic_s() - checkpoints.sealed_s
             if checkpoints.seals != seen and ago_s < every_s / 2:
                 pause_s, seen = every_s - ago_s, checkpoints.seals
                 continue
             began_s = job.clock.monotonic_s()
-            self._attempt(lambda: checkpoints.seal(max(every_s, 1.0)))
+            self._attempt(partial(checkpoints.seal, max(every_s, 1.0)))
             # From one cut to the next; where sealing takes long, training has half of the interval to itself.
             took_s = job.clock.monotonic_s() - began_s
             pause_s, seen = max(every_s - took_s, every_s / 2), checkpoints.seals

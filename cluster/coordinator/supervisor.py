@@ -6,6 +6,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.leaders import occupants
+from trilith.cluster.coordinator.pace import poll_s
 from trilith.ps.errors import PsError
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ class Supervisor:
         self._suspects: set[int] = set()
         self._retire_by_s: float | None = None
         self._stepped = threading.Event()
+        # When the next poll of a job with many shards is due, unless the routing table changes from this version.
+        self._poll_due: tuple[float, tuple[int, int] | None] = (0.0, None)
         self.seen: dict[str, ShardServerStatus] = {}
 
     def suspect(self, shards: Iterable[int]) -> None:
@@ -107,11 +110,20 @@ class Supervisor:
         """
         if not self._leadership.is_suspended:
             self._review_leaders()
-        self.look()
+        if self._is_poll_due():
+            self.look()
         if not self._leadership.is_suspended:
             self._standbys.review(self.seen)
         self._stepped.set()
         self._review_retiring()
+
+    def _is_poll_due(self) -> bool:
+        job, (due_s, version) = self._job, self._poll_due
+        now_s, now_version = job.clock.monotonic_s(), job.leaders.routing_table.version
+        if now_s < due_s and now_version == version:
+            return False
+        self._poll_due = now_s + poll_s(job.shards), now_version
+        return True
 
     def look(self) -> None:
         """Ask every process how it stands."""

@@ -27,6 +27,12 @@ def test_heartbeats_slow_down_beyond_32_workers_and_never_look_like_silence() ->
     assert pace.beat_s(1_024) < SILENT_S / 2
 
 
+def test_seals_and_polls_slow_down_only_beyond_16_shards() -> None:
+    assert (pace.seal_s(16, 0.05), pace.poll_s(16)) == (0.05, 0.0)
+    assert (pace.seal_s(64, 0.25), pace.poll_s(64)) == (1.0, 4.0)
+    assert pace.seal_s(64, 5.0) == 5.0
+
+
 def test_a_job_with_slow_heartbeats_saves_what_it_counted(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
