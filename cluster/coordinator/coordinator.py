@@ -131,7 +131,8 @@ class Coordinator:
             barrier=Barrier(store.term * _BARRIERS_PER_TERM),
             compatibility=compatibility,
             fanout=Fanout(),
-            saving=Fanout("save", run_behind_training),
+            # Elsewhere these threads only wait, and one of low priority that holds the interpreter's lock stalls all others.
+            saving=Fanout("save", run_behind_training if fleet.stops_at_checkpoints else None),
             clock=clock,
             say=say,
             specs=recovery.specs,

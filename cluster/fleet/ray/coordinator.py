@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import uuid
 from contextlib import suppress
@@ -59,6 +60,8 @@ _LOOK_S = 1.0
 _AGAIN_S = 2.0
 # How long workers and replicas have to end in order: a replica finishes calls under way.
 _END_S = 20.0
+# A thread that waits for the interpreter's lock wakes up this often, and in a large job a hundred threads wait.
+_SWITCH_INTERVAL_S = 0.01
 _MOST_SAID = 10_000
 
 
@@ -80,6 +83,7 @@ class CoordinatorActor:
         taken and joined; None: nowhere. run: see names.replica_name. Raises what resolving the job does.
         """
         settle(self)
+        sys.setswitchinterval(_SWITCH_INTERVAL_S)
         return_freed_memory()  # a compaction takes a base's worth of it
         self._job = job
         self._plan = job.plan(source=False)

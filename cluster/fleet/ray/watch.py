@@ -41,6 +41,8 @@ _CLOSE_S = 10.0
 # How often each is asked how it stands, and after how many seconds without an answer it hangs. A busy process answers:
 # it has threads for that.
 _PULSE_S, HUNG_S = 1.0, 5.0
+# Beyond so many members, each is asked less often. Workers and failed seals report a silent shard sooner.
+_PULSES_PER_S = 48
 # After so long people are told that it does not answer.
 _LATE_S = 2.0
 # One that has never answered may be waiting for room, or compile kernels, which takes minutes the first time on a machine.
@@ -220,12 +222,14 @@ class Watch:
             and looked_s - one.asked_s >= _LATE_S
             for one in members
         )
+        pulse_s = max(_PULSE_S, len(members) / _PULSES_PER_S)
         pending: dict[ObjectRef, Member] = {}
+        news: list[ObjectRef] = []
         for member in members:
             if member.stay_call is None and now_s >= member.due_s and not self._ending:
                 self._begin(member, looked_s)
             elif member.process is not None:
-                self._feel_pulse(member, looked_s)
+                self._feel_pulse(member, looked_s, pulse_s)
             elif member.begun_s is not None:
                 self._give_up_silent(member, member.begun_s, looked_s)
             elif member.hello_call is not None and looked_s - member.asked_s >= _BEGIN_S:
@@ -233,12 +237,18 @@ class Watch:
             for ref in (member.stay_call, member.hello_call):
                 if ref is not None:
                     pending[ref] = member
-        if not pending:
+                    if ref is member.stay_call or member.process is None:
+                        news.append(ref)
+        if not news:
             self._pause()
             return
-        ready, _ = ray.wait([*pending], num_returns=1, timeout=_ROUND_S, fetch_local=False)
+        # A round costs time for every member, so a pulse does not end it. All responses are collected afterwards.
+        ray.wait(news, num_returns=1, timeout=_ROUND_S, fetch_local=False)
+        ready, _ = ray.wait([*pending], num_returns=len(pending), timeout=0, fetch_local=False)
         for ref in ready:
-            self._answered(pending[ref], ref)
+            # If a member has gone, its other call no longer counts.
+            if ref in (pending[ref].stay_call, pending[ref].hello_call):
+                self._answered(pending[ref], ref)
 
     def _pause(self) -> None:
         with self._changed:
@@ -277,10 +287,10 @@ class Watch:
             is_late = member.actor in begun and looked_s - member.asked_s >= _PULSE_S
             member.begun_s = (member.begun_s or looked_s) if is_late else None
 
-    def _feel_pulse(self, member: Member, looked_s: float) -> None:
+    def _feel_pulse(self, member: Member, looked_s: float, every_s: float) -> None:
         """Ask one that is up whether it still is, or give it up where it has not answered."""
         silent_s = looked_s - member.asked_s
-        if member.hello_call is None and silent_s >= _PULSE_S and member.handle is not None:
+        if member.hello_call is None and silent_s >= every_s and member.handle is not None:
             member.hello_call, member.asked_s = member.handle.hello.remote(), looked_s
         elif member.hello_call is not None:
             self._give_up_silent(member, member.asked_s, looked_s)
