@@ -26,6 +26,7 @@ auth:
 file_mounts:
     ~/trilith/wheel: dist
     ~/trilith/jobs: examples        # CHANGE: your folder of job files
+    ~/trilith/ray.env: cluster/ray.env  # Ray's timeouts, and Redis for the head
     ~/.ray/auth_token: ~/.ray/auth_token
 
 # Run on every machine, at each `ray up`: each does nothing where it has been done.
@@ -36,6 +37,7 @@ setup_commands:
     - ~/trilith/venv/bin/pip install --quiet ~/trilith/wheel/trilith-*.whl
     - ~/trilith/venv/bin/pip install --quiet --force-reinstall --no-deps ~/trilith/wheel/trilith-*.whl
     - grep -qs trilith/venv ~/.bashrc || echo 'export PATH=~/trilith/venv/bin:$PATH RAY_AUTH_MODE=token' >> ~/.bashrc
+    - grep -qs trilith/ray.env ~/.bashrc || echo '. ~/trilith/ray.env' >> ~/.bashrc
     - trilith --version
 
 # What a machine offers besides cores and memory is said on that machine, in ~/trilith/resources.json:
@@ -48,14 +50,16 @@ setup_commands:
 head_start_ray_commands:
     - ray stop
     - >-
-        ulimit -n 65536; RAY_AUTH_MODE=token ray start --head --port=6379
+        ulimit -n 65536; . ~/trilith/ray.env;
+        RAY_AUTH_MODE=token ray start --head --port=6379 --redis-password="${REDIS_PASSWORD:-}"
         --resources="$(cat ~/trilith/resources.json 2>/dev/null || echo '{}')"
         --autoscaling-config=~/ray_bootstrap_config.yaml --disable-usage-stats
 
 worker_start_ray_commands:
     - ray stop
     - >-
-        ulimit -n 65536; RAY_AUTH_MODE=token ray start --address=$RAY_HEAD_IP:6379
+        ulimit -n 65536; . ~/trilith/ray.env;
+        RAY_AUTH_MODE=token ray start --address=$RAY_HEAD_IP:6379
         --resources="$(cat ~/trilith/resources.json 2>/dev/null || echo '{}')" --disable-usage-stats
 
 # `ray down` leaves Ray running on worker_ips. To stop it there, for each of them:

@@ -83,6 +83,7 @@ head_node_type: head
 file_mounts:
     ~/trilith/wheel: dist
     ~/trilith/jobs: examples                   # CHANGE: your folder of job files
+    ~/trilith/ray.env: cluster/ray.env         # Ray's timeouts, and Redis for the head
     ~/.ray/auth_token: ~/.ray/auth_token
 
 # A new machine goes on installing things by itself for a minute; apt-get waits for it.
@@ -97,6 +98,7 @@ setup_commands:
     - ~/trilith/venv/bin/pip install --quiet ~/trilith/wheel/trilith-*.whl s3fs
     - ~/trilith/venv/bin/pip install --quiet --force-reinstall --no-deps ~/trilith/wheel/trilith-*.whl
     - grep -qs trilith/venv ~/.bashrc || echo 'export PATH=~/trilith/venv/bin:$PATH RAY_AUTH_MODE=token' >> ~/.bashrc
+    - grep -qs trilith/ray.env ~/.bashrc || echo '. ~/trilith/ray.env' >> ~/.bashrc
     - trilith --version
 
 # The autoscaler runs on the head.
@@ -109,10 +111,12 @@ head_setup_commands:
 head_start_ray_commands:
     - ray stop
     - >-
-        ulimit -n 65536; RAY_AUTH_MODE=token ray start --head --port=6379
+        ulimit -n 65536; . ~/trilith/ray.env;
+        RAY_AUTH_MODE=token ray start --head --port=6379 --redis-password="${REDIS_PASSWORD:-}"
         --autoscaling-config=~/ray_bootstrap_config.yaml --disable-usage-stats
 
 worker_start_ray_commands:
     - ray stop
     - >-
-        ulimit -n 65536; RAY_AUTH_MODE=token ray start --address=$RAY_HEAD_IP:6379 --disable-usage-stats
+        ulimit -n 65536; . ~/trilith/ray.env;
+        RAY_AUTH_MODE=token ray start --address=$RAY_HEAD_IP:6379 --disable-usage-stats

@@ -3,33 +3,34 @@
 from __future__ import annotations
 
 import os
-
-from tests.ports import free_port
-
-# Before Ray is imported: a head on loopback, and the death of a machine noticed in seconds: what is
-# dead answers at once that nobody is there, what is only busy is given time.
-os.environ |= {
-    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
-    "RAY_health_check_period_ms": "400",
-    "RAY_health_check_timeout_ms": "3000",
-    "RAY_health_check_failure_threshold": "3",
-    "RAY_health_check_initial_delay_ms": "0",
-    # Machines are started by forks of this process, in which gRPC's threads are not there.
-    "GRPC_ENABLE_FORK_SUPPORT": "0",
-    # Ray runs actors at 15, behind everything else on the machine, even these tests.
-    "RAY_worker_niceness": "0",
-}
-
+import re
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.ports import free_port
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
     from ray.cluster_utils import Cluster
 
+SETTINGS = Path(__file__).parents[1] / "cluster" / "ray.env"
+
+
+def shipped_settings() -> dict[str, str]:
+    """Return the environment variables that the shipped cluster configs give Ray."""
+    return dict(re.findall(r"^export (\w+)=(.*)$", SETTINGS.read_text(), re.MULTILINE))
+
+
+# Before Ray is imported. Tests set no timeouts of their own, so they measure what users get.
+os.environ |= {
+    **shipped_settings(),
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # a head on loopback
+    # Machines are started by forks of this process, in which gRPC's threads are not there.
+    "GRPC_ENABLE_FORK_SUPPORT": "0",
+}
 
 NUM_CPUS = 4
 # A new machine gives up where its agent has not begun after 15 s, which takes longer where much else runs.

@@ -10,6 +10,7 @@ import typer
 
 from tests.deploy import recipes
 from tests.deploy.recipes import DEPLOY, TOKENS, instructions, objects, of_pod
+from tests.ray_cluster import shipped_settings
 from trilith.cluster.cli.app import app
 from trilith.cluster.job import parse_job, resolve
 from trilith.cluster.job.open_source import NoSource
@@ -98,6 +99,12 @@ def test_a_deployment_is_probed_and_reached_where_the_job_listens() -> None:
         assert container[f"{kind}Probe"]["httpGet"] == {"path": path, "port": "http"}
     assert container["securityContext"]["readOnlyRootFilesystem"]
     assert ONE["Deployment"]["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
+
+
+@pytest.mark.parametrize("name", ["head", "node"])
+def test_the_pods_of_the_ray_cluster_have_the_shipped_settings(name: str) -> None:
+    assert shipped_settings()
+    assert shipped_settings().items() <= RECIPES[name].environment.items()
 
 
 def test_the_service_of_the_ray_cluster_has_every_replica_in_any_pod() -> None:

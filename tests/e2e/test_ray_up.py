@@ -21,6 +21,7 @@ import yaml
 
 from tests.e2e.ray_up.cluster import ROOT, Cluster, build_wheel, lend_compiled_kernels, missing_here
 from tests.e2e.ray_up.machines import CannotIsolateError
+from tests.ray_cluster import SETTINGS, shipped_settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -74,7 +75,7 @@ def tried() -> str:
         Path(__file__),
         *(file for file in PASSED.parent.iterdir() if file.suffix in {".py", ".sh"}),
     ]
-    for file in sorted([*(ROOT / "cluster").glob("config*.yaml"), *own]):
+    for file in sorted([*(ROOT / "cluster").glob("config*.yaml"), SETTINGS, *own]):
         digest.update(file.read_bytes())
     return digest.hexdigest()
 
@@ -147,6 +148,10 @@ def test_a_cluster_comes_up_trains_and_goes_down(begin: Callable[..., Cluster]) 
     serving = cluster.begin_ray("exec", f"trilith serve {ON_HEAD} --cluster auto --plain")
     status = status_of(cluster, store)
     assert re.search(rf'"examples":\s*{RECORDS}\b', status), status
+    # Ray and the operator's shell both have the shipped settings.
+    for command in ("env", "cat /proc/$(pgrep -x raylet)/environ"):
+        shown = cluster.ray("exec", command, deadline_s=200.0).output
+        assert all(f"{name}={value}" in shown for name, value in shipped_settings().items()), shown
     stopped = cluster.ray("exec", f"trilith stop {ON_HEAD}", deadline_s=200.0)
     assert stopped.code == 0, stopped.output
     # Somebody else has ended its job, in order.

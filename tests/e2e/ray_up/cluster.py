@@ -119,6 +119,7 @@ class Cluster:
         mounts = config["file_mounts"]
         mounts["~/trilith/wheel"] = str(wheel.parent)
         mounts["~/trilith/jobs"] = str(self.jobs)
+        mounts["~/trilith/ray.env"] = str(ROOT / mounts["~/trilith/ray.env"])
         return config
 
 

@@ -37,6 +37,13 @@ spec:
               - name: RAY_AUTH_TOKEN
                 valueFrom:
                   secretKeyRef: {name: shop, key: ray.token}
+              # cluster/ray.env explains these.
+              - {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "3600"}
+              - {name: RAY_health_check_period_ms, value: "400"}
+              - {name: RAY_health_check_timeout_ms, value: "3000"}
+              - {name: RAY_health_check_failure_threshold, value: "3"}
+              - {name: RAY_health_check_initial_delay_ms, value: "0"}
+              - {name: RAY_worker_niceness, value: "0"}
             # KubeRay's own probes need wget and Ray's dashboard, which the image does not have.
             startupProbe: {tcpSocket: {port: 6379}, periodSeconds: 2, failureThreshold: 60}
             readinessProbe: {tcpSocket: {port: 6379}}
