@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
@@ -305,13 +306,25 @@ def from_admin(
 ) -> Callable[[], tuple[str, ...]]:
     """A function that asks a job for host:port of every ready replica, for PredictClient.
 
-    address: host:port of the job's admin service. token, tls: as for AdminClient. The function
-    raises what AdminClient.status() raises.
+    address: host:port of the job's admin service. On a cluster that service moves if its machine is lost, so several addresses
+    may be given, separated by commas. token, tls: as for AdminClient. The function raises what AdminClient.status() raises.
     """
+    addresses = [one.strip() for one in address.split(",")]
+    first = 0  # the address that answered last
+
+    def ask(number: int) -> tuple[str, ...]:
+        nonlocal first
+        number %= len(addresses)
+        with AdminClient(addresses[number], token=token, tls=tls, timeout_s=timeout_s) as job:
+            replicas = job.status().replicas
+        first = number
+        return tuple(one.address for one in replicas if one.ready and one.address)
 
     def ready_replicas() -> tuple[str, ...]:
-        with AdminClient(address, token=token, tls=tls, timeout_s=timeout_s) as job:
-            replicas = job.status().replicas
-        return tuple(one.address for one in replicas if one.ready and one.address)
+        *others, last = range(first, first + len(addresses))
+        for number in others:
+            with suppress(AdminUnreachableError, AdminTimeoutError):
+                return ask(number)
+        return ask(last)
 
     return ready_replicas

@@ -60,6 +60,16 @@ def test_a_client_finds_ready_replicas_and_later_ones() -> None:
             client.predict(CONTEXT, ITEMS)
 
 
+def test_a_client_finds_the_job_at_any_of_several_addresses() -> None:
+    job = Job()
+    job.replicas = (ReplicaStatus("replica:8500", True, (1,), (1,), 1, None, None, None),)
+    with AdminServer(job, AdminSection(tokens=(TokenSource(TOKEN),))) as admin:
+        targets = from_admin(f"{refusing()}, {admin.address},{refusing()}", TOKEN)
+        assert targets() == targets() == ("replica:8500",)
+    with pytest.raises(AdminUnreachableError):
+        targets()
+
+
 def test_a_wrong_token_and_an_absent_job_are_errors() -> None:
     with (
         AdminServer(Job(), AdminSection(tokens=(TokenSource(TOKEN),))) as admin,
