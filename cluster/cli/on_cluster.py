@@ -154,6 +154,8 @@ def train_there(
             report.note(progress)
 
         glance = run.follow(signals.stop, tell)
+        if _detach_on_hangup(run, signals, plan):
+            return signals.exit_code
         if not run.has_begun:
             reporter.say(Routine(f"stopped by {signals.cause}, before it learned anything"))
             return signals.exit_code
@@ -197,6 +199,8 @@ def serve_there(
         _say_reach(plan, reporter)
         try:
             glance = run.follow(signals.stop, reporter.progress, hold=True)
+            if _detach_on_hangup(run, signals, plan):
+                return
             if not run.has_begun:
                 reporter.say(Routine(f"stopped by {signals.cause}, before it learned anything"))
                 return
@@ -208,6 +212,14 @@ def serve_there(
             reporter.say(str(error))
             return
     _raise(None if glance is None else glance.failure, outcome)
+
+
+def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: Plan) -> bool:
+    """Leave a job with replicas running if the terminal has gone: a dropped SSH session is no order to stop."""
+    if signals.signal != signal.SIGHUP or not plan.cluster.replicas:
+        return False
+    run.detach()
+    return True
 
 
 @contextmanager

@@ -20,14 +20,13 @@ from trilith.cluster.fleet.ray.names import (
     coordinator_name,
     events_name,
 )
-from trilith.cluster.fleet.ray.placement import find_room
+from trilith.cluster.fleet.ray.placement import find_room, node_of
+from trilith.cluster.operation import NeedsSection
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from ray.actor import ActorHandle
-
-    from trilith.cluster.operation import NeedsSection
 
 # Threads of an actor: stay() keeps one; the rest for commands that take their time beside those that
 # must not wait for them.
@@ -37,6 +36,8 @@ _COORDINATOR_THREADS = 64
 # Whoever waits for an actor that dies is told at once, and not after a second in which Ray finds out
 # why: a standby took over 1.8 s after a kill, 0.8 s with this.
 _WATCHFUL = {"RAY_timeout_ms_task_wait_for_death_info": "20"}
+# Ray ignores the preferred machine of an actor that asks for nothing at all.
+_NEXT_TO_NOTHING = NeedsSection(num_cpus=0, memory_bytes=1 << 20)
 
 
 def make_member(
@@ -60,12 +61,18 @@ def make_member(
 def make_coordinator(
     job: str, actor: type, args: tuple[Any, ...], needs: NeedsSection
 ) -> ActorHandle:
-    """The coordinator's actor: on this machine where there is room, so that what listens on its
-    loopback can be reached by whoever started the job; elsewhere once this machine is gone.
+    """Start the coordinator's actor on the machine of its room, which must have been granted.
+
+    If it needs only CPUs, the room holds them and the actor itself asks for none. So Ray restarts it at once when that machine
+    is lost, even if all others are full: without a coordinator, no standby takes over. Raises ValueError if there is no room.
     """
-    here = ray.get_runtime_context().get_node_id()
-    strategy = NodeAffinitySchedulingStrategy(here, soft=True)
     name = coordinator_name(job)
+    strategy: object
+    if needs.memory_bytes or needs.custom:
+        strategy = PlacementGroupSchedulingStrategy(find_room(name), 0)
+    else:
+        needs = _NEXT_TO_NOTHING
+        strategy = NodeAffinitySchedulingStrategy(node_of(name), soft=True)
     return _make(actor, args, needs, name, _COORDINATOR_THREADS, strategy, _WATCHFUL)
 
 

@@ -6,6 +6,8 @@ import secrets
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from ray.exceptions import RayError
+
 from trilith.cluster.errors import ReplacedError, RunError, UnsavedError
 from trilith.cluster.fleet.ray.actors import find_coordinator
 from trilith.cluster.fleet.ray.calls import call
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 
 _LOOK_S = 0.25
 _LOOK_DEADLINE_S = 10.0
-# Ray starts a coordinator again in seconds; on another machine, once that one is given up.
+# Ray restarts a coordinator in seconds. After this long, a command that waits for the end of the stream gives up.
 _LOST_S = 180.0
 # Workers come to rest, everything is saved, replicas finish their calls, shards are hashed.
 _FINISH_S = 600.0
@@ -72,6 +74,7 @@ class ClusterRun:
         self._told_step: str | None = None
         self._name = secrets.token_hex(8)
         self._result: JobResult | None = None
+        self._is_detached = False
 
     def follow(
         self,
@@ -84,8 +87,8 @@ class ClusterRun:
 
         Ends as well where somebody else ends the job in order; finish() then has what it came to. Returns
         the last look at it. Raises what the job failed with before it learned, RunError where
-        it has been ended by somebody else or its coordinator is gone for good, ReplacedError where its end was missed and the job
-        is another command's by now.
+        it has been ended by somebody else, ReplacedError where its end was missed and the job
+        is another command's by now. If the coordinator stays silent, raises RunError too, but with hold waits until stop is set.
         """
         glance: JobGlance | None = None
         lost_since_s: float | None = None
@@ -94,7 +97,12 @@ class ClusterRun:
                 glance = self._look()
             except ShardUnavailableError as error:
                 now_s = self._clock.monotonic_s()
-                self._check_there(0.0 if lost_since_s is None else now_s - lost_since_s)
+                self._check_there()
+                if not hold and lost_since_s is not None and now_s - lost_since_s >= _LOST_S:
+                    raise RunError(
+                        f"the coordinator of {self.job.name} has not answered for {_LOST_S:g} s; check "
+                        "the cluster (ray status), then run the same command again"
+                    ) from error
                 if lost_since_s is None:
                     lost_since_s = now_s
                     so = (
@@ -139,10 +147,30 @@ class ClusterRun:
         self.ended_elsewhere, self._has_finished = outcome.is_handed_over, True
         return outcome
 
+    def detach(self) -> None:
+        """Leave the job running when this command ends."""
+        self._is_detached = True
+        self._say(
+            f"{self.job.name} keeps running: trilith stop ends it. The same command attaches to it again if its "
+            "coordinator is healthy; otherwise trilith serve --replace takes over from its replicas"
+        )
+
+    def end_after(self, error: BaseException) -> None:
+        """Clean up after an error in this command. Replicas that may be serving are ended only if the job was told to stop.
+
+        A job that this command only attached to is ended only if it has failed to start. Raises as end() does.
+        """
+        if not self._has_finished and not isinstance(error, UnsavedError):
+            if self.ended_elsewhere or (self.attached and not self.failed):
+                return
+            if self._may_be_serving():
+                self.detach()
+        self.end()
+
     def end(self) -> None:
-        """End what is left of this run, unless another command does. Raises RunError where some is left."""
+        """End what is left of this run, unless it was detached or another command ends it. Raises RunError where some is left."""
         name = self.job.name
-        if self.ended_elsewhere or self._is_superseded():
+        if self._is_detached or self.ended_elsewhere or self._is_superseded():
             return
         # Who replaces a job leaves alone one that was finished.
         if not self._has_finished and is_being_replaced(name):
@@ -151,6 +179,14 @@ class ClusterRun:
         if not self.attached:
             self._step("ending the job's processes")
         end_run(name, self._run, self._say, self._clock)
+
+    def _may_be_serving(self) -> bool:
+        """Return whether clients may depend on a replica of this run. A silent one counts unless the job has never begun."""
+        try:
+            own = [one for one in find_replicas(self.job.name) if one.run == self._run]
+        except RayError:  # the head is away
+            return True
+        return any(one.may_answer and (self.has_begun or one.standing is not None) for one in own)
 
     def _is_superseded(self) -> bool:
         """Whether its coordinator is gone, and what there is of the job belongs to another run, or waits for one."""
@@ -184,18 +220,15 @@ class ClusterRun:
                 look()  # By that the coordinator knows that it need not wait for this process.
         return glance
 
-    def _check_there(self, lost_s: float) -> None:
-        self._check_own()
-        if find_coordinator(self.job.name) is None:
-            raise RunError(
-                f"{self.job.name} is gone: its processes were ended by somebody else, or by Ray. The same "
-                "command goes on from its newest checkpoint"
-            )
-        if lost_s >= _LOST_S:
-            raise RunError(
-                f"the coordinator of {self.job.name} has not answered for {_LOST_S:g} s; see whether "
-                "the cluster is well and has room for it. The job goes on from its newest checkpoint"
-            )
+    def _check_there(self) -> None:
+        """Raise ReplacedError or RunError if Ray no longer has this run's coordinator. Without the head, nobody can tell."""
+        with suppress(RayError):
+            self._check_own()
+            if find_coordinator(self.job.name) is None:
+                raise RunError(
+                    f"the coordinator of {self.job.name} is gone: it was ended by somebody else, or by Ray. The same "
+                    "command goes on from the newest checkpoint"
+                )
 
     def _tell(self, glance: JobGlance, on_progress: Callable[[RunProgress], None]) -> bool:
         """Whether there is nothing more to wait for."""

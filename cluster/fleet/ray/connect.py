@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from trilith.cluster.errors import ClusterUnreachableError
+from trilith.cluster.errors import ClusterUnreachableError, RunError
 from trilith.cluster.fleet.ray import internals
 from trilith.cluster.fleet.ray.names import NAMESPACE
 
@@ -38,13 +38,14 @@ def connected(
 
     address: auto (RAY_ADDRESS, or the cluster this machine belongs to), host:port, or ray://host:port
     from outside. show_logs: print what the job's processes print. Raises ClusterUnreachableError
-    within about deadline_s.
+    within about deadline_s, and RunError if the head stops answering during the block.
     """
     found = _address_of(address)
     _dial(found, deadline_s)
     # Ray says on every start that it will leave GPUs alone some day.
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     import ray
+    from ray.exceptions import GetTimeoutError, RpcError
 
     try:
         ray.init(
@@ -59,6 +60,11 @@ def connected(
     try:
         with nullcontext() if show_logs else internals.hushed():
             yield found.removeprefix(_CLIENT)
+    except (GetTimeoutError, RpcError) as error:
+        raise RunError(
+            f"the head of the cluster at {found} stopped answering ({_first_line(error)}); start it again if it "
+            "has ended, and run the same command again"
+        ) from error
     finally:
         ray.shutdown()
 

@@ -15,7 +15,6 @@ from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
-from trilith.cluster.fleet.ray.actors import held_here
 from trilith.cluster.fleet.ray.followers import Followers
 from trilith.cluster.fleet.ray.old_replicas import TakeOver
 from trilith.cluster.fleet.ray.ray_fleet import RayFleet
@@ -127,9 +126,6 @@ class CoordinatorActor:
         if self._step is None:
             return "running"
         return "starting" if self._failure is None else "failed"
-
-    def held(self) -> tuple[str, dict[str, float]]:
-        return held_here(self._plan.cluster.resources.coordinator)
 
     def pulse(self) -> None:
         """A sign of life."""

@@ -6,9 +6,12 @@ import logging
 import os
 import threading
 import uuid
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
+
+from ray.exceptions import RayError
 
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.ray.actors import find_coordinator, held_here
@@ -78,6 +81,7 @@ class EventsActor:
 def _say(job: str, message: str) -> None:
     """Have whoever follows the job know."""
     logger.warning("%s", message)
-    coordinator = find_coordinator(job)
-    if coordinator is not None:
-        coordinator.hear.remote(message)
+    with suppress(RayError):  # the head is away
+        coordinator = find_coordinator(job)
+        if coordinator is not None:
+            coordinator.hear.remote(message)

@@ -1,4 +1,4 @@
-"""Watching the head of a cluster: without it Ray ends a driver's process after a minute, with a page of its own."""
+"""Watching the head of a cluster: if it stays away for too long, Ray ends a driver's process with a stack trace."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ if TYPE_CHECKING:
 _LOOK_S = 2.0
 _DIAL_S = 2.0
 _SAY_S = 5.0
-# Ray's own patience is 60 s (RAY_gcs_rpc_server_reconnect_timeout_s), and its calls last as long.
-_LOST_S = 45.0
+# How long Ray's processes wait for the head. cluster/ray.env raises it.
+_RECONNECT, _RECONNECT_DEFAULT_S = "RAY_gcs_rpc_server_reconnect_timeout_s", 60
+# The command ends after this share of that time, before Ray ends it.
+_WAITED_SHARE = 0.75
 # The run failed (cluster.cli.exit_codes); nothing that Ray is in the middle of can be waited for.
 _EXIT = 1
 _SHOW_CURSOR = "\x1b[?25h"
@@ -40,13 +42,14 @@ def head_watched(
     end: Callable[[], None] = _end,
     look_s: float = _LOOK_S,
     say_s: float = _SAY_S,
-    lost_s: float = _LOST_S,
+    lost_s: float | None = None,
 ) -> Iterator[None]:
     """Look, beside the block, whether anything listens at the head's host:port.
 
     say: told where it does not for say_s, and where it does again. end: called once it has not for
-    lost_s, since whoever is in a call to Ray by then does not come back.
+    lost_s, since whoever is in a call to Ray by then does not come back. By default, lost_s follows Ray's own timeout.
     """
+    limit_s = _WAITED_SHARE * _reconnect_timeout_s() if lost_s is None else lost_s
     stop = threading.Event()
 
     def watch() -> None:
@@ -59,10 +62,11 @@ def head_watched(
                     is_told = False
                     say(f"the head of the cluster at {address} answers again")
                 continue
-            if now_s - heard_s >= lost_s:
+            if now_s - heard_s >= limit_s:
                 say(
-                    f"the head of the cluster at {address} is gone, and with it the job's processes; what "
-                    "was saved is in the store. Start the cluster, and run the same command again"
+                    f"the head of the cluster at {address} has not answered for {limit_s:g} s, so this command ends. "
+                    f"Replicas keep serving for as long as {_RECONNECT} allows on their machines. Start the "
+                    "head, and run the same command again"
                 )
                 end()
                 return
@@ -77,6 +81,11 @@ def head_watched(
     finally:
         stop.set()
         thread.join(_DIAL_S + look_s)
+
+
+def _reconnect_timeout_s() -> int:
+    given = os.environ.get(_RECONNECT, "")
+    return int(given) if given.isdecimal() else _RECONNECT_DEFAULT_S
 
 
 def _listens(address: str) -> bool:

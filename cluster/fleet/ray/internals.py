@@ -5,6 +5,7 @@ Where a release of Ray has moved one, a job does without it, and its log says so
 
 from __future__ import annotations
 
+import inspect
 import json
 import logging
 import os
@@ -70,6 +71,37 @@ def begun_actors() -> Mapping[str, ActorProcess]:
         for actor in actors(actor_state_name="ALIVE").values()
         if actor["Name"]
     }
+
+
+def is_current_process() -> bool | None:
+    """Ask the head whether this process is the one that runs its actor. Waits while the head is away.
+
+    Returns False if Ray has given the process up, and None while the actor is starting or restarting. Returns True outside of actors.
+    """
+    import ray
+
+    actors = _part("ray._private.state", "actors", "a coordinator that was given up may still act")
+    context = ray.get_runtime_context()
+    own = context.get_actor_id()
+    if actors is None or own is None:
+        return True
+    actor = actors(actor_id=own)
+    if actor.get("State", "DEAD") == "DEAD":
+        return False
+    if actor["State"] != "ALIVE":
+        return None
+    return bool((actor["Address"]["NodeID"], actor["Pid"]) == (context.get_node_id(), os.getpid()))
+
+
+def preferring(node_id: str) -> dict[str, str]:
+    """Return the options that put a STRICT_PACK placement group on a machine if that has the capacity."""
+    from ray.util.placement_group import placement_group
+
+    name = "_soft_target_node_id"
+    if name in inspect.signature(placement_group).parameters:
+        return {name: node_id}
+    _tell(f"placement_group({name})", "the coordinator may start on any machine")
+    return {}
 
 
 def actor_id(handle: object) -> object:

@@ -11,7 +11,6 @@ from trilith.cluster.errors import (
     JobRunningError,
     ProcessStartError,
     RunError,
-    UnsavedError,
 )
 from trilith.cluster.fleet.ray.connect import connected, uses_tls
 from trilith.cluster.fleet.ray.head import head_watched
@@ -54,8 +53,8 @@ def running(
     3. else, where this very job runs there already, attach to it, and start nothing
     4. else start it, once every machine was seen to be able to take part and has given it room
 
-    Where the block or a step fails, what this call started is ended; a job that it attached to goes
-    on, and so do replicas that it has not taken over from. Where this process is killed, the job goes on. Raises
+    If a step fails, the processes that this call started are ended. If the block fails, see ClusterRun.end_after. If this
+    process is killed, the job goes on. Raises
     ClusterUnreachableError, JobRunningError, NotReplacedError, UnfitNodesError, ClusterTooSmallError, StoreError.
     """
     clock = SystemClock()
@@ -74,8 +73,7 @@ def running(
         try:
             yield run
         except BaseException as error:
-            if not run.attached or run.failed or isinstance(error, UnsavedError):
-                run.end()
+            run.end_after(error)
             raise
         run.end()
 
@@ -214,13 +212,18 @@ class _Launch:
         """Start the processes of a run, or leave none of them:
 
         1. where events are taken or joined, start that on the machine with their folder
-        2. reserve room for all other processes
+        2. reserve room for the coordinator, and only then for all other processes, which could fill this machine
         3. start the coordinator, which starts the rest, and looks after all
         """
         from trilith.cluster.fleet.ray.actors import make_coordinator
         from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
         from trilith.cluster.fleet.ray.ending import end_run
-        from trilith.cluster.fleet.ray.placement import replica_rooms, reserve, rooms_of
+        from trilith.cluster.fleet.ray.placement import (
+            coordinator_room,
+            replica_rooms,
+            reserve,
+            rooms_of,
+        )
 
         name, cluster, clock = plan.name, plan.cluster, self.clock
         num_cpus = cluster.resources.coordinator.num_cpus + sum(
@@ -231,8 +234,9 @@ class _Launch:
                 self._start_events(plan, events)  # 1
                 num_cpus += cluster.resources.events.num_cpus
             self.step(f"reserving room on {nodes} machine(s)")
-            rooms = rooms_of(name, cluster, replica_rooms(name))
-            reserve(rooms, cluster.start_timeout_s, self.say, clock, num_cpus=num_cpus)  # 2
+            others = rooms_of(name, cluster, replica_rooms(name))
+            for rooms in ([coordinator_room(name, cluster)], others):  # 2
+                reserve(rooms, cluster.start_timeout_s, self.say, clock, num_cpus=num_cpus)
             self.step("starting the coordinator")
             encrypt = uses_tls() if cluster.encrypt is None else cluster.encrypt
             given = (self.job, DataAccess.draw(clock, encrypt=encrypt), self.wanted, events, run)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.util.placement_group import (
@@ -16,9 +16,10 @@ from ray.util.placement_group import (
 )
 
 from trilith.cluster.errors import ClusterTooSmallError
-from trilith.cluster.fleet.ray.internals import free_by_node
+from trilith.cluster.fleet.ray.internals import free_by_node, preferring
 from trilith.cluster.fleet.ray.names import (
     belongs_to,
+    coordinator_name,
     first_replica_in,
     member_name,
     replica_group_name,
@@ -46,13 +47,17 @@ _LOOK_S = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """One placement group: a bundle for each process. what: who they are, for people."""
+    """One placement group: a bundle for each process. what: who they are, for people.
+
+    preferred_node: the ID of the machine that gets all bundles if it has the capacity.
+    """
 
     name: str
     what: str
     needs: NeedsSection
     processes: int
     apart: Apart
+    preferred_node: str | None = None
 
     @property
     def bundles(self) -> list[dict[str, float]]:
@@ -64,6 +69,13 @@ class Room:
             ", on machines of their own" if self.apart == "required" and self.processes > 1 else ""
         )
         return f"{self.what}: {self.processes} × {resources_text(self.needs.bundle())}{each}{apart}"
+
+
+def coordinator_room(job: str, plan: ClusterSection) -> Room:
+    """Return the coordinator's room. It prefers this machine, where the user can reach ports on loopback."""
+    here = ray.get_runtime_context().get_node_id()
+    needs = plan.resources.coordinator
+    return Room(coordinator_name(job), "the coordinator", needs, 1, "preferred", here)
 
 
 def shard_room(job: str, plan: ClusterSection, shard: int) -> Room:
@@ -142,10 +154,7 @@ def reserve(
         for room in rooms:
             if room.name not in there:
                 group = placement_group(
-                    room.bundles,
-                    strategy=_STRATEGY[room.apart],
-                    name=room.name,
-                    lifetime="detached",
+                    room.bundles, name=room.name, lifetime="detached", **_strategy_of(room)
                 )
                 groups.append((room, group))
         _wait(groups, timeout_s, say, clock, num_cpus, on_wait)
@@ -153,6 +162,12 @@ def reserve(
         for _, group in groups:
             remove_placement_group(group)
         raise
+
+
+def _strategy_of(room: Room) -> dict[str, Any]:
+    if room.preferred_node is None:
+        return {"strategy": _STRATEGY[room.apart]}
+    return {"strategy": "STRICT_PACK", **preferring(room.preferred_node)}
 
 
 def _wait(
@@ -186,6 +201,12 @@ def find_room(name: str) -> PlacementGroup:
     """A placement group by its name. Raises ValueError where there is none."""
     group: PlacementGroup = get_placement_group(name)
     return group
+
+
+def node_of(room: str) -> str:
+    """Return the ID of the machine that has the first bundle of a granted room. Raises ValueError if there is no such room."""
+    node_id: str = placement_group_table(find_room(room))["bundles_to_node_id"][0]
+    return node_id
 
 
 def release(job: str, names: Sequence[str] | None = None) -> None:

@@ -18,7 +18,7 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError, Ra
 
 from trilith.cluster.fleet.ray.actors import end_hung
 from trilith.cluster.fleet.ray.calls import said
-from trilith.cluster.fleet.ray.internals import begun_actors
+from trilith.cluster.fleet.ray.internals import begun_actors, is_current_process
 from trilith.ps.attention import Attention
 
 if TYPE_CHECKING:
@@ -267,7 +267,7 @@ class Watch:
 
     def _begin_anew(self, member: Member, looked_s: float) -> None:
         """Have another process for one that has never answered: it may hang since it began."""
-        if self._ending or member.handle is None:
+        if self._ending or member.handle is None or not is_current_process():
             return
         self._say(f"{member.name} has not begun after {_BEGIN_S:g} s; it is started again")
         self._end_process(member)
@@ -299,6 +299,10 @@ class Watch:
         """Have a process replaced that has been silent for so long that it hangs."""
         longest_s = member.patience.seconds(looked_s, self._silent)
         if self._ending or looked_s - since_s < longest_s:
+            return
+        # This waits while the head cannot be reached. By then the member may have answered, or this process may turn out
+        # to be the one that was cut off.
+        if not is_current_process() or _has_answered(member):
             return
         member.patience.spend(looked_s)
         with self._changed:
@@ -362,6 +366,11 @@ class Watch:
     def _tell(self) -> None:
         self._changes += 1
         self._changed.notify_all()
+
+
+def _has_answered(member: Member) -> bool:
+    call = member.hello_call
+    return call is not None and bool(ray.wait([call], timeout=0, fetch_local=False)[0])
 
 
 def _why_missed(member: Member, away_s: float) -> str:

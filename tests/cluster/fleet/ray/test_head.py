@@ -7,6 +7,7 @@ import threading
 
 import pytest
 
+from tests.ports import refusing
 from trilith.cluster.fleet.ray.head import head_watched
 from trilith.ps.clock import SystemClock
 
@@ -33,6 +34,17 @@ def test_a_head_that_is_gone_is_told_of_and_ends_the_command() -> None:
         assert ended.wait(PATIENCE_S)
     assert "does not answer" in said[0]
     assert "run the same command again" in said[-1]
+
+
+def test_the_command_waits_for_the_head_almost_as_long_as_ray(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("RAY_gcs_rpc_server_reconnect_timeout_s", "1")
+    said: list[str] = []
+    ended = threading.Event()
+    with head_watched(refusing(), said.append, SystemClock(), end=ended.set, look_s=0.01):
+        assert ended.wait(PATIENCE_S)
+    assert "has not answered for 0.75 s" in said[-1]
 
 
 def test_a_head_that_answers_is_not_spoken_of() -> None:

@@ -21,6 +21,8 @@ from tests.cluster import shop
 from tests.cluster.jobs import write_job
 from tests.cluster.tiers import WEEKLY, learn_base, write_weekly
 from tests.conditions import until
+from tests.more import more
+from tests.ray_cluster import NUM_CPUS
 from trilith.cluster.cli.app import app
 from trilith.cluster.errors import (
     ClusterTooSmallError,
@@ -95,6 +97,11 @@ class Faulty:
     def die(self) -> None:
         os._exit(1)
 
+    def node(self) -> str:
+        import ray
+
+        return ray.get_runtime_context().get_node_id()
+
 
 def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> None:
     with connected(cluster.address):
@@ -118,19 +125,22 @@ def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> No
 def test_an_actor_that_is_asked_for_again_and_again_takes_no_memory(cluster: Cluster) -> None:
     """As one is whose process is starting again: ten times a second."""
     with connected(cluster.address):
-        from trilith.cluster.fleet.ray.actors import end, make_coordinator
-        from trilith.cluster.fleet.ray.names import coordinator_name
+        import ray
+
+        from trilith.cluster.fleet.ray.actors import end, make_events
+        from trilith.cluster.fleet.ray.names import events_name
 
         needs, asked = NeedsSection(num_cpus=0), 100
-        found = {make_coordinator("idle", Faulty, (), needs)._actor_id for _ in range(3)}
+        here = ray.get_runtime_context().get_node_id()
+        found = {make_events("idle", Faulty, (), needs, here)._actor_id for _ in range(3)}
         gc.collect()
         before = sys.getallocatedblocks()
         for _ in range(asked):
-            make_coordinator("idle", Faulty, (), needs)
+            make_events("idle", Faulty, (), needs, here)
         gc.collect()
         assert sys.getallocatedblocks() - before < 20 * asked
         assert len(found) == 1
-        end(coordinator_name("idle"))
+        end(events_name("idle"))
 
 
 def small(folder: Path, spread: Spread, **changes: Any) -> JobText:
@@ -371,6 +381,47 @@ def test_a_cluster_that_is_too_small_says_what_is_missing(cluster: Cluster, tmp_
     assert "free:   one (127.0.0.1) has 4 CPU" in said
     assert "cluster.standby_apart" in said
     assert "ray start --head --num-cpus=11" in said  # 4 + 2 × 3, and the coordinator's 0.1
+
+
+def test_the_coordinator_gets_its_room_before_the_others_fill_this_machine(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """Each of three processes needs all CPUs of a machine. They used to get them, and the coordinator waited for ever."""
+    whole = {"num_cpus": NUM_CPUS}
+    section = {"start_timeout": "1s", "resources": {"worker": whole, "shard": whole}}
+    job = small(tmp_path, Spread(workers=2), cluster=section)
+    with pytest.raises(ClusterTooSmallError) as caught, on(cluster, job):
+        pass
+    assert "wanted: the coordinator" not in str(caught.value)
+
+
+@pytest.mark.parametrize("memory", [None, *more(["100MiB"])])
+def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
+    cluster: Cluster, tmp_path: Path, memory: str | None
+) -> None:
+    job = small(tmp_path, Spread(), cluster={"resources": {"coordinator": {"memory": memory}}})
+    plan = job.plan(source=False).cluster
+    with connected(cluster.address):
+        import ray
+
+        from trilith.cluster.fleet.ray.actors import make_coordinator
+        from trilith.cluster.fleet.ray.ending import end_all
+        from trilith.cluster.fleet.ray.placement import Room, coordinator_room, reserve
+
+        here = ray.get_runtime_context().get_node_id()
+
+        def start() -> str:
+            try:
+                reserve([coordinator_room("small", plan)], PATIENCE_S, print)
+                actor = make_coordinator("small", Faulty, (), plan.resources.coordinator)
+                return ray.get(actor.node.remote(), timeout=PATIENCE_S)
+            finally:
+                end_all("small", SystemClock())
+
+        assert start() == here
+        whole = NeedsSection(num_cpus=NUM_CPUS)
+        reserve([Room("small.workers", "", whole, 1, "preferred", here)], PATIENCE_S, print)
+        assert start() != here
 
 
 def test_machines_that_cannot_take_part_are_named(

@@ -1,0 +1,178 @@
+"""A command that watches a job ends its replicas only if the job was told to stop."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import contextmanager, nullcontext, suppress
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from ray.exceptions import GetTimeoutError
+
+from tests.cluster.jobs import write_job
+from trilith.cluster.cli import on_cluster
+from trilith.cluster.errors import RunError, UnsavedError
+from trilith.cluster.fleet.ray import cluster_run, launch
+from trilith.cluster.fleet.ray.cluster_run import ClusterRun
+from trilith.cluster.fleet.ray.old_replicas import FoundReplica
+from trilith.cluster.fleet.ray.report import JobGlance
+from trilith.cluster.fleet.ray.shipping import JobText
+from trilith.cluster.job.resolve_runtime import Spread
+from trilith.ps.clock import ManualClock
+from trilith.ps.errors import ShardUnavailableError
+from trilith.ps.store.resume import ResumeSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+RUNNING = JobGlance("first", None, ())
+FAILED_TO_START = JobGlance("next", "starting", (), failure=RuntimeError("a defect"))
+ANSWERING, NOT_READY = ({"is_answering": one, "is_behind": False} for one in (True, False))
+
+
+class Cluster:
+    """Stands in for Ray, and for the event that stops the command after an hour.
+
+    glances: the coordinator's responses; after them it is silent. standings: of the replicas; None: silent.
+    """
+
+    _actor_id = "the coordinator"
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.clock = ManualClock()
+        self.glances = [RUNNING]
+        self.standings: list[dict[str, bool] | None] = [ANSWERING]
+        self.has_coordinator = self.has_head = True
+        self.is_attached = self.is_ended = False
+        self.said: list[str] = []
+        self._stop_s = self.clock.monotonic_s() + 3_600.0
+        for name in ("call", "find_coordinator", "find_replicas", "end_run"):
+            monkeypatch.setattr(cluster_run, name, getattr(self, name))
+        monkeypatch.setattr(cluster_run, "is_being_replaced", lambda _: False)
+        monkeypatch.setattr(launch, "connected", lambda *_, **__: nullcontext("head"))
+        monkeypatch.setattr(launch, "head_watched", lambda *_: nullcontext())
+        monkeypatch.setattr(launch._Launch, "attach", self._run)
+
+    def running(self) -> Any:
+        job: Any = SimpleNamespace(name="job")
+        return launch.running(job, "head", wanted=ResumeSpec(), say=print, step=print)
+
+    def call(self, where: str, *_: object, **__: object) -> JobGlance:
+        if not self.glances:
+            raise ShardUnavailableError(where, "no answer")
+        return self.glances.pop(0)
+
+    def find_coordinator(self, _: str) -> object:
+        self._ask_head()
+        return self if self.has_coordinator else None
+
+    def find_replicas(self, _: str) -> list[FoundReplica]:
+        self._ask_head()
+        handle = SimpleNamespace(standing=None)
+        return [FoundReplica("replica", 0, 0, handle, one) for one in self.standings]
+
+    def end_run(self, *_: object) -> None:
+        self.is_ended = True
+
+    def is_set(self) -> bool:
+        return self.clock.monotonic_s() >= self._stop_s
+
+    def wait(self, _: float) -> None:
+        self.clock.advance_s(10.0)
+
+    def _ask_head(self) -> None:
+        if not self.has_head:
+            raise GetTimeoutError
+
+    def _run(self) -> ClusterRun:
+        job: Any = SimpleNamespace(name="job")
+        say, attached = self.said.append, self.is_attached
+        return ClusterRun(job, self, 0, attached=attached, say=say, step=say, clock=self.clock)
+
+
+@pytest.fixture
+def ray(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    return Cluster(monkeypatch)
+
+
+@pytest.mark.parametrize("has_head", [True, False])
+def test_serve_waits_for_a_silent_coordinator_until_it_is_stopped(ray, has_head) -> None:
+    with ray.running() as run:
+        ray.has_head = has_head
+        assert run.follow(ray, print, hold=True) == RUNNING
+        assert ray.is_set()
+        assert not ray.is_ended
+        ray.has_head = True
+
+
+@pytest.mark.parametrize("has_head", [True, False])
+@pytest.mark.parametrize("standing", [ANSWERING, None])
+def test_train_gives_up_a_silent_coordinator_and_leaves_the_replicas(ray, standing, has_head):
+    ray.standings, ray.has_head = [NOT_READY, standing], has_head
+    with pytest.raises(RunError, match="has not answered for 180 s"), ray.running() as run:
+        run.follow(ray, print)
+    assert not ray.is_ended
+    assert "job keeps running" in ray.said[-1]
+
+
+def test_a_job_without_replicas_is_ended_with_the_command_that_started_it(ray) -> None:
+    ray.standings = []
+    with pytest.raises(RunError, match="has not answered"), ray.running() as run:
+        run.follow(ray, print)
+    assert ray.is_ended
+
+
+def test_replicas_outlive_a_coordinator_that_is_gone_for_good(ray) -> None:
+    ray.has_coordinator = False
+    with pytest.raises(RunError, match="is gone"), ray.running() as run:
+        run.follow(ray, print, hold=True)
+    assert not ray.is_ended
+
+
+@pytest.mark.parametrize("is_attached", [True, False])
+@pytest.mark.parametrize("before", [[], [RUNNING]])
+def test_replicas_outlive_a_successor_that_fails_to_start(ray, before, is_attached) -> None:
+    ray.glances, ray.is_attached = [*before, FAILED_TO_START], is_attached
+    with pytest.raises(RuntimeError, match="a defect"), ray.running() as run:
+        run.follow(ray, print, hold=True)
+    assert not ray.is_ended
+
+
+def test_a_job_that_never_began_leaves_nothing(ray) -> None:
+    ray.glances, ray.standings = [FAILED_TO_START], [NOT_READY, None]
+    with pytest.raises(RuntimeError, match="a defect"), ray.running() as run:
+        run.follow(ray, print, hold=True)
+    assert ray.is_ended
+
+
+def test_replicas_outlive_an_error_in_the_command(ray) -> None:
+    with suppress(BrokenPipeError), ray.running():
+        raise BrokenPipeError
+    assert not ray.is_ended
+
+
+def test_a_stop_ends_the_replicas_even_if_the_coordinator_is_silent(ray) -> None:
+    ray.glances = []
+    with pytest.raises(UnsavedError), ray.running() as run:
+        run.finish()
+    assert ray.is_ended
+
+
+@pytest.mark.parametrize(("number", "is_ended"), [(signal.SIGHUP, False), (signal.SIGTERM, True)])
+def test_a_lost_terminal_is_no_order_to_stop(
+    ray, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number, is_ended
+) -> None:
+    @contextmanager
+    def running(*_: object, **__: object) -> Iterator[object]:
+        with ray.running() as run:
+            signals = SimpleNamespace(stop=ray, signal=number, cause=number.name)
+            yield run, SimpleNamespace(say=print, progress=print), signals
+
+    monkeypatch.setattr(on_cluster, "_running", running)
+    job = JobText.read(write_job(tmp_path, store={"url": "kept"}), spread=Spread(), serve=True)
+    shown = dict.fromkeys(("replace", "plain", "quiet", "show_logs"), False)
+    with suppress(UnsavedError):
+        on_cluster.serve_there(job, "head", ResumeSpec(), **shown)
+    assert ray.is_ended == is_ended
