@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 _DAY = timedelta(days=1)
 
+_LOOPBACK = ("127.0.0.1",)
+
 
 class Authority:
     """Signs certificates of 127.0.0.1. cert: its own, as a PEM file."""
@@ -25,11 +27,13 @@ class Authority:
         self._name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
         self.cert, _ = self._write(name, self._key, self._name, is_authority=True)
 
-    def sign(self, name: str, *, host: str = "localhost") -> tuple[Path, Path]:
+    def sign(
+        self, name: str, *, host: str = "localhost", addresses: tuple[str, ...] = _LOOPBACK
+    ) -> tuple[Path, Path]:
         """A certificate and its key, in name.pem and name.key; again: others in the same files."""
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
         key = ec.generate_private_key(ec.SECP256R1())
-        return self._write(name, key, subject, host=host)
+        return self._write(name, key, subject, host=host, addresses=addresses)
 
     def _write(
         self,
@@ -38,10 +42,14 @@ class Authority:
         subject: x509.Name,
         *,
         host: str = "localhost",
+        addresses: tuple[str, ...] = _LOOPBACK,
         is_authority: bool = False,
     ) -> tuple[Path, Path]:
         now = datetime.now(UTC)
-        hosts = [x509.DNSName(host), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
+        hosts = [
+            x509.DNSName(host),
+            *(x509.IPAddress(ipaddress.ip_address(one)) for one in addresses),
+        ]
         cert = (
             x509.CertificateBuilder()
             .subject_name(subject)

@@ -72,6 +72,29 @@ class Machine:
         return Web(f"http://{self.address}:{port}", token=TOKENS.get(f"{token}.token"))
 
 
+def add_machine(number: int, stack: ExitStack) -> Machine:
+    """Add a machine to own_network() until the stack closes. It has no default route. number: the end of its address."""
+    with _in_new_network():
+        held = os.open(_NETWORK, os.O_RDONLY)
+    stack.callback(os.close, held)
+    address = f"{OUTSIDE.rpartition('.')[0]}.{number}"
+    found = Machine(f"pod-{number}", address, f"/proc/{os.getpid()}/fd/{held}")
+    _ip(
+        f"link add {found.name} type veth peer name eth0 netns {found.network}",
+        f"link set {found.name} master pods up",
+    )
+    _ip(
+        *("link set eth0 up", f"address add {address}/24 dev eth0"),
+        within=("nsenter", f"--net={found.network}"),
+    )
+    return found
+
+
+def set_connected(machine: Machine, *, is_connected: bool) -> None:
+    """Connect a machine to the others, or drop all its packets silently."""
+    _ip(f"link set {machine.name} {'master pods' if is_connected else 'nomaster'}")
+
+
 class Container:
     """A process in the image, and what it prints."""
 
@@ -143,21 +166,8 @@ class Site:
             (folder / "tokens" / name).chmod(0o644)
 
     def machine(self) -> Machine:
-        number = next(self._numbers)
-        with _in_new_network():
-            held = os.open(_NETWORK, os.O_RDONLY)
-        self._stack.callback(os.close, held)
-        address = f"{OUTSIDE.rpartition('.')[0]}.{number}"
-        found = Machine(f"pod-{number}", address, f"/proc/{os.getpid()}/fd/{held}")
-        _ip(
-            f"link add {found.name} type veth peer name eth0 netns {found.network}",
-            f"link set {found.name} master pods up",
-        )
-        _ip(
-            *("link set eth0 up", f"address add {address}/24 dev eth0"),
-            f"route add default via {OUTSIDE}",
-            within=("nsenter", f"--net={found.network}"),
-        )
+        found = add_machine(next(self._numbers), self._stack)
+        _ip(f"route add default via {OUTSIDE}", within=("nsenter", f"--net={found.network}"))
         return found
 
     def start(self, recipe: Recipe, machine: Machine | None = None) -> Container:
