@@ -123,6 +123,7 @@ class Host:
         config = yaml.safe_load((ROOT / "cluster/config.local.yaml").read_text())
         command = config[f"{role}_start_ray_commands"][-1]
         command = command.replace("--autoscaling-config=~/ray_bootstrap_config.yaml", "")
+        options += " --include-log-monitor=false"
         script = (
             f"{command} --node-ip-address={self.address} --object-store-memory=100000000 {options}"
         )

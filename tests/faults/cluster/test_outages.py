@@ -112,7 +112,7 @@ class Site:
 
     def start_ray(self, host: Host) -> None:
         if host is self.head:
-            host.start_ray("head", "--num-cpus=1 --include-dashboard=false")
+            host.start_ray("head", "--num-cpus=1 --include-dashboard=false --no-monitor")
         else:
             host.start_ray("worker", f"--num-cpus={5 if host is self.stable else 4}")
 
