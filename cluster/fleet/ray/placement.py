@@ -42,6 +42,7 @@ _NEXT_TO_NOTHING = {"CPU": 0.001}
 _SAY_AFTER_S = 2.0
 _ROUND_S = 0.5
 _GONE_S = 10.0
+_RELEASE_S = 2.0
 _LOOK_S = 0.05
 
 
@@ -153,6 +154,7 @@ def reserve(
     try:
         for room in rooms:
             if room.name not in there:
+                _wait_for_preferred(room, clock)
                 group = placement_group(
                     room.bundles, name=room.name, lifetime="detached", **_strategy_of(room)
                 )
@@ -162,6 +164,18 @@ def reserve(
         for _, group in groups:
             remove_placement_group(group)
         raise
+
+
+def _wait_for_preferred(room: Room, clock: Clock) -> None:
+    """Wait briefly for capacity on the preferred machine: the head learns late of what an earlier run has just released."""
+    if room.preferred_node is None:
+        return
+    until_s, pause = clock.monotonic_s() + _RELEASE_S, threading.Event()
+    while clock.monotonic_s() < until_s:
+        free = free_by_node().get(room.preferred_node, {})
+        if all(free.get(name, 0.0) >= amount for name, amount in room.bundles[0].items()):
+            return
+        pause.wait(_LOOK_S)
 
 
 def _strategy_of(room: Room) -> dict[str, Any]:

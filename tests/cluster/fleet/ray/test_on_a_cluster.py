@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -378,7 +379,8 @@ def test_a_cluster_that_is_too_small_says_what_is_missing(cluster: Cluster, tmp_
     said = str(caught.value)
     assert "wanted: shard 0 and its standby: 4 × 1 CPU each, on machines of their own" in said
     assert "wanted: workers: 2 × 3 CPU, 1 ssd each" in said
-    assert "free:   one (127.0.0.1) has 4 CPU" in said
+    # The coordinator has its room by then, which Ray may not report yet.
+    assert re.search(r"free:   one \(127.0.0.1\) has (3.9|4) CPU", said), said
     assert "cluster.standby_apart" in said
     assert "ray start --head --num-cpus=11" in said  # 4 + 2 × 3, and the coordinator's 0.1
 
@@ -406,6 +408,7 @@ def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
 
         from trilith.cluster.fleet.ray.actors import make_coordinator
         from trilith.cluster.fleet.ray.ending import end_all
+        from trilith.cluster.fleet.ray.internals import free_by_node
         from trilith.cluster.fleet.ray.placement import Room, coordinator_room, reserve
 
         here = ray.get_runtime_context().get_node_id()
@@ -420,6 +423,7 @@ def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
 
         assert start() == here
         whole = NeedsSection(num_cpus=NUM_CPUS)
+        until(lambda: free_by_node()[here].get("CPU") == NUM_CPUS, "the room to be free")
         reserve([Room("small.workers", "", whole, 1, "preferred", here)], PATIENCE_S, print)
         assert start() != here
 
