@@ -9,10 +9,10 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ray.exceptions import GetTimeoutError
+from ray.exceptions import GetTimeoutError, RayError
 
 from trilith.cluster.fleet.ray.actors import end_hung, find_coordinator
-from trilith.cluster.fleet.ray.calls import call
+from trilith.cluster.fleet.ray.calls import call, said
 from trilith.cluster.fleet.ray.internals import begun_actors
 from trilith.cluster.fleet.ray.names import coordinator_name
 from trilith.cluster.fleet.ray.watch import Patience
@@ -55,6 +55,15 @@ class ActorCoordination:
         return desired
 
     def _call(self, method: str, *report: object) -> Any:
+        """Raises JobBusyError if there is no response, also if a lookup at Ray's head times out."""
+        try:
+            return self._call_current(method, *report)
+        except RayError as error:
+            raise JobBusyError(
+                f"the coordinator of {self._job} cannot be looked up: {said(error)}"
+            ) from error
+
+    def _call_current(self, method: str, *report: object) -> Any:
         if self._handle is None:
             self._handle = find_coordinator(self._job)
         try:

@@ -7,8 +7,6 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
-import ray
-
 from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.cluster.errors import ClusterTooSmallError
 from trilith.cluster.fleet.ray.actors import end, make_member
@@ -296,8 +294,8 @@ class RayFleet:
         return [room for room in rooms if room.name not in there]
 
     def _held_beside(self) -> list[tuple[str, NeedsSection]]:
-        """By whom the job has reserved nothing: this process, and that which takes events."""
-        held = [(ray.get_runtime_context().get_node_id(), self._plan.resources.coordinator)]
+        """Return what the job holds outside of its rooms: the resources of the events service."""
+        held = []
         if self._crew.events is not None:
             with suppress(MachineGoneError):
                 held.append((self._crew.events.node_id(), self._plan.resources.events))

@@ -79,3 +79,18 @@ def test_one_that_is_busy_starting_or_has_been_replaced_is_left_alone(
     with pytest.raises(JobBusyError):
         report(reports)
     assert coordinator.ended == []
+
+
+def test_a_lookup_that_times_out_at_the_head_does_not_fail_the_worker(
+    coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def time_out(_: str) -> None:
+        raise GetTimeoutError
+
+    reports = ActorCoordination("job", ManualClock())
+    with monkeypatch.context() as patch:
+        patch.setattr(coordination, "find_coordinator", time_out)
+        with pytest.raises(JobBusyError, match="cannot be looked up"):
+            report(reports)
+    report(reports)
+    assert coordinator.ended == []
