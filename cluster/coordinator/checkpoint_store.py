@@ -60,6 +60,7 @@ class CheckpointStore:
         clock: Clock,
         say: Callable[[str], None],
         successor: bool,
+        is_current: Callable[[], bool] | None = None,
         is_replaced: bool = False,
         on_kept: Callable[[Positions], None] | None = None,
         run_tasks: RunTasks = run_in_place,
@@ -91,6 +92,7 @@ class CheckpointStore:
             clock,
             above=self._catalog.newest_cursor().generation,
             successor=successor,
+            is_current=is_current,
         )
         self._term = self._lease.first_fencing_token
         self._resources.callback(self._release)

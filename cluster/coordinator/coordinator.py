@@ -73,6 +73,7 @@ class Coordinator:
         go_on_from: ResumeSpec | None = None,
         successor: bool = False,
         is_replaced: bool = False,
+        is_current: Callable[[], bool] | None = None,
     ) -> None:
         """Become the job's coordinator; nothing is started yet:
 
@@ -83,7 +84,9 @@ class Coordinator:
 
         A crash between any two leaves the store as it was, but for bases that nobody names. plan.source:
         opened. go_on_from: heeded at a fresh start only. is_replaced: another coordinator is started should this one
-        die. Raises StoreInUseError, IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError.
+        die. is_current: see ps.store.lease.acquire_lease.
+
+        Raises StoreInUseError, IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError.
         """
         store: CheckpointStore | NoStore = NoStore()
         recovery = Recovery(plan.shards)
@@ -97,6 +100,7 @@ class Coordinator:
                 clock=clock,
                 say=say,
                 successor=successor,
+                is_current=is_current,
                 is_replaced=is_replaced,
                 on_kept=lambda at: partitions.keep(plan.name, at, plan.train.passes),
                 run_tasks=fleet.run_store_tasks,

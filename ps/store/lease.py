@@ -43,6 +43,8 @@ from trilith.ps.store.local import LocalLocation
 from trilith.ps.store.names import LOCK, lease_name
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from trilith.ps.clock import Clock
     from trilith.ps.store.lease_record import LeaseHolder, LockState
     from trilith.ps.store.location import Location
@@ -66,25 +68,29 @@ def acquire_lease(
     lease_s: float,
     takeover: bool = False,
     above: int = 0,
+    is_current: Callable[[], bool] | None = None,
 ) -> Lease:
     """Become the store's writer:
 
     1. refuse a store of another version; make the folder a store if it is none yet
     2. take the lock if the store is local: success proves that its last owner is gone
-    3. read the newest lease; stop if it is in force, unless this is a takeover
+    3. read the newest lease; stop if it is in force, unless this is a takeover; then stop if this process has been replaced
     4. create the record of the next fencing token, exclusively; if another was faster, go back to 3
     5. read the records again: ours is the newest, and still ours
 
     A crash after 4 leaves a lease whose process is dead. lease_s: how long the lease holds without
     renewal, for those who cannot see whether its process lives. above: the fencing token must exceed this, even if no lease had it
-    (Catalog.newest_cursor()).
+    (Catalog.newest_cursor()). is_current: returns False once a successor of this process may have been started. It is asked
+    between reading and writing, so a successor's lease either makes step 4 or 5 fail, or comes later and wins.
 
     Raises StoreInUseError, naming the holder; ForeignFileError, StoreUnavailableError.
     """
     ensure_identity(location, clock.now_us())  # 1
     lock, lock_state = _StoreLock.try_take(location)  # 2
     try:
-        return _next_lease(location, holder, clock, lease_s, takeover, above, lock, lock_state)
+        return _next_lease(
+            location, holder, clock, lease_s, takeover, above, is_current, lock, lock_state
+        )
     except BaseException:
         if lock is not None:
             lock.release()
@@ -109,6 +115,7 @@ def _next_lease(
     lease_s: float,
     takeover: bool,
     above: int,
+    is_current: Callable[[], bool] | None,
     lock: _StoreLock | None,
     lock_state: LockState,
 ) -> Lease:
@@ -124,6 +131,8 @@ def _next_lease(
             and record.is_in_force(now_us, lock=lock_state)
         ):
             raise StoreInUseError(location.url, str(record.holder))
+        if is_current is not None and not is_current():
+            raise StoreInUseError(location.url, f"the successor of {holder}")
         own = LeaseRecord(
             fencing_token=max(newest, above) + 1,
             holder=holder,
@@ -272,15 +281,23 @@ class StoreLease(Lease):
         above: int = 0,
         *,
         successor: bool = False,
+        is_current: Callable[[], bool] | None = None,
     ) -> None:
         """Take the first lease. successor: this process replaces one of the same job, dead or not.
+        is_current: see acquire_lease.
 
         Raises StoreInUseError, StoreUnavailableError, ForeignFileError.
         """
         self._renewing = threading.Lock()
         takeover = successor and _is_held_by_the_same_job(location, holder)
         self._newest = acquire_lease(
-            location, holder, clock=clock, lease_s=LEASE_S, above=above, takeover=takeover
+            location,
+            holder,
+            clock=clock,
+            lease_s=LEASE_S,
+            above=above,
+            takeover=takeover,
+            is_current=is_current,
         )
         self._first_fencing_token = self._newest.fencing_token
 

@@ -210,7 +210,9 @@ class Cluster:
             seat.start()
         return added
 
-    def new_coordinator(self, *, successor: bool, **plan_changes: Any) -> Coordinator:
+    def new_coordinator(
+        self, *, successor: bool, is_current: Callable[[], bool] | None = None, **plan_changes: Any
+    ) -> Coordinator:
         """Build a coordinator in the calling process, without starting it."""
         return Coordinator(
             replace(self.plan, **plan_changes),
@@ -220,6 +222,7 @@ class Cluster:
             go_on_from=self._resume,
             successor=successor,
             is_replaced=not self.setup.is_local,
+            is_current=is_current,
         )
 
     def _run_coordinator(self, seat: Seat) -> None:
@@ -228,7 +231,9 @@ class Cluster:
         successor, shards = self._is_running, self.plan.shards
         while seat.running is own:
             try:
-                coordinator = self.new_coordinator(successor=successor, shards=shards)
+                coordinator = self.new_coordinator(
+                    successor=successor, is_current=lambda: seat.running is own, shards=shards
+                )
             except SpecError:
                 # Shards at different positions cannot be resharded. Start with as many as there are, as the error advises.
                 with scheduler.atomic():

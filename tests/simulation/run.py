@@ -13,7 +13,6 @@ from tests.simulation.invariants import BARRIER, CONVERGES, FINISHED, PROGRESS, 
 from tests.simulation.operations import Operator
 from tests.simulation.scheduler import InvariantError
 from trilith.ps.errors import PsError
-from trilith.ps.store.lease_record import newest_lease
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -86,10 +85,6 @@ def _setup(draw: random.Random) -> Setup:
     )
 
 
-class _TakenOverError(Exception):
-    """A coordinator that was given up as it started has woken and taken the lease. The job fails, and must be restarted."""
-
-
 class _Run:
     def __init__(self, cluster: Cluster, checker: Checker, counts: Counter[str]) -> None:
         self._cluster = cluster
@@ -110,7 +105,7 @@ class _Run:
         for _ in range(draw.choice([0, 1, 1, 1, 2])):
             self._operator.schedule(draw.choice([1, 2, 3]), _BUSY_S)
         ending = draw.choice([self._train, self._train, self._serve, self._serve, self._interrupt])
-        while not self._ends_finished(ending):
+        while not ending():
             self._counts["restart of the job"] += 1
             scheduler.log("the job is restarted")
             self._cluster.shut_down()
@@ -119,13 +114,6 @@ class _Run:
         self._checker.check_finished()
         self._checker.check_retained()
         self._operator.check_promises()
-
-    def _ends_finished(self, ending: Callable[[], bool]) -> bool:
-        try:
-            return ending()
-        except _TakenOverError:
-            self._counts["takeover by a stale coordinator"] += 1
-            return False
 
     # Each way to end a job returns whether the job reports that it finished.
 
@@ -198,15 +186,6 @@ class _Run:
             return False
 
     def _await(self, holds: Callable[[], object], otherwise: str) -> None:
-        if not self._scheduler.until(lambda: holds() or self._check_in_charge(), _RECOVERY_S, 0.2):
+        if not self._scheduler.until(holds, _RECOVERY_S, 0.2):
             self._scheduler.fail(PROGRESS, otherwise)
         self._scheduler.raise_failure()
-
-    def _check_in_charge(self) -> None:
-        """Raise _TakenOverError if another process has taken the lease from the current coordinator."""
-        coordinator, process = self._cluster.coordinator, self._cluster.coordinator_seat.running
-        if coordinator is not None and coordinator.job.replaced is not None:
-            with self._scheduler.atomic():
-                _, lease = newest_lease(self._cluster.store)
-            if lease.holder.host != process.name:
-                raise _TakenOverError

@@ -16,6 +16,7 @@ from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
 from trilith.cluster.fleet.ray.followers import Followers
+from trilith.cluster.fleet.ray.internals import is_current_process
 from trilith.cluster.fleet.ray.old_replicas import TakeOver
 from trilith.cluster.fleet.ray.ray_fleet import RayFleet
 from trilith.cluster.fleet.ray.report import JobGlance, JobResult, stages_of
@@ -57,6 +58,7 @@ _SAY_S = 1.0
 # How often the shards are looked at for those who watch.
 _LOOK_S = 1.0
 _AGAIN_S = 2.0
+_LISTED_S, _LISTED_POLL_S = 60.0, 0.02
 # How long workers and replicas have to end in order: a replica finishes calls under way.
 _END_S = 20.0
 # A thread that waits for the interpreter's lock wakes up this often, and in a large job a hundred threads wait.
@@ -284,6 +286,7 @@ class CoordinatorActor:
             go_on_from=self._wanted,
             successor=self._is_successor,
             is_replaced=True,
+            is_current=self._is_current,
         )
         self._factory.learned = Learned(describe(coordinator.plan.shards))
         try:
@@ -315,6 +318,13 @@ class CoordinatorActor:
         threading.Thread(target=self._look_at_tables, args=(running,), daemon=True).start()
         self._take_over.start(coordinator.job)  # 5
         self._step = None
+
+    def _is_current(self) -> bool:
+        """Return whether Ray has not given this process up. Ray lists a process only once its constructor has returned."""
+        until_s = self._clock.monotonic_s() + _LISTED_S
+        while (found := is_current_process()) is None and self._clock.monotonic_s() < until_s:
+            self._ended.wait(_LISTED_POLL_S)
+        return bool(found)
 
     def _wait_up(self, coordinator: Coordinator, limit_s: float) -> None:
         """Raises ProcessStartError, and FencedError where somebody else has taken the store over."""

@@ -85,6 +85,32 @@ def test_a_takeover_fences_a_living_writer(location: Location, clock: ManualCloc
         take(location, clock)
 
 
+@pytest.mark.parametrize("is_replaced_after_asking", [False, True])
+def test_a_process_that_was_replaced_as_it_started_leaves_the_lease_to_its_successor(
+    location: Location, clock: ManualClock, *, is_replaced_after_asking: bool
+) -> None:
+    take(location, clock, elsewhere("job"))
+    successors: list[StoreLease] = []
+
+    def replace() -> None:
+        holder = LeaseHolder.of_this_process("job")
+        successors.append(StoreLease(location, holder, clock, successor=True))
+
+    def is_current() -> bool:
+        if successors:
+            return False
+        replace()  # while the response is on its way
+        return True
+
+    if not is_replaced_after_asking:
+        replace()
+    stale = LeaseHolder.of_this_process("job")
+    with pytest.raises(StoreInUseError, match="successor"):
+        StoreLease(location, stale, clock, successor=True, is_current=is_current)
+    with successors[0] as lease:
+        lease.check()
+
+
 def test_the_lock_shows_that_a_process_in_another_container_is_gone(
     tmp_path: Path, clock: ManualClock
 ) -> None:
