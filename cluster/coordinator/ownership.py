@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from trilith.cluster.coordinator.pace import beat_s
 from trilith.ps.errors import SpecError
 from trilith.ps.stream import stage_of
 from trilith.worker.errors import SourceError
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
 # A worker that has not reported for so long has lost its partitions, whatever else it may be doing.
 SILENT_S = 10.0
+# Slow heartbeats get longer, so that two in a row may be lost.
+_SILENT_BEATS = 5
 # At first, workers come up one after another: not every one of them is a reason to deal anew.
 _SETTLE_S = 3.0
 # Partitions come and go seldom, and looking may mean listing a folder far away. Those of a live stream come
@@ -182,9 +185,10 @@ class Ownership:
 
     def live(self) -> dict[int, str]:
         """The workers that are up, have reported of late, and run the job's code: their processes."""
+        silent_s = max(SILENT_S, _SILENT_BEATS * beat_s(self._fleet.workers))
         return {
             worker: report.process
-            for worker, report in sorted(self._members.heard_within(SILENT_S).items())
+            for worker, report in sorted(self._members.heard_within(silent_s).items())
             if report.process == self._fleet.worker_process(worker) and self._is_fit(worker)
         }
 

@@ -4,26 +4,27 @@ from __future__ import annotations
 
 from trilith.worker.heartbeat import BEAT_S
 
-# Up to 32 workers keep the default of 4 heartbeats a second.
-_HEARTBEATS_PER_S = 128
-# Well below ownership.SILENT_S, after which a silent worker loses its partitions.
+# So many workers keep the default interval: their alignment in event time depends on prompt heartbeats.
+_PROMPT_WORKERS = 32
+# A heartbeat takes up to 3 ms of the coordinator's CPU, two thirds of it in Ray.
+_HEARTBEATS_PER_S = 64
 _LONGEST_BEAT_S = 4.0
 # Up to 16 shards are polled every second.
 _POLLS_PER_S = 16
 # At 16 shards, that is the default serve.sync_interval.
 _SEALS_PER_POLL = 4
-# Merging takes up to 2 ms for each worker.
-_MERGED_PER_S, _ALWAYS_MERGED = 40, 4
+# Merging takes up to 2 ms for each worker. At this pace, a status of a large job reuses the merge of a checkpoint.
+_MERGED_PER_S, _ALWAYS_MERGED = 20, 4
 
 
 def beat_s(workers: int) -> float:
     """Return the time between two regular heartbeats of a worker."""
-    return min(max(workers / _HEARTBEATS_PER_S, BEAT_S), _LONGEST_BEAT_S)
+    return min(workers / _HEARTBEATS_PER_S, _LONGEST_BEAT_S) if is_slowed(workers) else BEAT_S
 
 
 def is_slowed(workers: int) -> bool:
     """Return whether a job has so many workers that their heartbeats are slowed down."""
-    return beat_s(workers) > BEAT_S
+    return workers > _PROMPT_WORKERS
 
 
 def poll_s(shards: int) -> float:

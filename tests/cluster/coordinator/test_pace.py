@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 def test_heartbeats_slow_down_beyond_32_workers_and_never_look_like_silence() -> None:
     assert pace.beat_s(32) == 0.25
-    assert pace.beat_s(256) == 2.0
+    assert pace.beat_s(256) == 4.0
     assert pace.beat_s(1_024) < SILENT_S / 2
 
 
@@ -36,7 +36,9 @@ def test_seals_and_polls_slow_down_only_beyond_16_shards() -> None:
 def test_a_job_with_slow_heartbeats_saves_what_it_counted(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pace, "_HEARTBEATS_PER_S", 1)  # 2 workers then report as 256 do.
+    # 2 workers then report every 2 s, as 128 do.
+    monkeypatch.setattr(pace, "_PROMPT_WORKERS", 1)
+    monkeypatch.setattr(pace, "_HEARTBEATS_PER_S", 1)
     world = make_world(workers=2, lengths={"p": 1_000, "q": 1_000})
     world.start()
     world.train_past(100)
