@@ -37,6 +37,8 @@ NAMES = (
     "staleness",
     "snapshot",
     "cluster",
+    "coordinator",
+    "sizing",
     "compare",
     "pytorch",
     "recommend",

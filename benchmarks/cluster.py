@@ -7,8 +7,7 @@ job file each time: in one process, on one worker and one shard, on two and two.
 Ray nodes on this machine, so all processes share its cores: on two cores a worker and a shard have one
 each, two and two have half of one. Turns alternate, and rates are taken over the middle of each.
 Sealing and saving are on everywhere, once a second. Then: where the time goes, by what a worker waits
-for and by the processor time of each kind of process; and from these costs, how many machines
-1 M examples/s and 10 TB of rows would take, and what is full first.
+for and by the processor time of each kind of process.
 """
 
 from __future__ import annotations
@@ -32,8 +31,7 @@ import pyarrow as pa
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.harness import finish, median, parse_options, say, seconds
-from benchmarks.sizing import Costs, Machine, needs, saturations
+from benchmarks.harness import finish, median, parse_options, say
 from tests.home import use_temporary_home
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.launch import running
@@ -41,30 +39,20 @@ from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.cluster.job import load_job, resolve
 from trilith.cluster.job.resolve_runtime import Spread
 from trilith.cluster.warmup import warm_up
-from trilith.model.lookup import LookupBuilder
 from trilith.ps.clock import SystemClock
-from trilith.ps.kernels import index
-from trilith.ps.kernels.layout import row_layout
-from trilith.ps.store.catalog import Catalog
-from trilith.ps.store.compaction import compact
-from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
 from trilith.worker.sources.synthetic import WideStreamSpec, WideSyntheticClicks
-from trilith.worker.stream.preparation import prepare
-from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from benchmarks.harness import Figures
-    from trilith.cluster.plan import Plan
     from trilith.cluster.progress import RunProgress
 
 PARTITIONS = 2
 BATCH = 4_096
 # Rates are taken between these shares of the stream: beyond start-up, before the end.
 FROM_SHARE, TO_SHARE = 0.2, 0.95
-EXAMPLES_PER_S, MODEL_BYTES = 1e6, 10e12
 # What Ray calls the processes of the job's actors.
 # By what Ray calls a process: after its actor, and after the actor's class during a call.
 KINDS = {
@@ -210,37 +198,6 @@ def three_nodes() -> Iterator[str]:
         cluster.shutdown()
 
 
-def rows_per_example(plan: Plan) -> float:
-    """Distinct rows of a batch, by example."""
-    reader = StreamReader(
-        plan.source, plan.examples.event_time, columns=plan.examples.columns, batch_size=BATCH
-    )
-    stream = reader.read(plan.source.partitions()[:1], (), stop=8 * BATCH)
-    builder = LookupBuilder(plan.examples.features.layout.tables)
-    rows = examples = 0
-    for prepared in prepare(stream, plan.examples, SystemClock()):
-        rows += sum(len(lookup.fids) for lookup in builder.build(prepared.batch).values())
-        examples += prepared.batch.size
-    return rows / examples
-
-
-def compact_speed(store: Path) -> float:
-    """Bytes of a base that are written anew in a second."""
-    location = open_location(str(store))
-    catalog = Catalog(location)
-    newest = catalog.survey().newest
-    if newest is None:
-        raise RuntimeError("the run before this has saved nothing")
-    manifest = catalog.read(newest.at)
-    written: list[int] = []
-    compact_s = seconds(
-        lambda: written.extend(
-            compact(location, chain, memory_bytes=1 << 30) for chain in manifest.shards
-        )
-    )
-    return sum(written) / compact_s
-
-
 def tell_stages(name: str, watch: Watch) -> None:
     """What a worker waits for, and what each kind of process takes of the processor."""
     cpu_s, wire_bytes = watch.per_example()
@@ -259,32 +216,6 @@ def tell_stages(name: str, watch: Watch) -> None:
         table.add_row(kind, f"{1e6 * spent_s:.2f}")
     table.add_row("bytes over loopback", f"{wire_bytes:,.0f}")
     console.print(table)
-
-
-def tell_sizes(costs: Costs) -> dict[str, int]:
-    """The table of machines; how many by role."""
-    machine = Machine()
-    console = Console()
-    table = Table(
-        title=f"{EXAMPLES_PER_S:,.0f} examples/s and {MODEL_BYTES / 1e12:g} TB of rows, on machines of "
-        f"{machine.cores} cores, {machine.memory_bytes / 1e9:g} GB, "
-        f"{8 * machine.network_bytes_per_s / 1e9:g} Gbit/s",
-        title_justify="left",
-    )
-    for heading in ("role", "limited by", "machines", "load, and what a machine takes of it"):
-        table.add_column(heading)
-    by_role: dict[str, int] = {}
-    for need in needs(costs, machine, examples_per_s=EXAMPLES_PER_S, model_bytes=MODEL_BYTES):
-        table.add_row(need.role, need.limit, f"{need.machines:,}", need.figure)
-        role = need.role.split()[0]
-        by_role[role] = max(by_role.get(role, 0), need.machines)
-    console.print(table)
-    say("what cannot be spread over machines, most overloaded first:")
-    for what, times in saturations(
-        costs, machine, examples_per_s=EXAMPLES_PER_S, model_bytes=MODEL_BYTES
-    ).items():
-        say(f"  {times:8.2f} times what there is: {what}")
-    return by_role
 
 
 def measure(folder: Path, records: int, rounds: int) -> Figures:
@@ -306,23 +237,9 @@ def measure(folder: Path, records: int, rounds: int) -> Figures:
                 f"round {number + 1}: {local[-1]:,.0f} examples/s in one process, "
                 f"{ones[-1].examples_per_s:,.0f} on 1x1, {twos[-1].examples_per_s:,.0f} on 2x2"
             )
-    plan = resolve(load_job(job_file), store=str(folder / "store-1x1-0"))
     tell_stages("1 worker, 1 shard", ones[-1])
     tell_stages("2 workers, 2 shards", twos[-1])
     cpu_s, wire_bytes = ones[-1].per_example()
-    spec = plan.shards[0].tables[0]
-    record = row_layout(spec.width, spec.state_width).stride * 4
-    costs = Costs(
-        worker_cpu_s=cpu_s["Worker"],
-        shard_cpu_s=cpu_s["Shard"],
-        wire_bytes=wire_bytes,
-        rows=rows_per_example(plan),
-        row_bytes=record + index.BYTES_PER_ROW,
-        replica_row_bytes=record - 4 * spec.state_width + index.BYTES_PER_ROW,
-        block_row_bytes=8 + 4 + 4 * (spec.width + spec.state_width),
-        compact_bytes_per_s=compact_speed(folder / "store-1x1-0"),
-    )
-    by_role = tell_sizes(costs)
     base = median(local)
     return {
         "local_examples_per_s": base,
@@ -334,11 +251,9 @@ def measure(folder: Path, records: int, rounds: int) -> Figures:
         "cluster_2x2_vs_local": median(
             [w.examples_per_s / one for w, one in zip(twos, local, strict=True)]
         ),
-        "worker_cpu_us_per_example": 1e6 * costs.worker_cpu_s,
-        "shard_cpu_us_per_example": 1e6 * costs.shard_cpu_s,
-        "wire_bytes_per_example": costs.wire_bytes,
-        "rows_per_example": costs.rows,
-        **{f"machines_{role}": float(machines) for role, machines in by_role.items()},
+        "worker_cpu_us_per_example": 1e6 * cpu_s["Worker"],
+        "shard_cpu_us_per_example": 1e6 * cpu_s["Shard"],
+        "wire_bytes_per_example": wire_bytes,
         **_stage_figures("1x1", ones[-1].stages),
     }
 

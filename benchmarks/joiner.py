@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import tempfile
 import threading
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,7 +24,7 @@ from trilith.worker.joiner.spec import JoinSpec, LabelSpec
 from trilith.worker.stream.events import EventChunk
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from benchmarks.harness import Figures
 
@@ -112,8 +113,8 @@ def _in_memory(chunks: int) -> float:
     return events / spent_s
 
 
-def _spilled(chunks: int) -> float:
-    """Events a second of the whole process, all columns on disk, and every commit durable."""
+def spilled(chunks: int, now_s: Callable[[], float] = time.perf_counter) -> float:
+    """Return the events a second of the whole process, with all columns on disk and every commit durable."""
     shown = [impressions(number) for number in range(chunks)]
     acted = [actions(number) for number in range(chunks)]
     with tempfile.TemporaryDirectory() as folder:
@@ -127,7 +128,9 @@ def _spilled(chunks: int) -> float:
             memory_bytes=0,
         )
         with JoinerProcess(plan) as process:
-            spent_s = seconds(process.run, threading.Event())
+            began_s = now_s()
+            process.run(threading.Event())
+            spent_s = now_s() - began_s
         assert sink.examples == chunks * _ROWS  # noqa: S101
     return sum(batch.num_rows for batch in (*shown, *acted)) / spent_s
 
@@ -161,10 +164,10 @@ def joining(*, quick: bool, figures: Figures) -> None:
     """What the joiner does a second, in memory and with all columns on disk; and what waiting takes."""
     rounds, chunks = (1, 20) if quick else (3, 150)
     _in_memory(1)
-    _spilled(10)
+    spilled(10)
     say("a million impressions that wait")
     figures["joiner_pending_million_mb"] = _pending_bytes(20 if quick else 123) / 1e6
     say("joining in memory")
     figures["joiner_events_per_s"] = median([_in_memory(chunks) for _ in range(rounds)])
     say("joining with a store, all columns on disk")
-    figures["joiner_spilled_events_per_s"] = median([_spilled(chunks) for _ in range(rounds)])
+    figures["joiner_spilled_events_per_s"] = median([spilled(chunks) for _ in range(rounds)])

@@ -1,99 +1,131 @@
-"""How many machines a load takes, from what one example and one row were measured to cost."""
+"""Measure unit costs, and compute from them the machines and the limits of a large job (docs/sizing.md).
+
+    python -m benchmarks.sizing [--events-per-s 2e6] [--rows 1e10] [--shards 32] [--batch-size 4096] [--parts 16]
+                                [--quick] [--json FILE]
+
+All costs are CPU time or bytes (benchmarks.unit_costs). The limits are derived from them, not measured on a cluster.
+"""
 
 from __future__ import annotations
 
+import os
+
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
+import argparse
 import math
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from benchmarks.harness import Options, finish, say
+from benchmarks.unit_costs import UnitCosts, measure
+from trilith.ps.store.settings import CompactSection
+
+# One machine of a cloud, times the share of it that may be used for long.
+BUSY = 0.7
+CORES, MEMORY_BYTES, NETWORK_BYTES_PER_S = 16 * BUSY, 128e9 * 0.8, 12.5e9 / 8 * BUSY
+# A process holds Python's lock for most of a call, so it counts as one core.
+PROCESS_CORES = BUSY
+LARGE_DENSE_PARAMETERS = 20e6
 
 
 @dataclass(frozen=True, slots=True)
-class Costs:
-    """What was measured, on one machine.
+class Job:
+    """A load and a deployment. Each shard server and each replica has a machine of its own."""
 
-    *_cpu_s: of one example, over all processes of that kind. wire_bytes: between workers and shards,
-    both ways. rows: distinct ones pulled and pushed for an example. row_bytes: in a shard's memory,
-    index included; replica_row_bytes: in a replica's; block_row_bytes: in a block. compact_bytes_per_s:
-    of a base that is written anew, by one thread.
+    events_per_s: float = 2e6
+    rows: float = 1e10
+    shards: int = 32
+    batch_size: int = 4_096
+    parts: int = 16
+    standbys: int = 1
+    copies: int = 2
+
+
+def limits(costs: UnitCosts, job: Job) -> dict[str, float]:
+    """Return the events a second at which each resource that more workers do not relieve is full, the lowest first.
+
+    Every row of a batch counts as new to its epoch. That is an upper bound: popular rows repeat.
     """
-
-    worker_cpu_s: float
-    shard_cpu_s: float
-    wire_bytes: float
-    rows: float
-    row_bytes: float
-    replica_row_bytes: float
-    block_row_bytes: float
-    compact_bytes_per_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class Machine:
-    """What a machine of a cloud has, and which share of it may be used in the long run."""
-
-    cores: int = 16
-    memory_bytes: float = 128e9
-    network_bytes_per_s: float = 12.5e9 / 8
-    busy_share: float = 0.7
-    full_share: float = 0.8
-
-
-@dataclass(frozen=True, slots=True)
-class Need:
-    """Machines of one role, by what limits them. figure: the sum in words."""
-
-    role: str
-    limit: str
-    machines: int
-    figure: str
-
-
-def needs(
-    costs: Costs,
-    machine: Machine,
-    *,
-    examples_per_s: float,
-    model_bytes: float,
-    standbys: int = 1,
-    replicas: int = 2,
-) -> list[Need]:
-    """What each role takes of each resource; a role needs the largest of its own."""
-    cpu = machine.cores * machine.busy_share
-    memory = machine.memory_bytes * machine.full_share
-    network = machine.network_bytes_per_s * machine.busy_share
-    wire = examples_per_s * costs.wire_bytes
-    # Every example's rows count as touched anew: the most a block can hold.
-    blocks = examples_per_s * costs.rows * costs.block_row_bytes
-    copies = 1 + standbys
-    served = model_bytes * costs.replica_row_bytes / costs.row_bytes
-    return [
-        _need("workers", "cpu", examples_per_s * costs.worker_cpu_s, cpu, "cores"),
-        _need("workers", "network", wire, network, "bytes/s"),
-        _need("shards", "cpu", examples_per_s * costs.shard_cpu_s, cpu, "cores"),
-        _need("shards", "network", wire + blocks * (standbys + replicas + 1), network, "bytes/s"),
-        _need(
-            f"shards and {standbys} standby each", "memory", model_bytes * copies, memory, "bytes"
-        ),
-        _need(f"replicas ({replicas} copies)", "memory", served * replicas, memory, "bytes"),
-    ]
-
-
-def saturations(
-    costs: Costs, machine: Machine, *, examples_per_s: float, model_bytes: float
-) -> dict[str, float]:
-    """How many times over what cannot be spread is asked for, most first; above 1 it does not fit."""
-    memory = machine.memory_bytes * machine.full_share
-    served = model_bytes * costs.replica_row_bytes / costs.row_bytes
-    blocks = examples_per_s * costs.rows * costs.block_row_bytes
+    rows = costs.rows_per_example
+    # A shard sends each row to its standbys and to one replica of each copy.
+    row_s = costs.seal_row_s + costs.save_row_s + (job.standbys + job.copies) * costs.feed_row_s
+    shard_s = (costs.shard_example_s + rows * row_s) / job.shards
+    shard_s += costs.shard_call_s / job.batch_size
+    dense_s = costs.shard_parameter_s * LARGE_DENSE_PARAMETERS / job.shards / job.batch_size
+    sent_bytes = (1 + job.standbys) * costs.block_row_bytes + job.copies * costs.served_row_bytes
+    shard_bytes = (costs.wire_example_bytes + rows * sent_bytes) / job.shards
     found = {
-        "a replica's memory: each holds all weights": served / memory,
-        "one process compacts: as many bytes as blocks bring": blocks / costs.compact_bytes_per_s,
-        "one replica's network: all blocks": blocks
-        / (machine.network_bytes_per_s * machine.busy_share),
+        "one joiner's CPU": PROCESS_CORES / costs.joiner_event_s,
+        "a shard's CPU: every batch goes to every shard": PROCESS_CORES / shard_s,
+        "a shard's CPU, with 20 M dense parameters": PROCESS_CORES / (shard_s + dense_s),
+        "a shard's network": NETWORK_BYTES_PER_S / shard_bytes,
+        "a replica's CPU, to apply blocks": job.parts * BUSY / (rows * costs.replica_row_s),
+        "a replica's network": job.parts * NETWORK_BYTES_PER_S / (rows * costs.served_row_bytes),
+        "compaction, with the default memory": _compaction_limit(costs, job, CompactSection()),
+        "compaction, with 16 GiB": _compaction_limit(
+            costs, job, replace(CompactSection(), memory_bytes=16 << 30)
+        ),
     }
-    return dict(sorted(found.items(), key=lambda item: -item[1]))
+    return dict(sorted(found.items(), key=lambda item: item[1]))
 
 
-def _need(role: str, limit: str, load: float, each: float, unit: str) -> Need:
-    return Need(
-        role, limit, max(1, math.ceil(load / each)), f"{load:,.3g} {unit}, {each:,.3g} each"
+def _compaction_limit(costs: UnitCosts, job: Job, settings: CompactSection) -> float:
+    """Return the highest rate at which a shard's compaction ends before the next is due, at one checkpoint a second.
+
+    It reads the base snapshot once, and the blocks once for each `memory` of changed rows.
+    """
+    base_bytes = job.rows * costs.block_row_bytes / job.shards
+
+    def keeps_up(events_per_s: float) -> bool:
+        bytes_per_s = events_per_s * costs.rows_per_example * costs.block_row_bytes / job.shards
+        period_s = min(settings.blocks, settings.share * base_bytes / bytes_per_s)
+        blocks_bytes = bytes_per_s * period_s
+        passes = math.ceil(min(blocks_bytes, base_bytes) / settings.memory_bytes)
+        return (base_bytes + passes * blocks_bytes) * costs.compact_byte_s <= period_s
+
+    rate = 1e3
+    while keeps_up(rate * 1.01):
+        rate *= 1.01
+    return rate
+
+
+def needs(costs: UnitCosts, job: Job) -> dict[str, int]:
+    """Return the least number of processes or machines of each role."""
+    worker_s = costs.worker_example_s + (job.shards - 1) * costs.worker_call_s / job.batch_size
+    found = {
+        "workers": job.events_per_s * worker_s / PROCESS_CORES,
+        "worker_machines": max(
+            job.events_per_s * worker_s / CORES,
+            job.events_per_s * costs.wire_example_bytes / NETWORK_BYTES_PER_S,
+        ),
+        "shards_by_memory": job.rows * costs.shard_row_bytes / MEMORY_BYTES,
+        "parts_by_memory": job.rows * costs.replica_row_bytes / MEMORY_BYTES,
+        "joiners": job.events_per_s * costs.joiner_event_s / PROCESS_CORES,
+    }
+    return {name: math.ceil(number) for name, number in found.items()}
+
+
+def main() -> None:
+    """Measure, and print the limits."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
+    for name, default in asdict(Job()).items():
+        parser.add_argument(f"--{name.replace('_', '-')}", type=type(default), default=default)
+    parser.add_argument("--quick", action="store_true", help="a smaller run; figures mean little")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
+    given = vars(parser.parse_args())
+    options = Options(given.pop("quick"), given.pop("json"))
+    if not all(value > 0 for name, value in given.items() if name != "standbys"):
+        parser.error("all numbers but --standbys must be above 0")
+    job, costs = Job(**given), measure(quick=options.quick)
+    for one in (job, replace(job, batch_size=4 * job.batch_size, shards=2 * job.shards)):
+        say(f"\nlimits with {one.shards} shards and batches of {one.batch_size:,}, in events/s:")
+        for name, rate in limits(costs, one).items():
+            say(f"{rate:14,.0f}  {name}{' (too low)' if rate < job.events_per_s else ''}")
+    finish(options, {**asdict(costs), **needs(costs, job), "load_average": os.getloadavg()[0]})
+
+
+if __name__ == "__main__":
+    main()
