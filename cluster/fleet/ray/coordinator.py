@@ -32,7 +32,6 @@ from trilith.ps.errors import (
     StoreError,
     StoreUnavailableError,
 )
-from trilith.ps.net.allocator import return_freed_memory
 from trilith.ps.net.tracing import start_tracing
 from trilith.ps.redaction import printable_url
 from trilith.ps.store.description import describe
@@ -85,7 +84,6 @@ class CoordinatorActor:
         """
         settle(self)
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
-        return_freed_memory()  # a compaction takes a base's worth of it
         self._job = job
         self._plan = job.plan(source=False)
         start_tracing(self._plan.tracing, job.name)
