@@ -4,6 +4,7 @@ examples:
   python -m tests.simulation --runs 10000          run seeds 0 to 9999 on all cores
   python -m tests.simulation --seed 42             replay one seed and print its trace
   python -m tests.simulation --plant finished      show that a planted bug is found
+  python -m tests.simulation --record              update the seeds that find the planted bugs
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 from tests.simulation.planted import BUGS, planted
 from tests.simulation.run import run
+from tests.simulation.search import record_seeds
 from tests.simulation.sweep import sweep
 
 
@@ -30,7 +32,10 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=1_000, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=0, help="the first of these seeds")
     parser.add_argument("--plant", choices=BUGS, help="plant a bug in the product")
+    parser.add_argument("--record", action="store_true", help="update planted_seeds.json")
     options = parser.parse_args()
+    if options.record:
+        sys.exit(not record_seeds())
     if options.runs < 1:
         parser.error("--runs must be at least 1")
     if options.seed is None:

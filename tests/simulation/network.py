@@ -84,7 +84,7 @@ class Network:
                     call.finish(result, error)
             call.handled.finish(False)
             if not call.done():
-                scheduler.sleep(_RESET_S * scheduler.random.random())
+                scheduler.sleep(_RESET_S * scheduler.timing.random())
                 call.abort("connection reset")
             del target.on_death[call]
 
@@ -108,13 +108,13 @@ class Network:
     def _arrives(self, source: Process, target: Process) -> bool:
         """Wait while a message travels. Returns False if it is lost."""
         scheduler = self._scheduler
-        draw = scheduler.random.random()
+        draw = scheduler.timing.random()
         if draw < self.loss_share or source in self.isolated or target in self.isolated:
             self.lost += 1
             return False
         if draw < self.loss_share + self.delay_share:
             self.delayed += 1
-            scheduler.sleep(_LONGEST_DELAY_S * scheduler.random.random() ** 3)
+            scheduler.sleep(_LONGEST_DELAY_S * scheduler.timing.random() ** 3)
         else:
             scheduler.sleep(_LATENCY_S * draw)
         return True

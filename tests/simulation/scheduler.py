@@ -65,7 +65,10 @@ class Scheduler:
     """Runs all tasks, and is their Clock. The code that creates it becomes the main task."""
 
     def __init__(self, seed: int) -> None:
-        self.random = random.Random(seed)  # noqa: S311
+        # `random` chooses faults and operations. `timing` chooses the order of tasks, latencies and losses. They are
+        # separate so that a seed keeps its scenario when a change to the product adds a lock or a message.
+        self.random = random.Random(f"scenario {seed}")  # noqa: S311
+        self.timing = random.Random(seed)  # noqa: S311
         self.now_s = 0.0
         self.events: list[str] = []
         self.switches = 0
@@ -168,11 +171,11 @@ class Scheduler:
     def preempt(self) -> None:
         """Let other tasks run, as an operating system may at any time, and choose the next preemption."""
         every = self.preempt_every
-        self.until_preemption = int(self.random.random() * 2 * every) + 1 if every else _NEVER
+        self.until_preemption = int(self.timing.random() * 2 * every) + 1 if every else _NEVER
         if self.is_closed or self._is_atomic:
             return
-        if self.random.random() < self.stall_share:
-            self.sleep(self.longest_stall_s * self.random.random() ** 3)
+        if self.timing.random() < self.stall_share:
+            self.sleep(self.longest_stall_s * self.timing.random() ** 3)
         else:
             self._runnable.append(self.current)
             self._switch()
@@ -243,7 +246,7 @@ class Scheduler:
             if not runnable:
                 self.fail("progress", "deadlock: every task waits without a timeout")
                 break
-            task = runnable.pop(int(self.random.random() * len(runnable)))
+            task = runnable.pop(int(self.timing.random() * len(runnable)))
             if task.process.is_suspended:
                 task.process.parked.append(task)
             elif task.process.is_alive:

@@ -97,10 +97,10 @@ class MemoryStore(Location):
         scheduler = self._scheduler
         if scheduler.is_atomic:
             return
-        draw = scheduler.random.random()
+        draw = scheduler.timing.random()
         is_slow = draw > 1.0 - self.delay_share
         scheduler.sleep(
-            _LONGEST_DELAY_S * scheduler.random.random() ** 3 if is_slow else _LATENCY_S * draw
+            _LONGEST_DELAY_S * scheduler.timing.random() ** 3 if is_slow else _LATENCY_S * draw
         )
         if self.is_down or draw < self.error_share:
             self.errors += 1

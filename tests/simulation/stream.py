@@ -97,7 +97,7 @@ class Stream:
     ) -> Iterator[Prepared]:
         scheduler = self._scheduler
         for prepared in (part for whole in batches for part in self._split_at_limit(whole)):
-            scheduler.sleep(self.pace_s * scheduler.random.random())
+            scheduler.sleep(self.pace_s * scheduler.timing.random())
             end = max(span.end for span in prepared.batch.spans)
             while self.limit is not None and end > self.limit and not is_over():
                 scheduler.sleep(_POLL_S)

@@ -11,12 +11,20 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.invariants import BARRIER, FENCED, FINISHED, ONE_LEADER, RESTORES
-from tests.simulation.planted import planted
+from tests.simulation.planted import BUGS
 from tests.simulation.run import run
+from tests.simulation.search import SEARCHED, recorded_first, search
 
 GROUPS, RUNS = 4, 50
-# A planted bug must be found within this many seeds. The search starts at 0 and ends at the first violation.
-SEARCHED = 2_000
+# The invariant that each planted bug violates.
+INVARIANTS = {
+    "finished": FINISHED,
+    "election": ONE_LEADER,
+    "commit": RESTORES,
+    "fencing": FENCED,
+    "barrier": BARRIER,
+    "resharding": None,  # it breaks several
+}
 
 
 @pytest.mark.parametrize("group", range(GROUPS))
@@ -52,22 +60,24 @@ def test_a_seed_replays_in_a_process_with_other_string_hashes():
     assert replayed.splitlines() == [*outcome.events, f"trace {outcome.digest}"]
 
 
-@pytest.mark.parametrize(
-    ("bug", "invariant"),
-    [
-        ("finished", FINISHED),
-        pytest.param("election", ONE_LEADER, marks=pytest.mark.slow),
-        pytest.param("commit", RESTORES, marks=pytest.mark.slow),
-        pytest.param("fencing", FENCED, marks=pytest.mark.slow),
-        pytest.param("barrier", BARRIER, marks=pytest.mark.slow),
-        pytest.param("resharding", None, marks=pytest.mark.slow),  # it breaks several
-    ],
-    ids=lambda value: str(value).split()[0],
-)
-def test_a_planted_bug_is_found(bug, invariant):
-    with planted(bug):
-        found = next((one for one in map(run, range(SEARCHED)) if one.violation), None)
+def check_found(bug, seeds):
+    found = search(bug, seeds)
     assert found is not None
-    assert found.violation is not None
-    assert invariant in (None, found.violation.invariant)
+    assert INVARIANTS[bug] in (None, found.violation.invariant)
     assert run(found.seed).violation is None, "the seed also fails without the bug"
+
+
+# Only one is a unit test, because each has to search if its seeds are out of date.
+@pytest.mark.parametrize(
+    "bug",
+    [pytest.param(bug, marks=[] if bug == "finished" else pytest.mark.system) for bug in BUGS],
+)
+def test_a_planted_bug_is_found(bug):
+    """If this is slow, the recorded seeds no longer find the bug: run `python -m tests.simulation --record`."""
+    check_found(bug, recorded_first(bug))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_search_from_seed_0_finds_a_planted_bug(bug):
+    check_found(bug, SEARCHED)
