@@ -40,6 +40,7 @@ from tests.home import use_temporary_home
 from trilith.cluster.fleet.ray.actors import make_coordinator
 from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 from trilith.cluster.fleet.ray.names import NAMESPACE
+from trilith.cluster.fleet.ray.placement import coordinator_room, reserve
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.cluster.job.resolve_runtime import Spread
 from trilith.cluster.status_page.history import EVERY_S
@@ -141,6 +142,7 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
     crowd = ray.remote(num_cpus=0, max_concurrency=10_000)(Crowd).remote(job, began_s)
     ray.get(crowd.call.remote("worker-0", "hello"))
     given = (crowd, job, DataAccess.draw(clock, encrypt=False), ResumeSpec(), None, 0)
+    reserve([coordinator_room(job.name, plan.cluster)], _START_S, say)
     handle: Any = make_coordinator(
         job.name, MeasuredCoordinator, given, plan.cluster.resources.coordinator
     )
