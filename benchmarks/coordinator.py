@@ -164,10 +164,13 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
         before = ray.get(handle.usage.remote())
         time.sleep(seconds)
         after = ray.get(handle.usage.remote())
+        say(
+            f"{after['cpu_s'] - before['cpu_s']:.1f} s of CPU in {after['at_s'] - before['at_s']:.1f} s"
+        )
     finally:
         stop.set()
         for thread in threads:
-            thread.join(_SETTLE_S)
+            thread.join(_START_S)  # A call to Ray after its shutdown ends the process.
         ray.kill(handle)
         ray.kill(crowd)
     per_s = {
@@ -180,6 +183,8 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
         # Shows that the checkpoints keep up with what the workers count.
         "checkpointed_examples_per_s": per_s["examples"],
         "training_workers": after["workers"],
+        # Above 0, the machine was too busy: shards or workers timed out and were replaced.
+        "replacements": after["generation"] - before["generation"],
         "load_average": os.getloadavg()[0],
     }
 

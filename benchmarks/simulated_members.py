@@ -55,6 +55,7 @@ _ITEMS, _SLATE = 6_000, 10
 _GUARD_WINDOWS = 64
 # Workers share so many streams of metrics, to save the simulation's CPU. The coordinator gets a copy from each worker.
 _STREAMS = 4
+_JOIN_S = 10.0
 _STARTED_PER_POLL = 2
 _PUSH_S, _POLL_S = 0.5, 0.1
 
@@ -184,9 +185,11 @@ def run_workers(plan: Plan, began_s: float, stop: threading.Event) -> None:
         SimulatedWorker(plan, number, streams[number % _STREAMS], began_s)
         for number in range(plan.cluster.workers)
     ]
-    for number in range(plan.serve.replicas):
-        threading.Thread(target=_run_replica, args=(plan, number, stop), daemon=True).start()
     with ExitStack() as stack:
+        for number in range(plan.serve.replicas):
+            replica = threading.Thread(target=_run_replica, args=(plan, number, stop), daemon=True)
+            replica.start()
+            stack.callback(replica.join, _JOIN_S)
         for worker in workers:
             stack.enter_context(worker.heartbeats)
             time.sleep(
@@ -313,6 +316,7 @@ class MeasuredCoordinator(CoordinatorActor):
         return {
             "cpu_s": time.process_time(),
             "at_s": time.monotonic(),
+            "generation": job.store.generation,
             "epochs": coordinator.checkpoints.seals,
             "checkpoints": job.store.checkpoints("counting").status().checkpoints,
             "workers": len(
