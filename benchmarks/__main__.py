@@ -37,6 +37,8 @@ NAMES = (
     "staleness",
     "snapshot",
     "cluster",
+    "feed",
+    "dense",
     "coordinator",
     "sizing",
     "compare",

@@ -118,7 +118,8 @@ class ServingConfig:
         default=None,
     )
     sync_interval_s: Annotated[Duration, at_most("30d")] = key(
-        "Wall time between two epochs: how often replicas get what was learned.",
+        "Wall time between two epochs: how often replicas get what was learned. With more than 16 shards, it is at "
+        "least shards / 64 seconds.",
         "50ms",
         name="sync_interval",
         default=0.25,
