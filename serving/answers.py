@@ -6,7 +6,7 @@ import logging
 import threading
 import uuid
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
 from trilith.model.features.statistics import believed
 from trilith.ps.net.undecodable import decoded
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from prometheus_client import Counter
 
     from trilith.ps.clock import Clock
+    from trilith.serving.caller import Caller
     from trilith.serving.impressions import ImpressionLog
     from trilith.serving.inputs import InputField
     from trilith.serving.metrics import ServingMetrics
@@ -56,18 +57,6 @@ _LONGEST_LOAD_S = 600.0
 
 # That are computed or wait: each has a thread.
 MOST_EXPLANATIONS = 64
-
-
-class Caller(Protocol):
-    """Who waits for an answer, and until when. A grpc.ServicerContext is one."""
-
-    def is_active(self) -> bool:
-        """Whether it still waits: it has not gone, and its deadline has not passed."""
-        ...
-
-    def time_remaining(self) -> float | None:
-        """Seconds until its deadline; None: it has none."""
-        ...
 
 
 class ModelAnswers:

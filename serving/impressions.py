@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from trilith.ps.clock import Clock
-    from trilith.serving.answers import Caller
+    from trilith.serving.caller import Caller
     from trilith.serving.config import ImpressionSettings
     from trilith.serving.metrics import ServingMetrics
     from trilith.serving.prediction import Prediction

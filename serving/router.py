@@ -11,7 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from trilith.serving import predict_pb2 as pb
-    from trilith.serving.answers import Caller, ModelAnswers
+    from trilith.serving.answers import ModelAnswers
+    from trilith.serving.caller import Caller
 
     Request = WireRequest | pb.PredictRequest
     # What a call is from its first byte on: the model that answers it, and the request as that one reads it.

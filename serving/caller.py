@@ -1,0 +1,17 @@
+"""The caller of a request, independent of gRPC and HTTP."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class Caller(Protocol):
+    """A client that waits for a response. A grpc.ServicerContext is one."""
+
+    def is_active(self) -> bool:
+        """Return whether it is still connected and its deadline has not passed."""
+        ...
+
+    def time_remaining(self) -> float | None:
+        """Return the seconds until its deadline, or None if it has none."""
+        ...
