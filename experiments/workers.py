@@ -1,6 +1,6 @@
 """Model quality by the number of workers.
 
-Globo.com's clicks are split by user into 32 files that cover the same nine days, like the partitions of a topic. Each job has
+Globo.com's clicks are split by user into 32 files that cover the same three days, like the partitions of a topic. Each job has
 default settings and two shards, with its workers as threads of one process. The PyTorch module needs the extra `torch`.
 """
 
@@ -19,7 +19,7 @@ import pyarrow.parquet as pq
 
 from experiments.finding import Effort, Finding, Table, change, each, mean
 from experiments.plots import curve, panels
-from experiments.streams import TIME, job_of, news
+from experiments.streams import DAY_S, TIME, job_of, news, times_s
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.job.job_file import load_job
 from trilith.cluster.job.resolve import resolve
@@ -37,13 +37,14 @@ MODELS: dict[str, dict[str, Any]] = {
 # Workers and shards. With one shard, built-in models train example by example.
 ONE_PROCESS = (1, 1)
 SETUPS = (ONE_PROCESS, *((workers, 2) for workers in (1, 2, 8, 32)))
-PARTITIONS = 32
+PARTITIONS, DAYS = 32, 3
 RANKERS = Path(__file__).resolve().parents[1] / "examples" / "rankers.py"
 
 
 def run(model: str, setup: tuple[int, int], seed: int, part: int) -> float:
     """Return the progressive log loss of one job."""
     records = news(seed, part)
+    records = records[: int(np.searchsorted(times_s(records), DAYS * DAY_S))]
     # A click and its negative are one slate. Otherwise the statistics of the second would reveal the first one's label.
     log = pa.Table.from_batches([records]).append_column(
         "slate", pa.array(np.arange(len(records)) // 2)
@@ -79,7 +80,7 @@ def run(model: str, setup: tuple[int, int], seed: int, part: int) -> float:
 
 def find(effort: Effort) -> Finding:
     import_module("torch")
-    part = effort.of(1_024, 64, 8)
+    part = effort.of(1_024, 32, 4)
     for seed in effort.seeds:
         news(seed, part)
     found = each(run, list(MODELS), SETUPS, effort.seeds, [part])[..., 0]

@@ -19,6 +19,8 @@ from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
 _WINDOW_SHARE = 1 / 1_024
 # The first steps of a new model are so large that even one batch in flight makes it oscillate.
 _FIRST_WINDOW, _FIRST_SHARE = 64, 1 / 8
+# Statistics lack the other workers' events of the same window. So a window ends after 30 minutes, once it has _FIRST_WINDOW examples.
+_LONGEST_TICKS = 1_800 // TICK_S
 # Smaller batches cost more in calls than they gain in freshness.
 _SMALLEST_BATCH = 8
 # Counts are reported at powers of two, so the true count is on average this much higher.
@@ -241,6 +243,8 @@ class Aligner:
         begin = min(one.ticks[0] for one in reports)
         budget = _budget(rules, records, len(reports))
         end = min(_tick_after(reports, budget), *(one.fits_until for one in reports))
+        if rules.drift_ticks is None:
+            end = min(end, max(begin + _LONGEST_TICKS, _tick_after(reports, _FIRST_WINDOW)))
         end = max(end, begin + (rules.drift_ticks or 0))
         has_barrier = rules.drift_ticks is None and end > begin
         self._begin, self._window = begin, Window(end, has_barrier=has_barrier)

@@ -60,6 +60,13 @@ def test_a_worker_with_later_records_waits_outside_the_window():
     assert job.ask("b", 500, 600) is None
 
 
+@pytest.mark.parametrize(("step", "end"), [(1, 128), (10, 901), (1_000, 32_000)])
+def test_a_window_with_statistics_lasts_half_an_hour_unless_it_is_nearly_empty(step, end):
+    job, ticks = Job("ab"), [1, *(step << power for power in range(1, 8))]
+    job.ask("a", *ticks)
+    assert job.ask("b", *ticks).end == end
+
+
 def test_a_window_of_one_tick_needs_no_barrier_and_takes_many_batches():
     job = Job("ab")
     job.ask("a", 7, 7)
