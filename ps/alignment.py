@@ -8,7 +8,7 @@ workers resume from the shards' positions and report again.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 
@@ -81,6 +81,13 @@ class Window:
     is_behind: bool = False
 
 
+class Trained(NamedTuple):
+    """How many records the shard has applied, and the latest event time among them."""
+
+    records: int
+    event_ts_us: int
+
+
 @dataclass(slots=True)
 class _Reader:
     """A worker's assignment. since_s: when it last reported. is_skipped: the others have stopped waiting for it."""
@@ -122,14 +129,14 @@ class Aligner:
     # The shards may hold events up to this tick.
     _horizon: int = -1
 
-    def report(self, report: Report, now_s: float, records: int) -> Window | None:
-        """Record a worker's state, and return its window, or None if it must wait. A report may be repeated,
-        but without its membership: that starts the reader afresh.
+    def report(self, report: Report, now_s: float, trained: Trained) -> Window | None:
+        """Record a worker's state, and return its window, or None if it must wait.
 
-        records: how many the job has trained on.
+        A report may be repeated, but without its membership, which would reset the reader.
         """
+        records = trained.records
         if report.membership is not None:
-            self._join(report.reader, report.membership, now_s)
+            self._join(report.reader, report.membership, now_s, trained)
             report = replace(report, membership=None)
         reader = self._readers.get(report.reader)
         if reader is None:
@@ -169,13 +176,19 @@ class Aligner:
         share = max(int(_budget(self._rules, records, working)) // max(working, 1), 1)
         return replace(window, batch_size=share if share < self._rules.batch_size else None)
 
-    def _join(self, key: tuple[int, str], member: Membership, now_s: float) -> None:
+    def _join(
+        self, key: tuple[int, str], member: Membership, now_s: float, trained: Trained
+    ) -> None:
         """Add a reader. A former owner of its partitions is awaited as long as it has any left."""
         if self._rules is not None and member.stage < self._rules.stage:
             return
         if self._rules is None or member.stage > self._rules.stage:
             self._readers.clear()
-            self._window, self._horizon, self._awaited_partitions = Window(-1), -1, 0
+            self._window, self._awaited_partitions = Window(-1), 0
+            # Some workers may have been behind when the job stopped or this shard failed.
+            self._horizon = (
+                trained.event_ts_us // (TICK_S * 1_000_000) + 1 if trained.records else -1
+            )
         self._rules, self._blocked_s = member, None
         new = _Reader(set(member.partitions), now_s)
         for other_key, other in list(self._readers.items()):

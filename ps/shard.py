@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import xxhash
 
 from trilith.ps.admission import AdmissionFilter
+from trilith.ps.alignment import Trained
 from trilith.ps.block.header import apply_header, check_origin, filter_deltas, is_next, new_header
 from trilith.ps.delay import compensated
 from trilith.ps.dense import DenseStore
@@ -78,9 +79,9 @@ class Shard:
         return self._progress.cursor
 
     @property
-    def records(self) -> int:
-        """How many records of the stream have been applied."""
-        return self._progress.records
+    def trained(self) -> Trained:
+        """How far training has come. Other threads may read it during a push."""
+        return Trained(self._progress.records, self._progress.event_ts_us)
 
     def table(self, name: str) -> Table:
         """The table of that name, for the one-process path and for inspection."""

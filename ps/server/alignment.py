@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from trilith.ps.alignment import Aligner
 
 if TYPE_CHECKING:
-    from trilith.ps.alignment import Report, Window
+    from trilith.ps.alignment import Report, Trained, Window
     from trilith.ps.clock import Clock
 
 
@@ -20,13 +20,15 @@ class SharedAligner:
         self._aligner = Aligner()
         self._changed = threading.Condition()
 
-    def report(self, report: Report, wait_s: float, clock: Clock, records: int) -> Window | None:
+    def report(
+        self, report: Report, wait_s: float, clock: Clock, trained: Trained
+    ) -> Window | None:
         """Return the response to a report, or None if there is none within wait_s. See Aligner.report."""
         aligner, deadline_s = self._aligner, clock.monotonic_s() + wait_s
         with self._changed:
             while True:
                 before, now_s = aligner.version, clock.monotonic_s()
-                window = aligner.report(report, now_s, records)
+                window = aligner.report(report, now_s, trained)
                 if aligner.version != before:
                     self._changed.notify_all()
                 if window is not None or now_s >= deadline_s:

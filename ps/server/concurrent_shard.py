@@ -159,7 +159,7 @@ class ConcurrentShard:
 
     def align(self, report: Report, wait_s: float, clock: Clock) -> Window | None:
         """See SharedAligner.report. Pulls and pushes do not wait for it."""
-        return self._aligner.report(report, wait_s, clock, self._shard.records)
+        return self._aligner.report(report, wait_s, clock, self._shard.trained)
 
     def fence(self, owners: Mapping[str, int]) -> None:
         """Raises NotLeadingError."""

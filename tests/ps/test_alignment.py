@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from trilith.ps.alignment import Aligner, Membership, Report, Window
+from trilith.ps.alignment import Aligner, Membership, Report, Trained, Window
 from trilith.ps.net import messages
 
 TIMEOUT_S = 15.0
@@ -18,6 +18,7 @@ class Job:
 
     def __init__(self, names, drift_ticks=None, records=MATURE):
         self.aligner, self.now_s, self.records = Aligner(), 0.0, records
+        self.event_ts_us = 0
         self._count, self._drift_ticks, self._joined = len(names), drift_ticks, set()
 
     def report(self, name, state, *ticks, generation=1, partitions=None, is_live=False, stage=0):
@@ -27,7 +28,7 @@ class Job:
             own = partitions or (name,)
             member = Membership(own, self._count, stage, BATCH, self._drift_ticks, TIMEOUT_S)
         report = Report(key, state, ticks, ticks[-1] if ticks else 0, is_live, member)
-        return self.aligner.report(report, self.now_s, self.records)
+        return self.aligner.report(report, self.now_s, Trained(self.records, self.event_ts_us))
 
     def ask(self, name, *ticks, **options):
         return self.report(name, "waiting", *ticks, **options)
@@ -116,9 +117,9 @@ def test_a_worker_that_never_starts_is_awaited_for_the_timeout_only():
     assert job.ask("a", 5, 5) is None
     job.now_s += TIMEOUT_S + 1
     assert job.ask("a", 5, 5) == Window(5)
-    assert job.ask("b", 1, 1) is None
+    assert job.ask("b", 2, 2) is None
     job.report("a", "idle")
-    assert job.ask("b", 1, 1).is_behind
+    assert job.ask("b", 2, 2).is_behind
 
 
 def test_the_partitions_of_a_dead_worker_are_awaited_until_another_takes_them():
@@ -141,6 +142,14 @@ def test_a_backlog_holds_back_a_live_stream_for_the_timeout_only():
         assert job.ask("b", 30 + second, 30 + second) is not None
     job.now_s += 1
     assert job.ask("a", 9_000, 9_000, is_live=True) == Window(9_000)
+
+
+def test_a_worker_that_was_behind_is_still_behind_after_a_restart():
+    job = Job("ab")
+    job.event_ts_us = 199_000_000
+    assert job.ask("a", 100, 100) is None
+    assert job.ask("b", 99, 99).is_behind
+    assert job.ask("b", 100, 100) == Window(100)
 
 
 def test_a_later_stage_starts_afresh():
