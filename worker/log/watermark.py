@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import struct
+import weakref
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -42,6 +43,8 @@ class WatermarkFile:
         """Raises OSError; a reader's FileNotFoundError: there is no log yet."""
         flags = os.O_RDWR | os.O_CREAT if writable else os.O_RDONLY
         self._fd = os.open(folder / NAME, flags | os.O_CLOEXEC, 0o644)
+        # Readers are never closed, and the events service makes one for each request.
+        self._close = weakref.finalize(self, os.close, self._fd)
 
     def read(self) -> Watermark | None:
         """None where it was never set, or is damaged."""
@@ -75,6 +78,5 @@ class WatermarkFile:
 
     def close(self) -> None:
         """Let go of the file; idempotent."""
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+        self._close()
+        self._fd = -1

@@ -10,6 +10,7 @@ import sys
 import threading
 from typing import TYPE_CHECKING
 
+import psutil
 import pyarrow as pa
 import pytest
 
@@ -29,6 +30,7 @@ pytestmark = pytest.mark.system
 SERVE = """
 import sys
 from pathlib import Path
+import psutil
 import pyarrow as pa
 from trilith.worker.events_service.server import EventsServer
 
@@ -143,3 +145,12 @@ def test_a_log_does_not_say_that_it_has_no_more_while_its_disk(
             client.join()
         until(lambda: next(chunks).columns.num_rows == 1, "the record")
         until(lambda: not next(chunks).is_silent, "an answer")
+
+
+def test_a_reader_that_is_dropped_closes_its_file(tmp_path: Path) -> None:
+    """The events service makes a reader for each request, and would run out of file descriptors."""
+    LogWriter(tmp_path, ManualClock()).close()
+    before = psutil.Process().num_fds()
+    for _ in range(100):
+        LogReader(tmp_path).watermark()
+    assert psutil.Process().num_fds() < before + 50
