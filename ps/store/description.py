@@ -6,7 +6,6 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.ps.dense_slices import is_sliced
 from trilith.ps.errors import SpecError
 
 if TYPE_CHECKING:
@@ -70,6 +69,9 @@ def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
 
     Raises SpecError if the shards are not of one model.
     """
+    # Imported here, so that ps-admin can read a manifest without loading numpy.
+    from trilith.ps.dense_slices import is_sliced
+
     if not specs:
         raise SpecError("a model without shards cannot be described; make at least one")
     for spec in specs[1:]:
