@@ -8,10 +8,8 @@ from trilith.cluster import figures
 from trilith.worker.metrics.summary import together
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from trilith.cluster.plan import Plan
-    from trilith.ps.status import ShardStatus
+    from trilith.cluster.worker_skew import WorkerSkew
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.summary import MetricSummary
 
@@ -24,32 +22,6 @@ _LARGE_SPREAD_S = 6 * 3_600.0
 _LARGE_DELAY_SHARE = 0.01
 _MISCALIBRATED = 0.25
 _WEAK_AUC = 0.6
-
-
-class WorkerSkew(NamedTuple):
-    """How far a job's workers are from training like a single one. See ShardStatus."""
-
-    gradient_delay: float = 0.0
-    event_time_spread_s: float = 0.0
-    batches_behind: int = 0
-
-    @staticmethod
-    def of(shards: Sequence[ShardStatus]) -> WorkerSkew:
-        """Return the worst values among the shards."""
-        return WorkerSkew(
-            *(max((getattr(one, name) for one in shards), default=0) for name in WorkerSkew._fields)
-        )
-
-    def shown(self) -> list[tuple[str, str]]:
-        """Return labels and formatted values; none for a job with one worker and no staleness."""
-        if not any(self):
-            return []
-        behind = [("batches without statistics", f"{self.batches_behind:,}")]
-        return [
-            ("gradient delay", f"{self.gradient_delay:.1f} batches"),
-            ("event-time spread", figures.span(self.event_time_spread_s)),
-            *(behind if self.batches_behind else []),
-        ]
 
 
 class Underperformance(NamedTuple):

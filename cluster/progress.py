@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from trilith.cluster.diagnosis import Underperformance, WorkerSkew
+from trilith.cluster.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.cluster.coordinator.history import HistoryProgress
+    from trilith.cluster.diagnosis import Underperformance
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,6 @@ from rich.text import Text
 
 from trilith.cluster import figures
 from trilith.cluster.console import console
-from trilith.cluster.diagnosis import WorkerSkew
 from trilith.cluster.errors import RunError
 from trilith.cluster.verdict import (
     HEADINGS,
@@ -20,6 +19,7 @@ from trilith.cluster.verdict import (
     verdict_on,
     worth_of_freshness,
 )
+from trilith.cluster.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from pathlib import Path

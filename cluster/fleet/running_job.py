@@ -19,11 +19,12 @@ from trilith.cluster.coordinator.status import (
     useless,
 )
 from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
-from trilith.cluster.diagnosis import Underperformance, WorkerSkew, underperformance
+from trilith.cluster.diagnosis import Underperformance, underperformance
 from trilith.cluster.progress import RunProgress
 from trilith.cluster.status_page.health import MISCALIBRATED, problems_of
 from trilith.cluster.status_page.learning_health import stalls
 from trilith.cluster.status_page.snapshot import JobSnapshot, Wanted
+from trilith.cluster.worker_skew import WorkerSkew
 from trilith.ps.errors import PsError
 from trilith.ps.features import BESIDE_WEIGHTS
 from trilith.serving.request_counts import RequestCounts

@@ -7,9 +7,9 @@ import math
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from trilith.cluster.diagnosis import WorkerSkew
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.history import Sample
+from trilith.cluster.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,8 +11,8 @@ from prometheus_client.core import (
 )
 
 from trilith.cluster.coordinator.reports import CATCHING_UP, LEVELS, TrainerState
-from trilith.cluster.diagnosis import WorkerSkew
 from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.worker_skew import WorkerSkew
 from trilith.serving.request_counts import LATENCY_BUCKETS_S
 
 if TYPE_CHECKING:

@@ -9,8 +9,9 @@ import pytest
 
 from tests.cluster.status_page.made_up import job_at
 from tests.worker.counted import Page, Stream
-from trilith.cluster.diagnosis import WorkerSkew, underperformance
+from trilith.cluster.diagnosis import underperformance
 from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.worker_skew import WorkerSkew
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 
 HOUR = 10_000

@@ -20,7 +20,7 @@ from trilith.cluster import figures
 from trilith.cluster.admin.cli import screen
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
 from trilith.cluster.console import console
-from trilith.cluster.diagnosis import WorkerSkew
+from trilith.cluster.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -1,0 +1,38 @@
+"""Gradient delay and event-time spread, as status and reports show them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.cluster import figures
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.ps.status import ShardStatus
+
+
+class WorkerSkew(NamedTuple):
+    """How far a job's workers are from training like a single one. See ShardStatus."""
+
+    gradient_delay: float = 0.0
+    event_time_spread_s: float = 0.0
+    batches_behind: int = 0
+
+    @staticmethod
+    def of(shards: Sequence[ShardStatus]) -> WorkerSkew:
+        """Return the worst values among the shards."""
+        return WorkerSkew(
+            *(max((getattr(one, name) for one in shards), default=0) for name in WorkerSkew._fields)
+        )
+
+    def shown(self) -> list[tuple[str, str]]:
+        """Return labels and formatted values; none for a job with one worker and no staleness."""
+        if not any(self):
+            return []
+        behind = [("batches without statistics", f"{self.batches_behind:,}")]
+        return [
+            ("gradient delay", f"{self.gradient_delay:.1f} batches"),
+            ("event-time spread", figures.span(self.event_time_spread_s)),
+            *(behind if self.batches_behind else []),
+        ]
