@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from trilith.worker.heartbeat import BEAT_S
 
-# So many workers keep the default interval: their alignment in event time depends on prompt heartbeats.
+# So many workers keep the default interval.
 _PROMPT_WORKERS = 32
 # A heartbeat takes up to 3 ms of the coordinator's CPU, two thirds of it in Ray.
 _HEARTBEATS_PER_S = 64
