@@ -32,7 +32,7 @@ class Underperformance(NamedTuple):
 
 
 def underperformance(
-    metrics: ProgressiveMetrics, skew: WorkerSkew, plan: Plan
+    metrics: ProgressiveMetrics, skew: WorkerSkew, plan: Plan, *, in_one_process: bool
 ) -> Underperformance | None:
     """Return a report if the model has been worse than the base-rate baseline for long, else None."""
     total, recent = metrics.totals(), []
@@ -48,11 +48,13 @@ def underperformance(
         return None
     return Underperformance(
         f"The model's loss is {share - 1:.1%} above the base-rate baseline over the last {found.examples:,} examples",
-        _likely_cause(found, total.examples, skew, plan),
+        _likely_cause(found, total.examples, skew, plan, in_one_process=in_one_process),
     )
 
 
-def _likely_cause(recent: MetricSummary, examples: int, skew: WorkerSkew, plan: Plan) -> str:
+def _likely_cause(
+    recent: MetricSummary, examples: int, skew: WorkerSkew, plan: Plan, *, in_one_process: bool
+) -> str:
     train = plan.train
     if skew.event_time_spread_s > _LARGE_SPREAD_S and (train.max_drift_s or skew.batches_behind):
         return (
@@ -60,14 +62,15 @@ def _likely_cause(recent: MetricSummary, examples: int, skew: WorkerSkew, plan: 
             "lower train.max_drift, or look for a worker that hangs"
         )
     in_flight = train.batch_size * skew.gradient_delay
-    if plan.cluster.staleness > 1 and in_flight > examples * _LARGE_DELAY_SHARE:
+    is_pipelined = not in_one_process and plan.cluster.staleness > 1
+    if is_pipelined and in_flight > examples * _LARGE_DELAY_SHARE:
         return f"gradients are {skew.gradient_delay:.0f} batches old; lower cluster.staleness"
     if recent.calibration is not None and abs(recent.calibration - 1) > _MISCALIBRATED:
         return (
             f"it predicts {recent.calibration:.2f} times the observed labels; check whether the label rate "
             "has changed, and train.initial_bias"
         )
-    by_example = train.grain == "example" or (train.grain == "auto" and len(plan.shards) == 1)
+    by_example = in_one_process and train.grain != "batch" and len(plan.shards) == 1
     if by_example and plan.examples.features.statistics is None:
         # See "Training example by example" in docs/workers.md.
         return (

@@ -191,7 +191,9 @@ class RunningJob:
         now_s, (due_s, found) = job.clock.monotonic_s(), self._compared
         if plan.train.predicts and (final is not None or now_s >= due_s):
             metrics = final or metrics_of(job.members.recently_merged(), plan.train.metrics)
-            found = underperformance(metrics, WorkerSkew.of(shards), plan)
+            # Only the fleet in one process stops at checkpoints.
+            is_local = job.fleet.stops_at_checkpoints
+            found = underperformance(metrics, WorkerSkew.of(shards), plan, in_one_process=is_local)
             self._compared = now_s + _COMPARE_S, found
         return found
 

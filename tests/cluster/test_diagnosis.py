@@ -49,7 +49,8 @@ GOOD, NOISY, OVERCONFIDENT, BIASED = (1, 0, 0), (0, 1, 0), (6, 0, 0), (1, 0, 2)
     ],
 )
 def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
-    assert (underperformance(measured(*hours), WorkerSkew(), plan()) is not None) == is_reported
+    found = underperformance(measured(*hours), WorkerSkew(), plan(), in_one_process=True)
+    assert (found is not None) == is_reported
 
 
 @pytest.mark.parametrize(
@@ -64,13 +65,21 @@ def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
     ],
 )
 def test_the_likely_cause_says_what_to_change(hour, skew, options, advice):
-    assert advice in underperformance(measured(*[hour] * 6), skew, plan(**options)).cause
+    found = underperformance(measured(*[hour] * 6), skew, plan(**options), in_one_process=True)
+    assert advice in found.cause
+
+
+def test_a_job_on_a_cluster_is_not_told_to_train_in_batches():
+    found = underperformance(measured(*[NOISY] * 6), WorkerSkew(), plan(), in_one_process=False)
+    assert "little signal" in found.cause
 
 
 def test_high_staleness_is_named_and_the_status_page_warns():
     pipelined = plan()
     pipelined = replace(pipelined, cluster=replace(pipelined.cluster, staleness=16))
-    found = underperformance(measured(*[NOISY] * 6), WorkerSkew(16), pipelined)
+    metrics, skew = measured(*[NOISY] * 6), WorkerSkew(16)
+    assert "staleness" not in underperformance(metrics, skew, pipelined, in_one_process=True).cause
+    found = underperformance(metrics, skew, pipelined, in_one_process=False)
     assert "cluster.staleness" in found.cause
     job = replace(job_at(100, np.random.default_rng(1)), underperformance=found)
     [problem] = [one for one in problems_of(job) if one.kind == "quality"]
