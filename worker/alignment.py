@@ -10,6 +10,7 @@ import numpy as np
 
 from trilith.ps.alignment import Report, Window
 from trilith.worker.errors import WorkerError
+from trilith.worker.learners import ForwardingLearner
 from trilith.worker.stream.events import close_stream
 
 if TYPE_CHECKING:
@@ -20,12 +21,12 @@ if TYPE_CHECKING:
     from trilith.ps.handle import AligningShard
     from trilith.worker.learners import Learner, Outcome, Ready
 
-# The defaults of train.max_drift and train.max_wait. The wait is longer than the coordinator takes to reassign the partitions
-# of a silent worker, so that these seldom fall behind.
+# The defaults of train.max_drift and train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions
+# of a silent worker within this wait, so they seldom fall behind.
 MAX_DRIFT_S, MAX_WAIT_S = 60.0, 15.0
 # How long one call waits for a response. The training thread must also answer checkpoints, so it waits less.
 _READER_WAIT_S, _TRAINER_WAIT_S = 0.25, 0.05
-# A worker reports at least this often while it trains, as a sign of life.
+# A worker reports at least this often while it trains, as a sign of life. This must not exceed the shortest train.max_wait.
 _REPORT_EVERY_S = 1.0
 
 
@@ -153,11 +154,11 @@ class Alignment:
         return response
 
 
-class AlignedLearner:
+class AlignedLearner(ForwardingLearner):
     """A Learner that holds each batch until it may be pushed, and reports acknowledged batches to the alignment."""
 
     def __init__(self, learner: Learner, alignment: Alignment) -> None:
-        self._learner = learner
+        super().__init__(learner)
         self._alignment = alignment
         self._held: Ready | None = None
 
@@ -186,15 +187,6 @@ class AlignedLearner:
             batches = [outcome.prepared.records for outcome in outcomes]
             self._alignment.acknowledge(sum(one.end - one.begin for one in batches))
         return outcomes
-
-    def land(self) -> None:
-        self._learner.land()
-
-    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
-        return self._learner.close()
-
-    def sweep(self, deadline_s: float) -> bool:
-        return self._learner.sweep(deadline_s)
 
     def _release(self) -> None:
         if self._held is not None and self._alignment.may_push():

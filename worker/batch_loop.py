@@ -19,6 +19,7 @@ from trilith.worker.alignment import (
 )
 from trilith.worker.counting import CountingLearner
 from trilith.worker.example_learners import ExampleLearner, example_learner, is_at_hand
+from trilith.worker.heartbeat import BEAT_S
 from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
 from trilith.worker.once import OnceLearner
 from trilith.worker.pipeline import PipelinedLearner
@@ -115,7 +116,7 @@ class WorkerSettings:
     prefetch_batches: int = 2
     staleness: int = 0
     passes: int = 1
-    beat_s: float = 0.25
+    beat_s: float = BEAT_S
     state_every_s: float = 0.5
     lateness_us: int | None = None
     max_unusable: float | None = None
@@ -181,15 +182,11 @@ class BatchLoop:
             learner, memories = self._learner(client, own), self._settings.memories
             try:
                 looked_up = None if type(learner) is ExampleLearner else self._layout
-                is_plain = looked_up is None
-                if alignment is not None:
-                    learner = AlignedLearner(learner, alignment)
-                learner = completing(
-                    learner, client, self._settings.statistics, memories, looked_up
-                )
+                inner = learner if alignment is None else AlignedLearner(learner, alignment)
+                learner = completing(inner, client, self._settings.statistics, memories, looked_up)
                 if self._settings.learns_once:
                     learner = OnceLearner(learner, client, self._layout)
-                if is_plain and type(learner) in (ExampleLearner, AlignedLearner):
+                if looked_up is None and learner is inner:
                     ready = flattened(batches, self._layout)
                 elif looked_up is None or memories:
                     ready = without_lookups(batches)

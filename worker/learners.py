@@ -89,6 +89,39 @@ class Learner(Protocol):
         ...
 
 
+class ForwardingLearner:
+    """A Learner that forwards every call to another one. Subclasses override the calls that they change."""
+
+    def __init__(self, learner: Learner) -> None:
+        self._learner = learner
+
+    @property
+    def is_full(self) -> bool:
+        return self._learner.is_full
+
+    @property
+    def has_next(self) -> bool:
+        return self._learner.has_next
+
+    def offer(self, ready: Ready) -> None:
+        self._learner.offer(ready)
+
+    def advance(self) -> None:
+        self._learner.advance()
+
+    def collect(self) -> Sequence[Outcome]:
+        return self._learner.collect()
+
+    def land(self) -> None:
+        self._learner.land()
+
+    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
+        return self._learner.close()
+
+    def sweep(self, deadline_s: float) -> bool:
+        return self._learner.sweep(deadline_s)
+
+
 class SynchronousLearner:
     """A Learner with one call at a time: rows are pulled after the push before was acknowledged."""
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.ps.client import RoutingClient
+from trilith.worker.learners import ForwardingLearner
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -29,26 +30,18 @@ def under_way(fids: U64, rows: F32) -> UnderWay:
     return UnderWay(fids, np.argsort(fids), rows)
 
 
-class PreparingLearner:
+class PreparingLearner(ForwardingLearner):
     """A Learner that prepares batches in the order of the stream; the one that it is given learns them.
 
     Of what other workers learn at the same time it knows what these have pushed.
     """
 
     def __init__(self, learner: Learner, client: RoutingClient) -> None:
-        self._learner = learner
+        super().__init__(learner)
         # Its own: no two threads may use one, and a learner may have a second thread.
         self._client = RoutingClient(client.shards)
         # By table, of each batch that was offered and not collected.
         self._under_way: deque[Mapping[str, UnderWay]] = deque()
-
-    @property
-    def is_full(self) -> bool:
-        return self._learner.is_full
-
-    @property
-    def has_next(self) -> bool:
-        return self._learner.has_next
 
     def offer(self, ready: Ready) -> None:
         """Raises what shards raise."""
@@ -56,23 +49,11 @@ class PreparingLearner:
         self._under_way.append(kept)
         self._learner.offer(ready)
 
-    def advance(self) -> None:
-        self._learner.advance()
-
     def collect(self) -> Sequence[Outcome]:
         outcomes = self._learner.collect()
         for _ in outcomes:
             self._under_way.popleft()
         return outcomes
-
-    def land(self) -> None:
-        self._learner.land()
-
-    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
-        return self._learner.close()
-
-    def sweep(self, deadline_s: float) -> bool:
-        return self._learner.sweep(deadline_s)
 
     def _prepare(self, ready: Ready) -> tuple[Ready, Mapping[str, UnderWay]]:
         """The batch as it is to be learned, and what is to be known of it meanwhile, by table."""

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 # Far above any real model; a bound on what a head may claim.
 _MAX_RANK = 32
 _MOST_TICK = 1 << 62
+# A report has one tick for each power of two of its examples.
+_MAX_TICKS = 32
 
 
 class Asked(NamedTuple):
@@ -219,7 +221,7 @@ def read_align_request(data: bytes) -> tuple[Asked, Report, int]:
         asked, reader, state = _asked(head), (head.integer(), head.text()), head.text()
         listed = head.inner("ticks")
         ticks = tuple(listed.integer(most=_MOST_TICK) for _ in range(listed.length))
-        if state not in get_args(State) or (state == "waiting") != (0 < len(ticks) <= _MAX_RANK):
+        if state not in get_args(State) or (state == "waiting") != (0 < len(ticks) <= _MAX_TICKS):
             raise head.malformed(f"has the state {state!r:.40} with {len(ticks)} ticks")
         fits_until, is_live = head.integer(least=-1, most=_MOST_TICK), head.flag()
         member = head.optional_inner("membership")

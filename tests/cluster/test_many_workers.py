@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 
 import numpy as np
 import pytest
@@ -14,6 +13,7 @@ from trilith.cluster.errors import JobFileError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ps.clock import SystemClock
+from trilith.worker.counting import CountingLearner
 
 COUNT = "user view count 1w"
 HISTORY = {"name": "seen", "kind": "history", "of": "item", "by": "user", "last": 1}
@@ -118,20 +118,62 @@ def test_a_hung_worker_stalls_nobody_and_reads_nothing_from_its_future():
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("max_drift", "is_aligned"), [(None, True), ("1d", False)])
-def test_max_drift_lets_workers_without_statistics_run_ahead(max_drift, is_aligned):
+def test_statistics_read_after_the_others_moved_on_are_discarded(monkeypatch):
+    stream, seconds = shared_user([300, 300], "impression")
+    plan = stream.plan(64, workers=2, shards=2, max_wait="1s")
+    inputs, other_ended, hung = Inputs(plan), threading.Event(), []
+    prepare = CountingLearner._prepare
+
+    def hang_before_reading(learner, ready):
+        [span] = ready.prepared.batch.spans
+        if span.partition == "p0" and span.end > 400 and not hung:
+            hung.append(other_ended.wait(30))
+        return prepare(learner, ready)
+
+    def on_batch(records, batch, predictions):
+        inputs(records, batch, predictions)
+        [span] = batch.spans
+        if span.partition == "p1" and span.end == 600:
+            other_ended.set()
+
+    monkeypatch.setattr(CountingLearner, "_prepare", hang_before_reading)
+    progress, _, _ = trained(plan, on_batch)
+    assert (hung, progress.examples) == ([True], 2 * len(seconds))
+    assert np.isnan(inputs.check_none_is_from_the_future(seconds)).any()
+
+
+def trained_without_statistics(on_batch, **train):
     stream, _ = shared_user([400, 400], "impression")
     stream.changes = {"statistics": None}
-    plan, latest, leads = stream.plan(16, workers=2, shards=2, max_drift=max_drift), {}, []
+    trained(stream.plan(16, workers=2, shards=2, **train), on_batch)
+
+
+@pytest.mark.system
+def test_workers_without_statistics_stay_close_in_event_time():
+    latest, gaps = {"p0": 0, "p1": 0}, []
 
     def on_batch(records, batch, predictions):
         [span] = batch.spans
         latest[span.partition] = batch.event_ts_us.max() // 10**6 - FIRST_S
-        leads.append(latest.get("p1", 0) - latest.get("p0", 0))
-        time.sleep(0.01 if span.partition == "p0" else 0)
+        gaps.append(abs(latest["p1"] - latest["p0"]))
 
-    trained(plan, on_batch)
-    assert (max(leads) < 400) == is_aligned
+    trained_without_statistics(on_batch)
+    assert max(gaps) < 400
+
+
+@pytest.mark.system
+def test_max_drift_lets_a_worker_finish_while_another_stands_still():
+    other_ended, waited = threading.Event(), []
+
+    def on_batch(records, batch, predictions):
+        [span] = batch.spans
+        if span.partition == "p0" and not waited:
+            waited.append(other_ended.wait(30))
+        if span.partition == "p1" and span.end == 800:
+            other_ended.set()
+
+    trained_without_statistics(on_batch, max_drift="1d", max_wait="1h")
+    assert waited == [True]
 
 
 def test_a_job_with_statistics_cannot_set_max_drift():

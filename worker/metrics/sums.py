@@ -66,12 +66,6 @@ class SettledSums(NamedTuple):
     weight: int
     positive_weight: int
 
-    @property
-    def is_weighted(self) -> bool:
-        """Whether examples count by weights other than 1."""
-        own = self.examples * WEIGHT_ONE, self.positives * WEIGHT_ONE
-        return own != (self.weight, self.positive_weight)
-
     def summary(self) -> MetricSummary:
         return summarise(
             self.examples,
