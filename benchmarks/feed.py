@@ -1,4 +1,4 @@
-"""What it costs to send a block to replicas over gRPC: whole, and as the selection that each serves.
+"""Measure the cost of sending a block to replicas over gRPC: whole, and filtered to the rows that each replica serves.
 
     python -m benchmarks.feed [--quick] [--json FILE]
 

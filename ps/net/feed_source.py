@@ -52,7 +52,7 @@ class FallbackSource:
     what follows. Bases come from the store, which spares the leader; from the leader where the store
     has none that helps. It closes the leader's source when it is closed.
 
-    selection: what is requested of the leader; None: everything. Blocks from the store are whole.
+    selection: the rows and columns to request from the leader, or None for all. Blocks from the store are not filtered.
     """
 
     def __init__(

@@ -226,8 +226,8 @@ class ClusterRun:
             self._check_own()
             if find_coordinator(self.job.name) is None:
                 raise RunError(
-                    f"the coordinator of {self.job.name} is gone: it was ended by somebody else, or by Ray. The same "
-                    "command goes on from the newest checkpoint"
+                    f"the coordinator of {self.job.name} is gone: another user or Ray stopped it. Run the same "
+                    "command again to resume from the newest checkpoint"
                 )
 
     def _tell(self, glance: JobGlance, on_progress: Callable[[RunProgress], None]) -> bool:

@@ -294,7 +294,7 @@ class RayFleet:
         return [room for room in rooms if room.name not in there]
 
     def _held_beside(self) -> list[tuple[str, NeedsSection]]:
-        """Return what the job holds outside of its rooms: the resources of the events service."""
+        """Return the node and resources of the events service, which is outside the job's placement groups."""
         held = []
         if self._crew.events is not None:
             with suppress(MachineGoneError):

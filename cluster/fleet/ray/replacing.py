@@ -184,6 +184,6 @@ def _check_room(
 
 
 def _held_beside(job: str) -> list[Any]:
-    """See actors.held_here: of the actors of a job that have no room, as the coordinator of an earlier release."""
+    """Request the node and resources (actors.held_here) of each actor outside a placement group, such as an older coordinator."""
     found = [(name, find_actor(name)) for name in (coordinator_name(job), events_name(job))]
     return [call(name, handle, "held", _ASK_S) for name, handle in found if hasattr(handle, "held")]

@@ -46,7 +46,7 @@ _POLL_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class _Expected:
-    """What a task's process must find: the job's store at this URL, which may hold credentials, and the job's code."""
+    """The store and the code version that a task checks before it runs. The URL may contain credentials."""
 
     url: str = field(repr=False)
     identity: StoreIdentity | None
