@@ -7,8 +7,13 @@ from trilith.worker.heartbeat import BEAT_S
 # So many workers keep the default interval.
 _PROMPT_WORKERS = 32
 # A heartbeat takes up to 3 ms of the coordinator's CPU, two thirds of it in Ray.
-_HEARTBEATS_PER_S = 64
-_LONGEST_BEAT_S = 4.0
+_HEARTBEATS_PER_S = 50
+# A worker is reported as silent after 10 s, which must cover two heartbeats.
+_LONGEST_BEAT_S = 4.8
+# A checkpoint waits up to two heartbeats for the workers' counts.
+_BEATS_PER_CHECKPOINT = 2.5
+# The guard takes a gap of 2 s for a pause of its own process.
+_LONGEST_REVIEW_S = 1.5
 # Up to 16 shards are polled every second.
 _POLLS_PER_S = 16
 # At 16 shards, that is the default serve.sync_interval.
@@ -27,6 +32,11 @@ def is_slowed(workers: int) -> bool:
     return workers > _PROMPT_WORKERS
 
 
+def review_s(workers: int) -> float:
+    """Return the least time between two passes over all heartbeats, for the guard or for a progress line."""
+    return min(beat_s(workers) / 2, _LONGEST_REVIEW_S) if is_slowed(workers) else 0.0
+
+
 def poll_s(shards: int) -> float:
     """Return the time between two polls of all shards for their status, or 0 if the job is too small to slow them down."""
     return shards / _POLLS_PER_S if shards > _POLLS_PER_S else 0.0
@@ -35,6 +45,13 @@ def poll_s(shards: int) -> float:
 def metrics_age_s(workers: int) -> float:
     """Return how old the merged metrics in a status may be while workers train."""
     return workers / _MERGED_PER_S if workers > _ALWAYS_MERGED else 0.0
+
+
+def checkpoint_s(workers: int, wanted_s: float) -> float:
+    """Return the time between two checkpoints, each of which merges the metrics of all workers."""
+    return (
+        max(wanted_s, _BEATS_PER_CHECKPOINT * beat_s(workers)) if is_slowed(workers) else wanted_s
+    )
 
 
 def seal_s(shards: int, sync_interval_s: float) -> float:

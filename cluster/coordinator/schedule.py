@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.pace import seal_s
+from trilith.cluster.coordinator.pace import checkpoint_s, seal_s
 from trilith.ps.errors import PsError
 from trilith.worker.errors import WorkerStateError
 
@@ -81,6 +81,7 @@ class Schedule:
         """Make checkpoints as often as the store wants them."""
         job, store = self._job, self._job.plan.store
         every_s = _RENEW_S if store is None else store.interval_s(job.plan.serve.sync_interval_s)
+        every_s = checkpoint_s(job.fleet.workers, every_s)
         interval = Interval(every_s, job.clock.monotonic_s())
 
         def commit() -> None:

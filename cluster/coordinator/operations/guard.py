@@ -26,7 +26,7 @@ from trilith.cluster.coordinator.job import Hold
 from trilith.cluster.coordinator.operations.rollback import roll_back
 from trilith.cluster.coordinator.operations.snapshot import STANDSTILL_S, commit_present, pin
 from trilith.cluster.coordinator.operations.webhook import Webhook
-from trilith.cluster.coordinator.pace import beat_s
+from trilith.cluster.coordinator.pace import beat_s, review_s
 from trilith.cluster.coordinator.reports import GuardStatus
 from trilith.ps.errors import FileMissingError, NoCheckpointError, PsError
 from trilith.ps.store.names import GUARD, LAST_GOOD
@@ -90,7 +90,7 @@ class PublishingGuard:
     def run(self) -> None:
         """Look at the stream until the job ends."""
         job = self._job
-        while not job.stopped.wait(_LOOK_S):
+        while not job.stopped.wait(max(_LOOK_S, review_s(job.fleet.workers))):
             try:
                 self.step()
             except (PsError, WorkerError) as error:

@@ -156,6 +156,8 @@ def _make(
             max_restarts=-1,
             max_task_retries=0,
             max_concurrency=threads,
+            # Ray would report every heartbeat and poll to its head, which costs CPU on both sides.
+            enable_task_events=False,
             num_cpus=needs.num_cpus,
             memory=needs.memory_bytes,
             resources=dict(needs.custom) or None,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 
 from trilith.cluster.coordinator.coordinator import Coordinator
+from trilith.cluster.coordinator.pace import review_s
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
@@ -41,11 +42,14 @@ from trilith.worker.heartbeat_deltas import DeltaReceiver
 if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.shipping import Shipped
+    from trilith.cluster.progress import RunProgress
     from trilith.ps.net.access import DataAccess
     from trilith.ps.store.resume import ResumeSpec
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
     from trilith.worker.heartbeat_deltas import DesiredDelta, HeartbeatDelta
+
+    _Progress = tuple[RunProgress | None, dict[str, float]]
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +110,8 @@ class CoordinatorActor:
         self._failure: Exception | None = None
         self._finishing = threading.Lock()
         self._result: JobResult | None = None
+        # When the progress must be computed again, and the latest one.
+        self._recent: tuple[float, _Progress] = 0.0, (None, {})
         self._followers = Followers(self._clock)
         self._deltas = DeltaReceiver(self.worker_heartbeat)
         self._ended = threading.Event()
@@ -161,11 +167,12 @@ class CoordinatorActor:
             return JobGlance(self._process, self._step, said, failure=self._failure)
         coordinator = running.coordinator
         ended = coordinator.is_finished
+        progress, stages = self._recent_progress(running, ended=ended)
         return JobGlance(
             process=self._process,
             step=self._step,
             said=said,
-            progress=running.progress(ended=ended) if self._step is None else None,
+            progress=progress,
             ended=ended,
             failure=self._failure or _failure_of(coordinator),
             serving=_addresses(coordinator),
@@ -173,9 +180,19 @@ class CoordinatorActor:
             admin=running.admin_address,
             page=running.page_url,
             events=self._events_at,
-            stages=stages_of(coordinator.job.members.workers().values()),
+            stages=stages,
             result=self._result,
         )
+
+    def _recent_progress(self, running: RunningJob, *, ended: bool) -> _Progress:
+        """Return the progress and the workers' time by stage. A large job reuses them between heartbeats."""
+        job, now_s = running.coordinator.job, self._clock.monotonic_s()
+        due_s, recent = self._recent
+        if ended or recent[0] is None or now_s >= due_s:
+            progress = running.progress(ended=ended) if self._step is None else None
+            recent = progress, stages_of(job.members.workers().values())
+            self._recent = now_s + review_s(job.fleet.workers), recent
+        return recent
 
     def finish(self, follower: str, *, digest: bool = False, to_end: bool = False) -> JobResult:
         """End the job in order, and return its result, also on later calls. to_end: see Coordinator.stop."""

@@ -43,6 +43,8 @@ _CLOSE_S = 10.0
 _PULSE_S, HUNG_S = 1.0, 5.0
 # Beyond so many members, each is asked less often. Workers and failed seals report a silent shard sooner.
 _PULSES_PER_S = 48
+# Rounds get longer beyond 64 members. The death of a process still ends a round at once.
+_VISITS_PER_S = 640
 # After so long people are told that it does not answer.
 _LATE_S = 2.0
 # One that has never answered may be waiting for room, or compile kernels, which takes minutes the first time on a machine.
@@ -243,7 +245,8 @@ class Watch:
             self._pause()
             return
         # A round costs time for every member, so a pulse does not end it. All responses are collected afterwards.
-        ray.wait(news, num_returns=1, timeout=_ROUND_S, fetch_local=False)
+        round_s = max(_ROUND_S, min(len(members) / _VISITS_PER_S, _PULSE_S / 2))
+        ray.wait(news, num_returns=1, timeout=round_s, fetch_local=False)
         ready, _ = ray.wait([*pending], num_returns=len(pending), timeout=0, fetch_local=False)
         for ref in ready:
             # If a member has gone, its other call no longer counts.

@@ -23,8 +23,14 @@ if TYPE_CHECKING:
 
 def test_heartbeats_slow_down_beyond_32_workers_and_never_look_like_silence() -> None:
     assert pace.beat_s(32) == 0.25
-    assert pace.beat_s(256) == 4.0
+    assert pace.beat_s(256) == 4.8
     assert pace.beat_s(1_024) < SILENT_S / 2
+
+
+def test_checkpoints_and_reviews_slow_down_with_the_heartbeats() -> None:
+    assert (pace.checkpoint_s(32, 0.1), pace.review_s(32)) == (0.1, 0.0)
+    assert (pace.checkpoint_s(256, 1.0), pace.review_s(256)) == (12.0, 1.5)
+    assert pace.checkpoint_s(256, 60.0) == 60.0
 
 
 def test_seals_and_polls_slow_down_only_beyond_16_shards() -> None:
