@@ -126,7 +126,7 @@ def _dozen() -> Statistics:
         Statistic(item, "since", VIEW),
         Statistic(item, "since", "click"),
     )
-    return Statistics((item,), inputs, ("click",), windows_s, page="page")
+    return Statistics((item,), inputs, ("click",), windows_s)
 
 
 def values_of(name: str, numbers: np.ndarray) -> list[int] | list[str]:

@@ -6,9 +6,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from trilith.cluster.plan import source_columns
 from trilith.model.assemble import concatenated
-from trilith.model.features.statistics import groups_in
 from trilith.ps.stream import oldest
 from trilith.worker.errors import SourceError
 from trilith.worker.sources.passes import (
@@ -21,7 +22,7 @@ from trilith.worker.sources.passes import (
 from trilith.worker.sources.staged import source_of
 from trilith.worker.stream.batching import batches_at_once
 from trilith.worker.stream.events import DEFAULT_CHUNK_ROWS, recognise
-from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.preparation import only_counted, prepare
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.replay import with_replays
 from trilith.worker.stream.skip_ranges import drop_skipped
@@ -30,8 +31,11 @@ from trilith.worker.stream.steadiness import watched
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    import pyarrow as pa
+
     from trilith.cluster.plan import Plan
     from trilith.model.batch import Batch
+    from trilith.ps.arrays import U64
     from trilith.ps.clock import Clock
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions, Span
@@ -73,8 +77,7 @@ def open_stream(
         windows=windows,
         unread=unread,
     ):
-        # Batches of whole pages come one by one.
-        at_once = None if plan.examples.features.is_live else plan.train.batch_size
+        at_once = plan.train.batch_size if _splits_freely(plan) else None
         prepared = prepare(stream, plan.examples, clock, at_once, plan.train.unique)
         if plan.examples.features.computed:
             prepared = watched(prepared, plan.examples.features)
@@ -130,12 +133,12 @@ def _reader(
     is_over: Callable[[], bool],
     unread: Unread | None = None,
     windows: Windows | None = None,
+    *,
+    keeps_slates: bool = True,
 ) -> StreamReader:
     """Reads a pass over the source."""
     train, explode = plan.train, plan.examples.explode
-    features, groups = plan.examples.features, None
-    if features.page is not None:
-        groups = partial(groups_in, page=features.page, missing=features.missing)
+    features = plan.examples.features
     return StreamReader(
         SourcePass(source, number) if number else source,
         plan.examples.event_time,
@@ -143,14 +146,29 @@ def _reader(
         batch_size=batch_size,
         max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
         sizes=None if explode is None else explode.sizes,
-        at_once=1 if features.is_live else batches_at_once(batch_size),
+        at_once=batches_at_once(batch_size) if _splits_freely(plan) else 1,
         is_over=is_over,
         on_broken=None if unread is None else unread.note,
-        groups=groups,
+        slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
         size_at=partial(_grown, batch_size) if train.grows else None,
         windows=windows,
         pass_number=number,
     )
+
+
+def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
+    """Return a key for each record that is equal within a slate."""
+    keys = plan.examples.features.slate_keys(columns)
+    if plan.open_join is None and only_counted(columns) is None:
+        return keys
+    # A joiner writes a slate's examples together. Its other records of that request are later events.
+    return np.cumsum(keys != np.roll(keys, 1), dtype=np.uint64)
+
+
+def _splits_freely(plan: Plan) -> bool:
+    """Return whether several batches may be prepared as one, and split afterwards at any record."""
+    features = plan.examples.features
+    return not (features.is_live or features.slate_columns)
 
 
 def _grown(batch_size: int, place: int) -> int:
@@ -163,9 +181,9 @@ def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
     number = pass_of(span.partition)
     source, _ = source_of(plan.source, [name_in_source(span.partition)])
     # What is there no more is not waited for.
-    stream = _reader(plan, source, number, DEFAULT_CHUNK_ROWS, lambda: True).read(
-        [span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end
-    )
+    stream = _reader(
+        plan, source, number, DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
+    ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
     skipped = drop_skipped(stream, skips_in_pass(skips, number))
     batches = [each.batch for each in prepare(skipped, plan.examples, clock)]
     if not batches:

@@ -10,6 +10,7 @@ import numpy as np
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.event_time import OffsetClock
 from trilith.model.features.rows import Rows
+from trilith.model.slates import DRAWN_SLATE
 from trilith.model.values import shown
 
 if TYPE_CHECKING:
@@ -87,11 +88,20 @@ class ExampleSpec:
             named += self.features.counted_numbers
         else:
             named = [*self.explode.columns]
-        if self.features.page is not None:
-            named.append(self.features.page)
+        if self.features.is_live:
+            named += self._slate_columns
         if not isinstance(self.event_time, OffsetClock):
             named.append(self.event_time.column)
         return tuple(dict.fromkeys(named))
+
+    @property
+    def optional_columns(self) -> tuple[str, ...]:
+        """The names of the raw columns that it reads if the source has them."""
+        return (*self.features.logged, *self._slate_columns)
+
+    @property
+    def _slate_columns(self) -> list[str]:
+        return [name for name in self.features.slate_columns if name != DRAWN_SLATE]
 
     def assemble(
         self,

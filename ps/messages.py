@@ -90,6 +90,7 @@ class ExamplePush:
     vectors: what that teaches the rows, applied after the examples to the rows that there are then.
     statistics: gradients of other dense variables, applied with the examples. observed: gives more of them, by what was
     predicted of each example before it was learned from, float32[n]; None: there are none.
+    slates: int64[n], equal for examples that are all predicted before any of them is learned from; None: each is alone.
     spans to generation: as in Push. origin: of `vectors` and `statistics`, as in Push.
     """
 
@@ -117,6 +118,7 @@ class ExamplePush:
     statistics: Mapping[str, F32] = field(default_factory=dict)
     observed: Callable[[F32], Mapping[str, F32]] | None = None
     origin: Origin | None = None
+    slates: I64 | None = None
 
 
 @dataclass(frozen=True, slots=True)

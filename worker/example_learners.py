@@ -166,6 +166,7 @@ class ExampleLearner(SynchronousLearner):
             fields=len(self._fields),
             field_offsets=flat.field_offsets,
             importance=batch.weights,
+            slates=ready.prepared.slates,
             logits=np.full(batch.size, self._initial_logit) if self._initial_logit else None,
         )
 

@@ -181,7 +181,7 @@ class Ledger:
         if batch.sampling is not None:
             probabilities = batch.sampling.predictions(probabilities)
         if self.validating:
-            self._score(probabilities, batch, batch.labels, groups, records.places)
+            self._score(probabilities, batch, batch.labels, groups, records.slate_starts)
             self._compare(batch, batch.labels, probabilities)
             if self._observer is not None:
                 self._observer.observe(batch, probabilities, learned.gradients)

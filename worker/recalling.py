@@ -14,8 +14,8 @@ import numpy as np
 from trilith.model.assemble import concatenated, select
 from trilith.model.batch import Batch
 from trilith.model.features.rows import Rows
-from trilith.model.features.statistics import pages_of
 from trilith.model.lookup import LookupBuilder
+from trilith.model.slates import run_bounds
 from trilith.ps.memories import MERGES
 from trilith.ps.messages import RowGradients
 from trilith.worker.learners import Ready
@@ -59,7 +59,7 @@ class RecallingLearner(PreparingLearner):
         seen = prepared.seen
         if seen is None or not seen.batch.size:
             return ready
-        pages, whole, beside = pages_of(seen.groups), seen.batch, dict(ready.beside)
+        pages, whole, beside = run_bounds(seen.groups), seen.batch, dict(ready.beside)
         for memory in self._memories:
             found = memory.complete(whole, pages, partial(self._known, memory.table), seen.views)
             whole, beside[memory.table] = found.batch, _to_push(found, expires=memory.expires)

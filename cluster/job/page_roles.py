@@ -10,8 +10,8 @@ import numpy as np
 
 from trilith.cluster.job.resolve_examples import has_clock
 from trilith.model.features.statistic import Statistic
-from trilith.model.features.statistics import groups_in
 from trilith.model.fids import MISSING_IDENTITY, column_fids
+from trilith.model.slates import slate_keys
 from trilith.model.values import identifiers
 from trilith.worker.errors import SourceError
 from trilith.worker.stream.events import close_stream
@@ -116,14 +116,17 @@ def _seen_roles(
     records = first_records(columns)
     if records is None or records.num_rows < 2:
         return _told_roles(job, known)
-    groups = groups_in(records, page, features.missing)
+    # The records of a slate need not be adjacent.
+    keys = slate_keys(records, [page], features.missing)
+    order = np.argsort(keys, kind="stable")
+    groups = keys[order]
     is_same = groups[1:] == groups[:-1]
     same = int(np.count_nonzero(is_same))
     shown, shared_ids = dict[str, int](), dict[str, int]()
     for one in wanted:
         ids = column_fids(
             np.uint64(0), identifiers(records.column(one.columns[0]))[0], features.missing
-        )
+        )[order]
         differ = np.count_nonzero(is_same & (ids[1:] != ids[:-1])) > _DIFFER * same
         (shown if differ else shared_ids)[one.name] = len(np.unique(ids[ids != MISSING_IDENTITY]))
     who = max(shared_ids, key=shared_ids.__getitem__, default=None)

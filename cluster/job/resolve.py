@@ -40,7 +40,12 @@ from trilith.cluster.job.resolve_runtime import (
     train_section,
 )
 from trilith.cluster.job.resolve_shards import shard_specs
-from trilith.cluster.job.resolve_statistics import page_of, with_counted, with_statistics
+from trilith.cluster.job.resolve_statistics import (
+    page_of,
+    slate_columns,
+    with_counted,
+    with_statistics,
+)
 from trilith.cluster.job_document import ErrorLocations
 from trilith.cluster.plan import ModelPlan, Plan, source_columns
 from trilith.model.assemble import ExampleSpec
@@ -120,11 +125,12 @@ def resolve(
     workers = train.workers if spread is None else cluster.workers
 
     def open_all(examples: ExampleSpec) -> Source:
+        needed = source_columns(examples, train)
         return open_staged(
             job,
-            source_columns(examples, train),
+            needed,
             errors,
-            also=examples.features.logged,
+            also=[name for name in examples.optional_columns if name not in needed],
             follow=follow,
             events_at=events_at,
         )
@@ -175,6 +181,7 @@ def _model_plan(
         stored = bases.snapshots()[0].manifest.description.features
     slots = feature_slots(job.settings.features, stored)
     features = feature_spec(job, slots, errors, learned)
+    features = replace(features, slate_columns=slate_columns(job, metrics))
     with errors.located_at("label"):
         label = label_of(job, errors)
     features = with_statistics(
@@ -186,7 +193,7 @@ def _model_plan(
         learned,
         look,
     )
-    features = with_memories(job, features, metrics, errors)
+    features = with_memories(job, features, errors)
     defaults = Defaults(job, learned)
     with errors.located_at("model"):
         make_model = defaults.model_maker(features.layout)

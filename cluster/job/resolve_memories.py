@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from trilith.cluster.job.open_join import tallied_columns
 from trilith.cluster.job.resolve_examples import has_clock
-from trilith.cluster.job.resolve_statistics import page_of
 from trilith.model.features import Histories, History
 from trilith.model.features.attributes import attributes_of
 from trilith.model.features.vector import KeptVectors
@@ -24,24 +23,20 @@ if TYPE_CHECKING:
     from trilith.model.features import DenseFeature, FeatureSpec
     from trilith.model.features.memories import Memory
     from trilith.ps.shard_spec import ShardSpec
-    from trilith.worker.metrics.spec import MetricsSpec
 
 
-def with_memories(
-    job: Job, features: FeatureSpec, metrics: MetricsSpec, errors: ErrorLocations
-) -> FeatureSpec:
+def with_memories(job: Job, features: FeatureSpec, errors: ErrorLocations) -> FeatureSpec:
     """The features with what completes them. Raises JobFileError."""
     histories = _histories(features)
-    page = page_of(job, metrics)
     expires = any(getattr(one, "ttl", None) for one in job.settings.features)
     # What is known of an id comes first: histories may be of that.
-    attributes = attributes_of(features.features, features.layout.numbers, page, expires=expires)
+    attributes = attributes_of(features.features, features.layout.numbers, expires=expires)
     memories: list[Memory] = [] if attributes is None else [attributes]
     if vectors := _vectors(features):
         begins = tuple(features.layout.spans[one.name].start for one in vectors)
-        memories.append(KeptVectors(vectors, begins, page, expires))
+        memories.append(KeptVectors(vectors, begins, expires))
     if histories:
-        memories.append(Histories(histories, page, expires))
+        memories.append(Histories(histories, expires))
     if not memories:
         return features
     for one in (one for memory in memories for one in memory.features):

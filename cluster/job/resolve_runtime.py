@@ -59,11 +59,13 @@ def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSect
     train, loss = job.settings.train, Defaults(job).loss
     heads = tuple((head.name, head.loss.of_numbers) for head in heads_of(job))
     heads = heads or (("", loss.of_numbers),)
+    negatives = job.settings.negatives
     with errors.located_at("train", "metrics"):
         metrics = replace(
             train.metrics,
             impressions=train.metrics.impression_column is not None
-            or job.settings.explode is not None,
+            or job.settings.explode is not None
+            or (negatives is not None and negatives.draw is not None),
             # Where time is the order of records, an hour is no hour.
             frozen_s=train.metrics.frozen_s
             if timed and not all(numbers for _, numbers in heads)

@@ -15,6 +15,7 @@ from trilith.model.features.statistics import (
     StatisticsSection,
     slots_of,
 )
+from trilith.model.slates import DRAWN_SLATE
 from trilith.ps.features import STATISTICS
 from trilith.ps.kernels.tallies import TICK_S
 from trilith.ps.statistics import statistics_table, unused_table
@@ -43,6 +44,13 @@ def page_of(job: Job, metrics: MetricsSpec) -> str | None:
     if job.settings.explode is not None:
         return None
     return metrics.impression_column or (None if job.settings.join is None else REQUEST)
+
+
+def slate_columns(job: Job, metrics: MetricsSpec) -> tuple[str, ...]:
+    """Return the columns that identify a record's slate; see FeatureSpec."""
+    column, negatives = metrics.impression_column or page_of(job, metrics), job.settings.negatives
+    drawn = () if negatives is None or negatives.draw is None else (DRAWN_SLATE,)
+    return drawn if column is None else (column, *drawn)
 
 
 def with_statistics(
@@ -96,7 +104,7 @@ def with_statistics(
     inputs = (*inputs, *_means(section.mean, inputs, windows_s))
     used = {one.of for one in inputs}
     counted = tuple(one for one in counted if one in used)
-    statistics = Statistics(counted, inputs, labels, windows_s, page, section.mean)
+    statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
     with errors.located_at(*_PATH):
         _ = statistics.tally
         return replace(features, features=(*features.features, *inputs), statistics=statistics)

@@ -50,7 +50,6 @@ class Attributes:
     features: tuple[Feature, ...]
     crosses: tuple[Cross, ...]
     numbers: tuple[str, ...]
-    page: str | None = None
     expires: bool = False
 
     @property
@@ -121,13 +120,13 @@ class Attributes:
 
 
 def attributes_of(
-    features: tuple[Feature, ...], numbers: tuple[str, ...], page: str | None, *, expires: bool
+    features: tuple[Feature, ...], numbers: tuple[str, ...], *, expires: bool
 ) -> Attributes | None:
     """What completes features by attributes; None: none has any."""
     found = tuple(one for one in features if one.attribute_of is not None and not one.is_vector)
     names = {one.name for one in found}
     crosses = (one for one in features if isinstance(one, Cross) and not names.isdisjoint(one.of))
-    return Attributes(found, tuple(crosses), numbers, page, expires) if found else None
+    return Attributes(found, tuple(crosses), numbers, expires) if found else None
 
 
 def pattern_of(feature: Feature) -> np.uint64:

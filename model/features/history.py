@@ -108,7 +108,6 @@ class Histories:
     """The histories of a job; see model.features.memories.Memory."""
 
     features: tuple[History, ...]
-    page: str | None = None
     expires: bool = False
 
     @property

@@ -44,10 +44,6 @@ class Memory(Protocol):
         """Its name."""
 
     @property
-    def page(self) -> str | None:
-        """The column that has the same value for all that was shown at once; None: each record is a page."""
-
-    @property
     def features(self) -> Sequence[Feature]:
         """Those that it completes."""
 

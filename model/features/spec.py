@@ -20,6 +20,7 @@ from trilith.model.features.memories import served_column
 from trilith.model.features.rows import Rows
 from trilith.model.features.statistics import believed
 from trilith.model.missing import USUAL_MISSING, MissingTexts
+from trilith.model.slates import slate_keys
 from trilith.ps.features import FeatureDescription
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.model.features.memories import Memory
     from trilith.model.features.rows import Rejection
     from trilith.model.features.statistics import Statistics
-    from trilith.ps.arrays import F32, I64
+    from trilith.ps.arrays import F32, I64, U64
     from trilith.ps.features import Features
 
 # Part of every fingerprint: raise it when the same specification starts to give other fids.
@@ -73,6 +74,8 @@ class FeatureSpec:
     is_tallied: bool = False
     # The feature whose ids servers recommend; None: none.
     recommended: str | None = None
+    # The columns that identify a record's slate; the first with a value counts. Empty: each record is a slate.
+    slate_columns: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "features", tuple(self.features))
@@ -134,7 +137,7 @@ class FeatureSpec:
 
     @property
     def is_live(self) -> bool:
-        """Whether examples are completed by what the stream knows, page by page."""
+        """Whether examples are completed by what the stream knows, slate by slate."""
         return self.statistics is not None or bool(self.memories)
 
     @property
@@ -152,12 +155,9 @@ class FeatureSpec:
         """Those of them that memories read."""
         return tuple(served_column(one) for memory in self.memories for one in memory.features)
 
-    @property
-    def page(self) -> str | None:
-        """The column that has the same value for all that was shown at once, where that matters; None: each record is a page."""
-        return next(
-            (one.page for one in (self.statistics, *self.memories) if one is not None), None
-        )
+    def slate_keys(self, columns: pa.RecordBatch) -> U64:
+        """Return a key for each row that is equal within a slate; see model.slates."""
+        return slate_keys(columns, self.slate_columns, self.missing)
 
     @property
     def counted_numbers(self) -> tuple[str, ...]:

@@ -13,11 +13,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.features.statistic import VIEW, Counted, Statistic
-from trilith.model.fids import MISSING_IDENTITY, column_fids
 from trilith.model.kernels import pages, tallies
 from trilith.model.kernels.fids import cross_fids
 from trilith.model.lookup import LookupBuilder
-from trilith.model.values import identifiers
 from trilith.ps.kernels.jit import BRIEF
 from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
 from trilith.ps.section import Duration, Name, Text, key, section
@@ -26,11 +24,8 @@ from trilith.ps.statistics import LARGEST_NUMBER, Tally, parts_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    import pyarrow as pa
-
     from trilith.model.batch import Batch
     from trilith.model.features.rows import Rows
-    from trilith.model.missing import MissingTexts
     from trilith.ps.arrays import F32, F64, I64, U8, U32, U64, Bool
     from trilith.ps.kernels.tallies import TallyLayout
 
@@ -55,7 +50,6 @@ _CONTEXTS = {"": pages.PLAIN, "lead": pages.LEAD, "rank": pages.RANK, "size": pa
 ALL_SLOT, PAIR_SLOT, AFTER_SLOT = 65_533, 65_534, 65_535
 _IDENTITY = np.uint64((1 << 48) - 1)
 EVERY_ID = np.uint64(ALL_SLOT << 48 | 1)
-_ALONE = np.uint64(1 << 63)
 _TICK_US = 1_000_000 * TICK_S
 _NO_PARTS = np.empty(0, np.uint32)
 _NO_MEASURES = np.empty((0, 4), np.int64)
@@ -132,15 +126,14 @@ class _Known(NamedTuple):
 
 @dataclass(frozen=True)
 class Statistics:
-    """What is counted, and which inputs are made of it. labels: what can become of an example. page: the column that has the same
-    value for all that was shown at once; None: each record is a page. numbers: the columns whose means are taken.
+    """What is counted, and which inputs are made of it. labels: what can become of an example.
+    numbers: the columns whose means are taken.
     """
 
     counted: tuple[Counted, ...]
     inputs: tuple[Statistic, ...]
     labels: tuple[str, ...]
     windows_s: tuple[int, ...]
-    page: str | None = None
     numbers: tuple[str, ...] = ()
 
     @cached_property
@@ -353,19 +346,6 @@ class Statistics:
 def believed(statistics: Statistics | None) -> tuple[str, ...]:
     """The columns that raw rows may have, and need not: what they say of statistics."""
     return () if statistics is None else statistics.names
-
-
-def pages_of(groups: U64 | I64) -> I64:
-    """Where pages begin, and their end: int64[p + 1]. groups: n numbers, at least one, equal within a page."""
-    begins = np.flatnonzero(groups[1:] != groups[:-1]) + 1
-    return np.concatenate([[0], begins, [len(groups)]])
-
-
-def groups_in(columns: pa.RecordBatch, page: str, missing: MissingTexts) -> U64:
-    """A number for each row, equal where a column says that it was shown at once; one that has no value was shown alone."""
-    groups = column_fids(np.uint64(0), identifiers(columns.column(page))[0], missing)
-    alone = np.arange(len(groups), dtype=np.uint64) | _ALONE
-    return np.where(groups == MISSING_IDENTITY, alone, groups)
 
 
 def _write_fids(one: Counted, ids: Ids, out: U64) -> None:

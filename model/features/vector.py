@@ -193,7 +193,6 @@ class KeptVectors:
 
     features: tuple[DenseFeature, ...]
     begins: tuple[int, ...]
-    page: str | None = None
     expires: bool = False
 
     @property

@@ -27,9 +27,12 @@ from trilith.ps.kernels.rows import touch
 RUN = 2_048
 
 
-def room_for_rows(longest: int) -> int:
-    """Entries of `rows` where no example has more fids than that: those of a run, then the list of the missing ones."""
-    return 2 * max(RUN, longest)
+def room_for_rows(longest: int, longest_slates: int = 0) -> int:
+    """Return the entries of `rows`: those of a run, then the list of the missing ones.
+
+    longest: the most fids of an example. longest_slates: see SlateSteps.longest.
+    """
+    return 2 * (max(RUN, longest) + longest_slates)
 
 
 @seldom
@@ -90,6 +93,7 @@ def begin_run(
     policies: SlotPolicies,
     fids: U64,
     offsets: I64,
+    ends: I64,
     first: Int,
     now_s: Int,
     salt: np.uint64,
@@ -103,10 +107,13 @@ def begin_run(
     """Find the rows of some examples from `first` on; (the example behind them, whether those that were missing are made).
 
     They are not where some row might have to go: then each example needs make_rows() before it is learned.
+    ends: see SlateSteps; a run does not end within a slate.
     """
     begin, last = load(offsets, first), first + 1
     while last + 1 < offsets.shape[0] and load(offsets, last + 1) - begin <= RUN:
         last += 1
+    if ends.shape[0]:
+        last = load(ends, last - 1)
     missing = _look_up(t, layout, policies, fids[begin : load(offsets, last)], mixed, found, rows)
     if t.counters[LIVE] + missing > capacity_rows:
         return last, False
@@ -119,6 +126,15 @@ def begin_run(
         row = _own_row(t, layout, policies, fid, now_s, own_salt, epoch, capacity_rows, removed)
         store(rows, i, row)
     return last, True
+
+
+@seldom
+def drop_evicted(t: TableArrays, layout: RowLayout, fids: U64, rows: I64) -> None:
+    """Find an example's rows again, for a prediction that creates none. Since the run began, rows may have been evicted."""
+    for i in range(fids.shape[0]):
+        fid = load(fids, i)
+        if load(rows, i) >= 0:
+            store(rows, i, find(t, layout.stride // 2, fid, mix64(fid)))
 
 
 @seldom

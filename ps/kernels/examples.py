@@ -13,7 +13,7 @@ import math
 import numpy as np
 
 from trilith.ps.arrays import F32, I64, U64, Int
-from trilith.ps.kernels.example_rows import begin_run, make_rows
+from trilith.ps.kernels.example_rows import begin_run, drop_evicted, make_rows
 from trilith.ps.kernels.factors import pool_vectors, step_vectors
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.jit import inlined, kernel
@@ -142,6 +142,8 @@ def learn_examples(
     policies: SlotPolicies,
     fids: U64,
     offsets: I64,
+    steps: I64,
+    ends: I64,
     field_offsets: I64,
     values: F32,
     fields: Int,
@@ -171,8 +173,9 @@ def learn_examples(
     by_field: F32,
     probabilities: F32,
 ) -> None:
-    """Predict, then learn, example by example; probabilities (float32[n]) are from before learning.
+    """Predict, then learn, example by example; probabilities (one for each step) are from before learning.
 
+    steps, ends: see ps.table.slate_steps.
     fids: uint64[m]; example i has those at offsets[i] up to the next, its field f those at field_offsets[i * fields + f]
     up to the next; field_offsets: int64[n * fields + 1], or empty where every field has one fid.
     values: float32[m], or empty where all are 1.
@@ -198,18 +201,22 @@ def learn_examples(
         store(field_of, i, np.int64(i))
     run_end: Int = np.int64(0)
     run_begin, are_made = np.int64(0), True
-    for example in range(n):
+    for step in range(steps.shape[0] or n):
+        example = load(steps, step) if steps.shape[0] else np.int64(step)
+        only_predicts = example < 0
+        example = ~example if only_predicts else example
         begin, end = load(offsets, example), load(offsets, example + 1)
         length = end - begin
-        if example == run_end:
-            run_begin = begin
+        if example >= run_end:
+            run_begin = load(offsets, run_end)
             run_end, are_made = begin_run(
                 t,
                 layout,
                 policies,
                 fids,
                 offsets,
-                example,
+                ends,
+                run_end,
                 now_s,
                 salt,
                 epoch,
@@ -220,7 +227,9 @@ def learn_examples(
                 rows,
             )
         own, own_fids = rows[begin - run_begin : end - run_begin], fids[begin:end]
-        if not are_made:
+        if not are_made and only_predicts:
+            drop_evicted(t, layout, own_fids, own)
+        elif not are_made:
             make_rows(
                 t,
                 layout,
@@ -263,8 +272,8 @@ def learn_examples(
             )
             logit += _HALF * product
         prediction = prediction_of(loss, logit, base_rate)
-        store(probabilities, example, prediction)
-        if prediction != prediction:
+        store(probabilities, step, prediction)
+        if only_predicts or prediction != prediction:
             # Infinite logits of both signs met: a NaN teaches nothing and must reach no row.
             continue
 

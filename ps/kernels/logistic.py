@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.ps.arrays import F32, I64, U64, Int
-from trilith.ps.kernels.example_rows import begin_run, make_rows
+from trilith.ps.kernels.example_rows import begin_run, drop_evicted, make_rows
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.lanes import LANES, lanes_of, store_lanes
@@ -83,6 +83,8 @@ def learn_logistic(
     policies: SlotPolicies,
     fids: U64,
     offsets: I64,
+    steps: I64,
+    ends: I64,
     values: F32,
     inputs: F32,
     loss: Int,
@@ -105,8 +107,9 @@ def learn_logistic(
     distinct: bool,
     probabilities: F32,
 ) -> None:
-    """Predict, then learn, example by example; probabilities (float32[n]) are from before learning.
+    """Predict, then learn, example by example; probabilities (one for each step) are from before learning.
 
+    steps, ends: see ps.table.slate_steps.
     fids: uint64[m], the examples' one after another, example i at offsets[i]:offsets[i + 1].
     values: float32[m], or empty where all are 1. inputs: float32[n * k] dense inputs. loss: one of
     ps.kernels.losses.
@@ -123,17 +126,21 @@ def learn_logistic(
     grad = dense_grads[:1]
     run_end: Int = np.int64(0)
     run_begin, are_made = np.int64(0), True
-    for example in range(n):
+    for step in range(steps.shape[0] or n):
+        example = load(steps, step) if steps.shape[0] else np.int64(step)
+        only_predicts = example < 0
+        example = ~example if only_predicts else example
         begin, end = load(offsets, example), load(offsets, example + 1)
-        if example == run_end:
-            run_begin = begin
+        if example >= run_end:
+            run_begin = load(offsets, run_end)
             run_end, are_made = begin_run(
                 t,
                 layout,
                 policies,
                 fids,
                 offsets,
-                example,
+                ends,
+                run_end,
                 now_s,
                 salt,
                 epoch,
@@ -144,7 +151,10 @@ def learn_logistic(
                 rows,
             )
         own = rows[begin - run_begin : end - run_begin]
-        has_evicted = not are_made and make_rows(
+        if not are_made and only_predicts:
+            drop_evicted(t, layout, fids[begin:end], own)
+        is_ready = are_made or only_predicts
+        has_evicted = not is_ready and make_rows(
             t,
             layout,
             policies,
@@ -160,7 +170,7 @@ def learn_logistic(
         side_by_side = distinct and not has_evicted
         if side_by_side:
             _read_rows(t, layout, own, columns)
-        elif are_made:
+        elif is_ready:
             for i in range(end - begin):
                 row = load(own, i)
                 at = row * layout.stride + layout.weights_at
@@ -173,9 +183,9 @@ def learn_logistic(
         if logits.shape[0]:
             logit += load(logits, example)
         probability = sigmoid(logit)
-        store(probabilities, example, probability_of(loss, probability))
+        store(probabilities, step, probability_of(loss, probability))
 
-        if probability != probability:
+        if only_predicts or probability != probability:
             # Infinite logits of both signs met: a NaN teaches nothing and must reach no row.
             continue
         label = load(labels, example)

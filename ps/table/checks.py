@@ -63,6 +63,8 @@ def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
     logits = examples.logits
     if logits is not None and (logits.shape != labels.shape or logits.dtype != np.float32):
         raise ShapeError(f"table {name!r}: logits must be float32[{labels.size}]")
+    if examples.slates is not None and examples.slates.shape != labels.shape:
+        raise ShapeError(f"table {name!r}: slates must be int64[{labels.size}]")
     if examples.vectors is not None:
         check_gradients(spec, examples.vectors)
     values = examples.values

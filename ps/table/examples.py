@@ -11,6 +11,7 @@ from trilith.ps.kernels.example_rows import room_for_rows
 from trilith.ps.kernels.examples import COLUMNS, learn_examples
 from trilith.ps.kernels.lanes import LANES
 from trilith.ps.table.arrays import as_fids, for_kernel, scratch
+from trilith.ps.table.slate_steps import slate_steps
 
 if TYPE_CHECKING:
     from trilith.ps.arrays import F32, I64
@@ -51,7 +52,8 @@ def learn_filtered(
     fids = as_fids(examples.fids)
     fields, dim = examples.fields, rows.layout.width - 1
     longest = _longest(examples)
-    probabilities = np.empty(examples.labels.size, dtype=np.float32)
+    order = slate_steps(examples.slates, examples.offsets)
+    probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
     mixed, found = scratch()
     learn_examples(
         rows.arrays,
@@ -59,6 +61,8 @@ def learn_filtered(
         rows.policies,
         fids,
         for_kernel(examples.offsets),
+        order.steps,
+        order.ends,
         _NO_OFFSETS if examples.field_offsets is None else for_kernel(examples.field_offsets),
         _given(examples.values),
         fields,
@@ -81,14 +85,14 @@ def learn_filtered(
         rows.room_for_removals(rows.most_removals(fids.size)),
         mixed,
         found,
-        np.empty(room_for_rows(longest), dtype=np.int64),
+        np.empty(room_for_rows(longest, order.longest), dtype=np.int64),
         np.empty(longest, dtype=np.int64),
         np.empty(COLUMNS * (longest + LANES), dtype=np.float32),
         np.empty((2 + fields) * dim, dtype=np.float32),
         np.empty(2 * fields, dtype=np.float32),
         probabilities,
     )
-    return probabilities
+    return probabilities[order.scored]
 
 
 def learn_stepwise(
@@ -107,7 +111,8 @@ def learn_stepwise(
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
     longest = _longest(examples)
-    probabilities = np.empty(examples.labels.size, dtype=np.float32)
+    order = slate_steps(examples.slates, examples.offsets)
+    probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
     mixed, found = scratch()
     logistic.learn_logistic(
         rows.arrays,
@@ -115,6 +120,8 @@ def learn_stepwise(
         rows.policies,
         fids,
         for_kernel(examples.offsets),
+        order.steps,
+        order.ends,
         _given(examples.values),
         for_kernel(examples.inputs).reshape(-1),
         examples.loss,
@@ -132,12 +139,12 @@ def learn_stepwise(
         rows.room_for_removals(rows.most_removals(fids.size)),
         mixed,
         found,
-        np.empty(room_for_rows(longest), dtype=np.int64),
+        np.empty(room_for_rows(longest, order.longest), dtype=np.int64),
         np.empty(logistic.COLUMNS * (longest + LANES), dtype=np.float32),
         side_by_side,
         probabilities,
     )
-    return probabilities
+    return probabilities[order.scored]
 
 
 def _longest(examples: ExamplePush) -> int:

@@ -104,9 +104,11 @@ class Stream:
     def source(self) -> PagedSource:
         records = {
             name: [
-                record for number, page in enumerate(own) for record in self._records(number, page)
+                record
+                for number, page in enumerate(own, start=1_000_000 * partition)
+                for record in self._records(number, page)
             ]
-            for name, own in self.pages.items()
+            for partition, (name, own) in enumerate(self.pages.items())
         }
         sizes = {name: len(own) for name, own in records.items()}
         return PagedSource(sizes, list(self.chunk_sizes), records=records)

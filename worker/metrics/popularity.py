@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.model.slates import are_adjacent, run_bounds, slate_starts
 from trilith.ps.kernels.tallies import LAST, TICK_S, add_tallies, tally_layout
 from trilith.worker.errors import MetricsError
 from trilith.worker.kernels.popularity import BINS, find_rows, score_by_clicks
@@ -57,20 +58,28 @@ class Popularity:
         event_ts_us: I64,
         weights: I64 | None,
     ) -> F32:
-        """Score examples, float32[2, n], then count them. shown: uint64[n], ids. groups: uint64[n], equal for neighbours that are of
-        one page.
-        """
+        """Score examples, float32[2, n], then count them. shown: uint64[n], ids. groups: uint64[n], equal within a slate."""
+        starts = slate_starts(groups, np.arange(len(groups)))
+        if are_adjacent(starts):
+            return self._update(shown, starts, clicked, event_ts_us, weights)
+        order = np.argsort(starts, kind="stable")
+        own = None if weights is None else weights[order]
+        found = self._update(shown[order], starts[order], clicked[order], event_ts_us[order], own)
+        return found[:, np.argsort(order)]
+
+    def _update(
+        self, shown: U64, groups: I64, clicked: Bool, event_ts_us: I64, weights: I64 | None
+    ) -> F32:
         n = len(shown)
         scores = np.empty((_SCORES, n), np.float32)
         if not n:
             return scores
         self._make_room(min(n, _CAPACITY // 4))
         places = self._find(shown)
-        begins = np.flatnonzero(groups[1:] != groups[:-1]) + 1
         ticks = event_ts_us // (1_000_000 * TICK_S) + 1
         score_by_clicks(
             places,
-            np.concatenate([[0], begins, [n]]),
+            run_bounds(groups),
             np.clip(ticks, 1, _LATEST),
             clicked,
             np.full(n, WEIGHT_ONE) if weights is None else weights,

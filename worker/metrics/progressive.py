@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
+from trilith.model.slates import SLATE_REACH
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.freshness import FreshnessMetrics
 from trilith.worker.metrics.groups import GroupedSums, encode
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 
 _FIRST = np.zeros(1, np.int64)
 _VERSION = 2
-# Rows of one impression lie side by side, or among those that other hosts logged in the same moment.
-_IMPRESSION_REACH = 4_096
 
 
 class ProgressiveMetrics:
@@ -69,7 +68,7 @@ class ProgressiveMetrics:
         if not self.spec.impressions or self.spec.of_numbers:
             return None
         whole = self.spec.impression_column is None
-        reach = 0 if whole else _IMPRESSION_REACH
+        reach = 0 if whole else SLATE_REACH
         return RankingMetrics(
             self.spec.ndcg_at,
             reach,
@@ -106,8 +105,8 @@ class ProgressiveMetrics:
         """Count predictions in stream order; returns the windows that closed.
 
         probabilities, labels: float32[n]; event_ts_us: int64[n]; groups: by column of the spec, one
-        value per example. records: int64[n], the place of the record that each example is of; None: each
-        of its own; the examples of a record come in one update. weights: float32[n], how often each counts,
+        value per example. records: int64[n], a number for each example's slate, unless the spec has a column for it;
+        None: each is its own; the examples of such a slate come in one update. weights: float32[n], how often each counts,
         but for the order within impressions; None: once; 0: nowhere. shown: uint64[n], ids of what spec.shown names; None:
         not known. The arrays are not kept. Raises MetricsError if a column of the spec is missing.
         """

@@ -16,6 +16,7 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.model.explode import LABEL
 from trilith.model.fids import column_fids
+from trilith.model.slates import DRAWN_SLATE
 from trilith.model.values import identifiers
 from trilith.ps.section import Text, key, section
 from trilith.ps.stream import Span
@@ -121,6 +122,8 @@ class DrawnNegatives:
             for name in chunk.columns.schema.names
         }
         columns[LABEL] = arrow_array(own.astype(np.int8))
+        clicks = mixed(np.full(len(rows), salt), chunk.offsets[rows].view(np.uint64))
+        columns[DRAWN_SLATE] = arrow_array((clicks >> np.uint64(17)).view(np.int64))
         rejected = [
             replace(one, offset=one.offset * each)
             for one in chunk.rejected

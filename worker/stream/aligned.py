@@ -12,13 +12,14 @@ from trilith.worker.errors import SourceError
 from trilith.worker.stream.batching import examples_before
 from trilith.worker.stream.events import close_stream
 from trilith.worker.stream.micro_batch import joined
+from trilith.worker.stream.slates import cuts_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
     from trilith.ps.alignment import Window
     from trilith.ps.arrays import I64
-    from trilith.worker.stream.batching import Groups, Sizes
+    from trilith.worker.stream.batching import Sizes
     from trilith.worker.stream.micro_batch import MicroBatch
 
 # Ticks of a later pass over the stream come after all ticks of an earlier one.
@@ -42,13 +43,12 @@ class Cutting:
     """The rules by which a stream is cut into batches.
 
     times: returns the event time of each row, in microseconds. size_at: returns the most examples that are read at once,
-    from a place on. sizes, groups: see worker.stream.batching. first_tick: is added to all ticks.
+    from a place on. sizes: see worker.stream.batching. first_tick: is added to all ticks.
     """
 
     times: Callable[[MicroBatch], I64]
     size_at: Callable[[int], int]
     sizes: Sizes | None = None
-    groups: Groups | None = None
     first_tick: int = 0
 
 
@@ -92,7 +92,8 @@ def _released(
 class _Buffer:
     """Records that wait for their window.
 
-    A record's tick is that of the latest event time up to it, as in worker.stream.merge. A slate has the tick of its last record.
+    A record's tick is that of the latest event time up to it, as in worker.stream.merge. A slate has the tick of its last record,
+    and slates that overlap count as one.
     """
 
     def __init__(self, cutting: Cutting) -> None:
@@ -125,9 +126,8 @@ class _Buffer:
             ticks[: rows[0]] = ticks[rows[0]]
         self._before = examples_before(held, cutting.sizes)
         self._slate_begins = np.arange(count + 1)
-        if cutting.groups is not None and len(rows):
-            groups = cutting.groups(held.columns)
-            edges = np.concatenate([[0], rows[1:][groups[1:] != groups[:-1]], [count]])
+        if held.slates is not None:
+            edges = cuts_of(held) - held.begin
             ticks = np.repeat(ticks[edges[1:] - 1], np.diff(edges))
             self._slate_begins[:-1] = np.repeat(edges[:-1], np.diff(edges))
         self._ticks = ticks
@@ -147,11 +147,10 @@ class _Buffer:
         count = int(np.searchsorted(self._ticks, window.end, "right"))
         full = self._fitting(self._size())
         if window.batch_size is not None:
-            # The limit never splits a slate.
-            first_slate = int(np.searchsorted(self._slate_begins, self._slate_begins[0], "right"))
-            count = min(count, max(self._fitting(window.batch_size), first_slate))
-        count = max(min(count, full), 1)
-        count = int(self._slate_begins[count] - self._slate_begins[0]) or count
+            count = min(count, self._fitting(window.batch_size))
+        count = int(self._slate_begins[min(count, full)] - self._slate_begins[0])
+        # No limit splits a slate.
+        count = count or int(np.searchsorted(self._slate_begins, self._slate_begins[0], "right"))
         piece, self._held = self._held.split_at(self._held.begin + count)
         self._latest = int(self._ticks[count - 1])
         self._ticks, self._before = self._ticks[count:], self._before[count:]

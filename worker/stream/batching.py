@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -10,19 +11,18 @@ import numpy as np
 from trilith.worker.errors import SourceError
 from trilith.worker.stream.events import close_stream
 from trilith.worker.stream.micro_batch import joined
+from trilith.worker.stream.slates import cuts_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     import pyarrow as pa
 
-    from trilith.ps.arrays import I64, U64
+    from trilith.ps.arrays import I64
     from trilith.worker.stream.micro_batch import MicroBatch
 
     # How many examples each of n records becomes, at least 1: int64[n].
     Sizes = Callable[[pa.RecordBatch], I64]
-    # A number for each of n records, equal for neighbours that belong together: uint64[n].
-    Groups = Callable[[pa.RecordBatch], U64]
 
 # Small batches are read and prepared together, up to so many records of them: what a call costs is then
 # shared by all. More would wait longer for those that learn, and gain little. Benchmark: benchmarks.train,
@@ -98,55 +98,49 @@ def batches(
         yield joined(parts)
 
 
-def batches_of_pages(
+def batches_of_slates(
     pieces: Iterator[MicroBatch | None],
     size_at: Callable[[int], int],
     stop: int | None,
-    groups: Groups,
+    sizes: Sizes | None = None,
 ) -> Iterator[MicroBatch]:
-    """The same, of as many whole pages as there is room for; a page that needs more is parted.
+    """Yield batches of as many whole slates as fit, but at least one. Slates that overlap stay in one batch.
 
-    Batches depend on the records alone, from where each begins. stop: a page that goes on beyond it comes after it, unless the stream
-    begins with it. size_at: records of a batch at most, by the place where it begins. groups: equal for records that are one page.
+    pieces: they end between slates (worker.stream.slates). size_at: returns the most examples of a batch, by the place where it
+    begins. stop: a slate that continues beyond it comes after it, unless the stream begins with it.
     """
     if stop == 0:
         return
     limit = sys.maxsize if stop is None else stop
     held: MicroBatch | None = None
     try:
-        for piece in pieces:
-            if piece is None:
-                if held is not None:
-                    yield held
-                    if held.end == stop:
-                        return
-                held = None
+        for piece in chain(pieces, [None]):
+            if piece is not None:
+                held = piece if held is None else joined([held, piece])
+            if held is None:
                 continue
-            held = piece if held is None else joined([held, piece])
-            found = groups(held.columns)
-            begins = held.places[1:][found[1:] != found[:-1]]
-            # The last page may go on in the next piece.
-            while held.end > min(full := held.begin + size_at(held.begin), limit):
-                is_last, full = limit < full, min(full, limit)
-                # Of pages that begin behind its first row.
-                first = held.places[0] if len(held.places) else held.end
-                inner = begins[np.searchsorted(begins, first, "right") :]
-                fitting = int(np.searchsorted(inner, full, "right"))
-                if fitting or not is_last or not held.begin:
-                    head, held = held.split_at(int(inner[fitting - 1]) if fitting else full)
-                    yield head
-                if is_last:
+            cuts = cuts_of(held)
+            before, at = examples_before(held, sizes)[cuts - held.begin], 0
+            last = int(np.searchsorted(cuts, limit, "right")) - 1
+            while at < len(cuts) - 1:
+                full = int(np.searchsorted(before, before[at] + size_at(held.begin), "right")) - 1
+                if piece is not None and full == len(cuts) - 1 and held.end < limit:
+                    break  # The next piece may add to this batch.
+                upto = min(max(full, at + 1), last)
+                if upto <= at and held.begin:
                     return
+                at = max(upto, at + 1)
+                head, held = held.split_at(int(cuts[at]))
+                yield head
+                if held.begin >= limit:
+                    return
+            held = held if held.begin < held.end else None
     except SourceError:
         if held is not None:
             yield held
-            if held.end == stop:
-                return
         raise
     finally:
         close_stream(pieces)
-    if held is not None and held.begin < held.end:
-        yield held
 
 
 def examples_before(piece: MicroBatch, sizes: Sizes | None) -> I64:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.ps.arrays import I32, I64
+    from trilith.ps.arrays import I32, I64, Bool
     from trilith.ps.stream import Positions, Spans
 
 
@@ -37,7 +37,8 @@ class MicroBatch:
     ascending. event_ts_us: int64[n], NO_TIME where a record's own is not believed.
     origins: int32[end - begin], the number in `partitions` of the partition that each record is of;
     None: all are of the first. offsets: by number, where the partition stands before the first.
-    skipped: how many records were dropped on purpose (worker.stream.skip_ranges).
+    skipped: how many records were dropped on purpose (worker.stream.skip_ranges). slates: int64[n], the place at which
+    each row's slate begins (worker.stream.slates); None: each record is a slate.
     """
 
     begin: int
@@ -50,6 +51,16 @@ class MicroBatch:
     event_ts_us: I64
     misfits: Sequence[Misfit] = ()
     skipped: int = 0
+    slates: I64 | None = None
+
+    @property
+    def slate_starts(self) -> I64:
+        """The place at which each row's slate begins: int64[n]."""
+        return self.places if self.slates is None else self.slates
+
+    def slates_at(self, rows: slice | I64 | Bool) -> I64 | None:
+        """Return `slates` for some of the rows."""
+        return None if self.slates is None else self.slates[rows]
 
     @property
     def spans(self) -> Spans:
@@ -90,6 +101,7 @@ class MicroBatch:
             event_ts_us=self.event_ts_us[:row],
             misfits=misfits,
             skipped=skipped,
+            slates=self.slates_at(slice(row)),
         )
         after = replace(
             self,
@@ -101,13 +113,14 @@ class MicroBatch:
             event_ts_us=self.event_ts_us[row:],
             misfits=self.misfits[len(misfits) :],
             skipped=self.skipped - skipped,
+            slates=self.slates_at(slice(row, None)),
         )
         return before, after
 
     def split_every(self, n: int) -> Iterator[tuple[slice, MicroBatch]]:
         """Its records n at a time, each part with its rows here; columns are shared, not copied.
 
-        No record may have several rows.
+        No record may have several rows, and no slate several records.
         """
         cuts = np.append(np.arange(self.begin, self.end, n), self.end)
         rows = np.searchsorted(self.places, cuts).tolist()
@@ -154,6 +167,7 @@ class MicroBatch:
             places=self.places[rows],
             columns=where(self.columns, chosen),
             event_ts_us=self.event_ts_us[rows],
+            slates=self.slates_at(rows),
         )
 
     def reject(
@@ -183,6 +197,7 @@ class MicroBatch:
             places=self.places[good],
             columns=where(self.columns, good),
             event_ts_us=self.event_ts_us[good],
+            slates=self.slates_at(good),
             misfits=sorted([*self.misfits, *found], key=lambda misfit: misfit.place),
         )
 
@@ -228,6 +243,7 @@ def joined(batches: Sequence[MicroBatch]) -> MicroBatch:
         np.concatenate([batch.event_ts_us for batch in filled]),
         [misfit for batch in filled for misfit in batch.misfits],
         sum(batch.skipped for batch in filled),
+        None if first.slates is None else np.concatenate([b.slate_starts for b in filled]),
     )
 
 

@@ -12,8 +12,8 @@ import pyarrow.types as pt
 
 from trilith.model.assemble import concatenated, select
 from trilith.model.event_time import OffsetClock
-from trilith.model.features.statistics import groups_in
 from trilith.model.names import id_texts
+from trilith.model.slates import are_adjacent
 from trilith.model.values import shown
 from trilith.worker.stream.events import ACTED, NO_TIME, NOT, SHOWN, TALLY
 from trilith.worker.stream.negatives import sampled
@@ -24,8 +24,7 @@ if TYPE_CHECKING:
     from trilith.model.assemble import ExampleSpec
     from trilith.model.batch import Batch, Lookup
     from trilith.model.explode import ExplodeSpec
-    from trilith.model.features import FeatureSpec
-    from trilith.ps.arrays import F64, I64, U64, Bool
+    from trilith.ps.arrays import F64, I64, Bool
     from trilith.ps.clock import Clock
     from trilith.worker.stream.event_keys import EventKeys, UniqueEvents
     from trilith.worker.stream.micro_batch import MicroBatch
@@ -43,7 +42,7 @@ class Seen(NamedTuple):
     """
 
     batch: Batch
-    groups: I64 | U64
+    groups: I64
     places: I64
     learned: I64 | None = None
     numbers: F64 | None = None
@@ -95,6 +94,15 @@ class Prepared:
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
         """With the lookups of its batch."""
         return replace(self, lookups=lookups)
+
+    @property
+    def slates(self) -> I64 | None:
+        """A number for each example of the batch, equal within a slate; None: each is a slate of its own."""
+        records = self.records
+        starts = records.slate_starts
+        if records.slates is None and (starts[1:] != starts[:-1]).all():
+            return None
+        return np.append(starts, -1 - np.arange(self.replayed))
 
     @property
     def fresh(self) -> Prepared:
@@ -169,9 +177,9 @@ def _prepared(
     if NO_TIME in records.event_ts_us:
         records, retimed = with_times_of_others(records)
     tallies = None
-    if (only_counted := _only_counted(records.columns)) is not None:
-        tallies = records.only(np.flatnonzero(only_counted))
-        records = records.only(np.flatnonzero(~only_counted))
+    if (is_tally := only_counted(records.columns)) is not None:
+        tallies = records.only(np.flatnonzero(is_tally))
+        records = records.only(np.flatnonzero(~is_tally))
     event_ts_us = records.event_ts_us
     if isinstance(examples.event_time, OffsetClock):
         event_ts_us = examples.event_time.of(records.places)
@@ -194,20 +202,36 @@ def _prepared(
     keys = None if unique is None else unique.keys(raw, good.places, batch.event_ts_us)
     features, seen = examples.features, None
     if features.is_live:
-        groups = _groups(good, features)
-        seen = Seen(batch, groups, good.places, numbers=numbers) if batch.size else None
+        seen = Seen(batch, good.slate_starts, good.places, numbers=numbers) if batch.size else None
         if tallies is not None and features.counts_tallies:
             seen = _with_tallies(seen, good, tallies, examples)
+        elif seen is not None and not are_adjacent(seen.groups):
+            seen = _read_before_counted(seen)
     return Prepared(good, batch, retimed, keys=keys, seen=seen)
 
 
-def _groups(records: MicroBatch, features: FeatureSpec) -> I64 | U64:
-    """A number for each row, equal within a page."""
-    page = features.page
-    return records.places if page is None else groups_in(records.columns, page, features.missing)
+def _read_before_counted(seen: Seen) -> Seen:
+    """Return each example of overlapping slates twice: to get its inputs when its slate begins, and to be counted in its own turn."""
+    batch, n = seen.batch, seen.batch.size
+    _, first, slate = np.unique(seen.groups, return_index=True, return_inverse=True)
+    order = np.argsort(np.append(2 * first[slate], 2 * np.arange(n) + 1), kind="stable")
+    rows, is_counted = order % n, order >= n
+    twice = select(batch, rows)
+    twice.event_ts_us[~is_counted] = batch.event_ts_us[first[slate]][rows[~is_counted]]
+    if twice.labels is not None:
+        twice.labels[~is_counted] = 0
+    numbers = seen.numbers
+    return Seen(
+        twice,
+        np.where(is_counted, -1, seen.groups[rows]),
+        seen.places[rows],
+        np.argsort(order)[:n],
+        None if numbers is None else np.where(is_counted[:, None], numbers[rows], np.nan),
+        is_counted,
+    )
 
 
-def _only_counted(columns: pa.RecordBatch) -> Bool | None:
+def only_counted(columns: pa.RecordBatch) -> Bool | None:
     """Which rows are there to be counted, and teach nothing: bool[n]; None: nobody says so of any."""
     at = columns.schema.get_field_index(TALLY)
     if at < 0 or not pt.is_string(columns.column(at).type):
@@ -234,7 +258,7 @@ def _with_tallies(
         usable = np.ones(len(tallies.places), np.bool_)
         usable[[bad.row for bad in found.bad_rows]] = False
         tallies = tallies.only(np.flatnonzero(usable))
-    groups, views = _groups(tallies, examples.features), _says(tallies.columns, SHOWN)
+    groups, views = tallies.slate_starts, _says(tallies.columns, SHOWN)
     learned = np.full(len(good.places), -1)
     counted = Seen(found.batch, groups, tallies.places, learned, views=views)
     if seen is not None and len(own := np.flatnonzero(~_says(good.columns, NOT))):
@@ -275,4 +299,5 @@ def exploded(records: MicroBatch, spec: ExplodeSpec) -> MicroBatch:
         places=records.places[found.records],
         columns=found.columns,
         event_ts_us=records.event_ts_us[found.records],
+        slates=records.slates_at(found.records),
     )

@@ -18,12 +18,13 @@ from trilith.model.event_time import OffsetClock
 from trilith.ps.stream import oldest
 from trilith.worker.errors import SourceError
 from trilith.worker.stream.aligned import TICKS_PER_PASS, Cutting, aligned
-from trilith.worker.stream.batching import batches, batches_of_pages
+from trilith.worker.stream.batching import batches, batches_of_slates
 from trilith.worker.stream.event_times import BEFORE_ALL, readable_times, timed
 from trilith.worker.stream.events import PREVIEWED_RECORDS, Rejected, close_stream, live, preview
 from trilith.worker.stream.merge import Feed, merged
 from trilith.worker.stream.micro_batch import MicroBatch, Misfit
 from trilith.worker.stream.passing_faults import read_on
+from trilith.worker.stream.slates import with_slates
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -32,9 +33,10 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import I64
     from trilith.ps.stream import Positions
     from trilith.worker.stream.aligned import Windows
-    from trilith.worker.stream.batching import Groups, Sizes
+    from trilith.worker.stream.batching import Sizes
     from trilith.worker.stream.event_times import TimedChunk
     from trilith.worker.stream.events import EventChunk, LiveSource, Source
+    from trilith.worker.stream.slates import SlateKeys
 
 # How long a quiet live stream waits before it looks whether anybody still wants more.
 _QUIET_S = 0.02
@@ -49,8 +51,8 @@ class StreamReader:
     columns: the names of those that whoever reads wants, for batches without rows. max_jump_us: see
     worker.stream.event_times.timed. sizes: how many examples a record becomes; None: one.
     at_once: how many batches may come as one (worker.stream.batching). is_over: asked while a live stream is quiet,
-    whether it is to end: nobody wants more. on_broken: see worker.stream.merge.merged. groups: records that no batch may part; see
-    worker.stream.batching.batches_of_pages, for size_at as well. windows: aligns the stream with those of other workers, which may be
+    whether it is to end: nobody wants more. on_broken: see worker.stream.merge.merged. slate_keys: identifies the slates, which no
+    batch splits; None: each record is one. size_at: see worker.stream.batching.batches_of_slates. windows: aligns the stream with those of other workers, which may be
     in another pass; None: there are none. It remembers when partitions begin; for one thread at a time.
     """
 
@@ -66,7 +68,7 @@ class StreamReader:
         at_once: int = 1,
         is_over: Callable[[], bool] = lambda: False,
         on_broken: Callable[[SourceError], object] | None = None,
-        groups: Groups | None = None,
+        slate_keys: SlateKeys | None = None,
         size_at: Callable[[int], int] | None = None,
         windows: Windows | None = None,
         pass_number: int = 0,
@@ -80,14 +82,13 @@ class StreamReader:
         self._at_once = at_once
         self._is_over = is_over
         self._on_broken = on_broken
-        self._groups = groups
+        self._slate_keys = slate_keys
         self._size_at = size_at or (lambda _: batch_size)
         self._windows = windows
         self._cutting = Cutting(
             self._times,
-            (lambda _: batch_size * at_once) if groups is None and sizes is None else self._size,
+            self._size if slate_keys or sizes else lambda _: batch_size * at_once,
             sizes,
-            groups,
             pass_number * TICKS_PER_PASS,
         )
         self._earliest: dict[str, int] = {}
@@ -159,11 +160,13 @@ class StreamReader:
         source = live(self._source) if limits is None else None
         wait = None if source is None else partial(self._wait, source)
         pieces = merged(feeds, place, wait=wait, on_broken=self._on_broken)
+        if self._slate_keys is not None:
+            pieces = with_slates(pieces, self._slate_keys)
         if self._windows is not None and limits is None:
             pieces = aligned(pieces, self._windows, self._cutting)
         try:
-            if self._groups is not None:
-                yield from batches_of_pages(pieces, self._size_at, stop, self._groups)
+            if self._slate_keys is not None:
+                yield from batches_of_slates(pieces, self._size_at, stop, self._sizes)
                 return
             yield from batches(
                 pieces,
@@ -177,7 +180,7 @@ class StreamReader:
             failures.append(error)
 
     def _size(self, place: int) -> int:
-        return self._batch_size if self._groups is None else self._size_at(place)
+        return self._batch_size if self._slate_keys is None else self._size_at(place)
 
     def _times(self, records: MicroBatch) -> I64:
         clock = self._event_time

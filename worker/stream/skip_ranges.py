@@ -92,6 +92,7 @@ def _without(records: MicroBatch, skips: Skips) -> MicroBatch:
         places=records.places[kept],
         columns=where(records.columns, kept),
         event_ts_us=records.event_ts_us[kept],
+        slates=records.slates_at(kept),
         misfits=[one for one in records.misfits if not dropped[one.place - records.begin]],
         skipped=records.skipped + int(np.count_nonzero(dropped)),
     )

@@ -39,7 +39,7 @@ def read(
         TIMED,
         columns=("value", "ts"),
         batch_size=most,
-        groups=second,
+        slate_keys=second,
         size_at=lambda _: most,
     )
     names = source.partitions()
@@ -72,12 +72,11 @@ def test_batches_hold_whole_pages_wherever_they_are_resumed(
     whole_stream = read(timed_source(times, chunks[0], bad), most, {}, 0)
     for batch in whole_stream:
         whole(batch)
-        assert batch.end - batch.begin <= most
+        assert batch.end - batch.begin <= most or len(set(second(batch.columns))) == 1
     for before, after in pairwise(whole_stream):
         if before.columns.num_rows and after.columns.num_rows:
             last, first = second(before.columns)[-1], second(after.columns)[0]
-            is_long = (second(before.columns) == last).all()
-            assert last != first or is_long
+            assert last != first
     # Resumed after any batch, in other chunks, and stopped anywhere.
     at = number % len(whole_stream)
     begins = dict.fromkeys(times, 0)
@@ -92,7 +91,7 @@ def test_batches_hold_whole_pages_wherever_they_are_resumed(
         assert [spans_of(one) for one in cut][: len(full)] == [spans_of(one) for one in full]
         # What is left is whole pages.
         reached = cut[-1].end if cut else place
-        assert reached <= stop
+        assert reached <= stop or (len(cut) == 1 and place == 0)
         if reached < min(stop, whole_stream[-1].end):
             [left] = [one for one in whole_stream[at:] if one.begin <= reached < one.end]
             page = second(left.columns)[np.searchsorted(left.places, reached) :]

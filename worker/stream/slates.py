@@ -1,0 +1,101 @@
+"""Find the slates of a stream, and the places at which it can be cut without splitting one (ADR 0077)."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.slates import SLATE_REACH, slate_starts
+from trilith.worker.errors import SourceError
+from trilith.worker.stream.events import close_stream
+from trilith.worker.stream.micro_batch import joined
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterator
+
+    import pyarrow as pa
+
+    from trilith.ps.arrays import I64, U64
+    from trilith.worker.stream.micro_batch import MicroBatch
+
+    # Returns a key for each record; see model.slates.slate_keys.
+    SlateKeys = Callable[[pa.RecordBatch], U64]
+
+logger = logging.getLogger(__name__)
+
+
+def with_slates(
+    pieces: Iterator[MicroBatch | None], keys_of: SlateKeys
+) -> Iterator[MicroBatch | None]:
+    """Yield the same records with their slates, in pieces that end between slates.
+
+    The result does not depend on the sizes of the pieces. None means that a live stream has no more records for now.
+    It ends all slates, so that no record waits for later ones.
+    """
+    held: MicroBatch | None = None
+    try:
+        for piece in pieces:
+            if piece is not None:
+                held = piece if held is None else joined([held, piece])
+            if held is not None:
+                held = yield from _complete(held, keys_of, flush=piece is None)
+            if piece is None:
+                yield None
+    except SourceError:
+        if held is not None:
+            yield from _complete(held, keys_of, flush=True)
+        raise
+    finally:
+        close_stream(pieces)
+    if held is not None:
+        yield from _complete(held, keys_of, flush=True)
+
+
+def cuts_of(piece: MicroBatch) -> I64:
+    """Return the places at which a piece can be cut without splitting a slate, ascending. They include both of its ends."""
+    places = np.arange(piece.begin, piece.end + 1)
+    if piece.slates is None:
+        return places
+    starts = places.copy()
+    starts[piece.places - piece.begin] = piece.slates
+    cuts: I64 = places[np.minimum.accumulate(starts[::-1])[::-1] == places]
+    return cuts
+
+
+def _complete(
+    held: MicroBatch, keys_of: SlateKeys, *, flush: bool
+) -> Generator[MicroBatch, None, MicroBatch | None]:
+    """Yield the records whose slates no later record can join, and return the others."""
+    known = held.end if flush else held.end - SLATE_REACH
+    keys = keys_of(held.columns) if held.begin < known else np.empty(0, np.uint64)
+    while held.begin < known:
+        found = replace(held, slates=slate_starts(keys, held.places))
+        cuts = cuts_of(found)
+        too_long = np.flatnonzero(
+            (np.diff(cuts) > SLATE_REACH) & (cuts[:-1] + SLATE_REACH <= known)
+        )
+        if len(too_long):
+            _warn_of_split()
+            end = int(cuts[too_long[0]]) + SLATE_REACH
+        else:
+            end = int(cuts[np.searchsorted(cuts, known, "right") - 1])
+        if end == held.begin:
+            break
+        head, rest = found.split_at(end)
+        yield head
+        held, keys = replace(rest, slates=None), keys[len(head.places) :]
+    return held if held.begin < held.end else None
+
+
+@cache
+def _warn_of_split() -> None:
+    logger.warning(
+        "slates overlap without a break for more than %s records, so some are trained on in two parts, and metrics may "
+        "be too good. Sort the log so that the records of a slate are adjacent, and check that train.metrics.impression "
+        "identifies one request, not a user or a session",
+        f"{SLATE_REACH:,}",
+    )
