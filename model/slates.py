@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import I64, U64
+    from trilith.ps.arrays import I64, U64, Bool
 
 # A record that comes this many records after the previous one with its key begins a new slate.
 SLATE_REACH = 4_096
@@ -39,6 +39,11 @@ def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingTe
             own = column_fids(np.uint64(0), identifiers(columns.column(name))[0], missing)
             keys = np.where(own == MISSING_IDENTITY, keys, own | np.uint64(slot << 48))
     return keys
+
+
+def is_in_slate(keys: U64) -> Bool:
+    """Return which keys come from a value, and so can be compared with the keys of other columns."""
+    return keys < _ALONE
 
 
 def slate_starts(keys: U64, places: I64) -> I64:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -37,22 +37,23 @@ def with_slates(
     It ends all slates, so that no record waits for later ones.
     """
     held: MicroBatch | None = None
+    complete = partial(_complete, keys_of=keys_of, on_split=cache(_warn_of_split))
     try:
         for piece in pieces:
             if piece is not None:
                 held = piece if held is None else joined([held, piece])
             if held is not None:
-                held = yield from _complete(held, keys_of, flush=piece is None)
+                held = yield from complete(held, flush=piece is None)
             if piece is None:
                 yield None
     except SourceError:
         if held is not None:
-            yield from _complete(held, keys_of, flush=True)
+            yield from complete(held, flush=True)
         raise
     finally:
         close_stream(pieces)
     if held is not None:
-        yield from _complete(held, keys_of, flush=True)
+        yield from complete(held, flush=True)
 
 
 def cuts_of(piece: MicroBatch) -> I64:
@@ -67,7 +68,7 @@ def cuts_of(piece: MicroBatch) -> I64:
 
 
 def _complete(
-    held: MicroBatch, keys_of: SlateKeys, *, flush: bool
+    held: MicroBatch, *, keys_of: SlateKeys, on_split: Callable[[], None], flush: bool
 ) -> Generator[MicroBatch, None, MicroBatch | None]:
     """Yield the records whose slates no later record can join, and return the others."""
     known = held.end if flush else held.end - SLATE_REACH
@@ -79,7 +80,7 @@ def _complete(
             (np.diff(cuts) > SLATE_REACH) & (cuts[:-1] + SLATE_REACH <= known)
         )
         if len(too_long):
-            _warn_of_split()
+            on_split()
             end = int(cuts[too_long[0]]) + SLATE_REACH
         else:
             end = int(cuts[np.searchsorted(cuts, known, "right") - 1])
@@ -91,7 +92,6 @@ def _complete(
     return held if held.begin < held.end else None
 
 
-@cache
 def _warn_of_split() -> None:
     logger.warning(
         "slates overlap without a break for more than %s records, so some are trained on in two parts, and metrics may "

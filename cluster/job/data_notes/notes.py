@@ -8,6 +8,7 @@ from trilith.cluster.job.data_notes import (
     labels,
     order,
     repeats,
+    slates,
     texts,
     times,
 )
@@ -50,6 +51,8 @@ _CHECKS: Sequence[Callable[[Glance], Iterable[str]]] = (
     texts.check_spelling,
     texts.check_lists,
     repeats.check,
+    slates.check_undeclared,
+    slates.check_shared_ids,
     _short_pauses,
 )
 
