@@ -23,7 +23,7 @@ from trilith.worker.errors import (
     SourceError,
     UnusableDataError,
 )
-from trilith.worker.stream.events import NO_TIME, KnownByContent
+from trilith.worker.stream.events import KnownByContent
 from trilith.worker.stream.preparation import exploded, prepare, with_times_of_others
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.usability import Usability
@@ -188,7 +188,7 @@ class _Seen:
         """Take down a sample."""
         explode = self._plan.examples.explode
         for raw in sample:
-            if NO_TIME in raw.event_ts_us:
+            if (raw.event_ts_us < 0).any():
                 raw, retimed = with_times_of_others(raw)
                 self._retimed += retimed
             if len(raw.event_ts_us):

@@ -1,9 +1,9 @@
-"""Event times of a partition: read, and freed of those that are absurd.
+"""Read the event times of a partition, and replace those that are wrong (ADR 0078).
 
-A record that says 2099 would expire every row. Whether it is absurd is for its neighbours to say: the
-verdict is a function of the records alone, not of what was read before, so that a stream which is read
-again is judged the same. It costs a record its time alone: in a log that is sorted by user, a user who
-comes back a year later looks no different from one whose clock is wrong.
+One time in the future would expire rows and empty every window. Each time is therefore compared with its neighbours
+in the partition, so a stream that is read again gets the same verdicts. Two tests apply: worker.stream.clock_errors
+finds short runs that are slightly ahead, and absurd_times() finds long bursts that are far ahead. The record itself
+is kept, because a test can be wrong, for example in a log that is sorted by user.
 """
 
 from __future__ import annotations
@@ -20,7 +20,16 @@ from trilith.model.values import shown
 from trilith.ps.stream import Span
 from trilith.worker.arrow import arrow_array
 from trilith.worker.errors import SourceError
+from trilith.worker.stream.clock_errors import (
+    BELIEVED,
+    LEAST_JUMP_US,
+    LEAST_NEIGHBOURS,
+    corrected_times,
+    has_jump,
+)
 from trilith.worker.stream.events import NO_TIME, reject_rows
+from trilith.worker.stream.preparation import only_counted
+from trilith.worker.stream.time_units import wrong_units
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -29,7 +38,7 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import I64, Bool
     from trilith.worker.stream.events import EventChunk
 
-    # A chunk, and the offsets and event times of its rows: int64[2, n].
+    # A chunk, and for its rows int64[3, n]: offsets, event times, and 1 for those that are only counted.
     Read = tuple[EventChunk, I64]
 
 # The key of records that come before any with a time.
@@ -45,13 +54,15 @@ _NEAREST = 8
 # far they commonly do, this many times over, is no mistake (a year ahead where they fall back a day).
 _RARE = 7
 _AHEAD_PER_FALL = 365
+# Stands in for an unknown wall clock: no event time is near it, or after it.
+_NEVER = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
 class TimedChunk:
     """A chunk of one partition with its event times.
 
-    event_ts_us: int64[n], of each row; NO_TIME where it is absurd. keys: int64[len(span)], by which
+    event_ts_us: int64[n], of each row; negative if it is not believed (see worker.stream.events.replaced). keys: int64[len(span)], by which
     partitions are merged: for every record the largest time up to it, so that one without a time goes with
     the one before.
     """
@@ -93,17 +104,29 @@ class TimedChunk:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class Context:
+    """The evidence about event times that lies outside their partition.
+
+    now_us: returns the wall clock. first_times: returns the first event times of the whole source, int64[n].
+    """
+
+    now_us: Callable[[], int] = lambda: _NEVER
+    first_times: Callable[[], I64] = lambda: np.ones(1, np.int64)
+
+
 def timed(
     read: Callable[[int], Iterator[EventChunk]],
     begin: int,
     spec: EventTimeSpec | OffsetClock,
     max_jump_us: int | None,
+    context: Context | None = None,
 ) -> Iterator[TimedChunk]:
     """A partition from record `begin` on, with event times; records with an unreadable one are rejected.
 
     read: its chunks from an offset on, which may lie before begin: some records are only asked about
     others. A time is absurd if it lies more than max_jump_us ahead of most records around it, and not in a
-    long run of records that agree within max_jump_us; None: none is. What such a run shows is not held back
+    long run of records that agree within max_jump_us. None turns off all tests of plausibility. What such a run shows is not held back
     until later records come. Nor is a live partition's present end: its last records are judged by those
     before them. A stream without event times has 0 everywhere, and keeps its order. A SourceError is
     raised after what was read before it.
@@ -115,8 +138,10 @@ def timed(
         return
     reach = 0 if max_jump_us is None else _REACH
     end = max(0, begin - reach)
-    behind, largest = np.empty((2, 0), np.int64), BEFORE_ALL
-    chunks = (_read(chunk, spec) for chunk in read(end))
+    behind, largest = np.empty((3, 0), np.int64), BEFORE_ALL
+    context = context or Context()
+    first_times = None if max_jump_us is None else context.first_times
+    chunks = (_read(chunk, spec, first_times) for chunk in read(end))
 
     def agree(held: Iterable[Read]) -> bool:
         """Whether what is known by now is one long run: then nothing of it is absurd."""
@@ -128,21 +153,22 @@ def timed(
             yield TimedChunk(chunk, marks[1], marks[1])
             continue
         if max_jump_us is not None:
+            judged = marks[1]
             if not agree([(chunk, marks), *following]):
                 ahead = [later[:, :_REACH] for _, later in following]
                 around = np.concatenate([behind, marks, *ahead], axis=1)
-                absurd = absurd_times(around, behind.shape[1], marks.shape[1], max_jump_us)
-            else:
-                absurd = np.zeros(marks.shape[1], np.bool_)
+                judged = _judged(around, behind.shape[1], marks.shape[1], max_jump_us, context)
+                is_live = any(later.is_quiet for later, _ in following)
+                if _is_stray(around, context, is_live=is_live):
+                    judged = np.where(judged > context.now_us() + LEAST_JUMP_US, NO_TIME, judged)
             behind = np.concatenate([behind, marks], axis=1)
             behind = behind[:, behind[0] >= chunk.span.end - _REACH]
-            if absurd.any():
-                marks = np.stack([marks[0], np.where(absurd, NO_TIME, marks[1])])
+            marks = np.stack([marks[0], judged])
         end = chunk.span.end
         if end <= max(begin, chunk.span.begin):
             continue
         keys = np.full(chunk.span.end - chunk.span.begin, largest)
-        keys[marks[0] - chunk.span.begin] = marks[1]
+        keys[marks[0] - chunk.span.begin] = np.where(marks[1] < 0, BEFORE_ALL, marks[1])
         # What comes before begin has no say in the order of what follows.
         keys[: max(0, begin - chunk.span.begin)] = BEFORE_ALL
         keys = np.maximum.accumulate(np.maximum(keys, largest))
@@ -150,6 +176,34 @@ def timed(
         yield TimedChunk(chunk, marks[1], keys).within(begin, None)
     if end < begin:
         next(read(begin), None)  # the source itself says why it ends before
+
+
+def _judged(around: I64, first: int, count: int, max_jump_us: int, context: Context) -> I64:
+    """Return the times of `count` records from number `first` on, as TimedChunk has them. around: see Read."""
+    own = slice(first, first + count)
+    offsets, times, is_tally = around
+    corrected = np.empty_like(times)
+    for rows in _kinds(is_tally):
+        corrected[rows] = corrected_times(
+            offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
+        )
+    absurd = absurd_times(around[:2], first, count, max_jump_us)
+    believed = np.where(absurd, NO_TIME, times[own])
+    return np.where(corrected[own] == BELIEVED, believed, ~corrected[own])
+
+
+def _is_stray(around: I64, context: Context, *, is_live: bool) -> bool:
+    """Return whether a partition has too few records to vouch for its times in the future.
+
+    Such times are believed only if the whole source begins in the future, as a simulation may. A live stream must show that by
+    several records.
+    """
+    offsets, times, _ = around
+    latest_us = context.now_us() + LEAST_JUMP_US
+    if not len(times) or offsets[-1] >= LEAST_NEIGHBOURS or times.max() <= latest_us:
+        return False
+    is_alone = is_live and np.count_nonzero(np.diff(times)) < 2 and len(times) < _NEAREST
+    return bool(is_alone or (context.first_times() <= latest_us).any())
 
 
 def absurd_times(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
@@ -201,8 +255,16 @@ def _is_long_run(parts: Sequence[I64], max_jump_us: int) -> bool:
     """Whether consecutive records, none of the parts empty, agree, and are as many as have a say."""
     if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
         return False
-    least, most = min(int(p[1].min()) for p in parts), max(int(p[1].max()) for p in parts)
-    return most - least <= max_jump_us
+    _, times, is_tally = np.concatenate(parts, axis=1)
+    jump_us = min(max_jump_us, LEAST_JUMP_US)
+    return int(times.max() - times.min()) <= max_jump_us and not any(
+        has_jump(times[rows], jump_us) for rows in _kinds(is_tally)
+    )
+
+
+def _kinds(is_tally: I64) -> Sequence[Bool | slice]:
+    """Return the rows of each kind. A joiner writes tallies at once and examples a window later, so each has its own order."""
+    return (is_tally == 0, is_tally == 1) if is_tally.any() else (slice(None),)
 
 
 def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
@@ -228,27 +290,28 @@ def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
 
 def readable_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> list[int]:
     """The event times of a chunk's rows before offset `stop`, without those that cannot be read."""
-    offsets, times = _read(chunk, spec)[1]
+    offsets, times, _ = _read(chunk, spec)[1]
     found: list[int] = times[offsets < stop].tolist()
     return found
 
 
-def _read(chunk: EventChunk, spec: EventTimeSpec) -> Read:
-    """The rows with a readable time, and their times."""
+def _read(
+    chunk: EventChunk, spec: EventTimeSpec, first_times: Callable[[], I64] | None = None
+) -> Read:
+    """Return the rows with a readable time. first_times: see Context; None: the unit is not checked."""
     if chunk.is_quiet:
-        return chunk, np.empty((2, 0), np.int64)
+        return chunk, np.empty((3, 0), np.int64)
     rows = Rows(chunk.columns, np.empty(0, np.int64))
     times = spec.extract(rows)
-    if rows.rejections:
-        good = np.ones(len(times), np.bool_)
-        good[list(rows.rejections)] = False
-        chunk = reject_rows(
-            chunk,
-            {row: found.reason for row, found in rows.rejections.items()},
-            {row: shown(chunk.columns[spec.column][row]) for row in rows.rejections},
-        )
-        times = times[good]
-    return chunk, np.stack([chunk.offsets, times])
+    reasons = {row: found.reason for row, found in rows.rejections.items()}
+    if first_times is not None:
+        reasons |= wrong_units(times, spec, first_times)
+    if reasons:
+        values = {row: shown(chunk.columns[spec.column][row]) for row in reasons}
+        chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
+    is_tally = only_counted(chunk.columns)
+    kinds = np.zeros_like(times) if is_tally is None else is_tally
+    return chunk, np.stack([chunk.offsets, times, kinds])
 
 
 def _with_following(

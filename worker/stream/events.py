@@ -39,6 +39,14 @@ _NO_COLUMNS = pa.RecordBatch.from_pydict({"nothing": pa.nulls(0)})
 NO_TIME = int(np.iinfo(np.int64).min)
 
 
+def replaced(event_ts_us: I64) -> I64:
+    """Return event times with the replacement for each one that is not believed, or NO_TIME if it has none.
+
+    A negative time other than NO_TIME is the bitwise complement of its replacement.
+    """
+    return np.where((event_ts_us < 0) & (event_ts_us != NO_TIME), ~event_ts_us, event_ts_us)
+
+
 @dataclass(frozen=True, slots=True)
 class Rejected:
     """A record that cannot be used for training: its place in the stream, the reason, its text.

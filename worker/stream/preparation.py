@@ -15,7 +15,7 @@ from trilith.model.event_time import OffsetClock
 from trilith.model.names import id_texts
 from trilith.model.slates import are_adjacent
 from trilith.model.values import shown
-from trilith.worker.stream.events import ACTED, NO_TIME, NOT, SHOWN, TALLY
+from trilith.worker.stream.events import ACTED, NO_TIME, NOT, SHOWN, TALLY, replaced
 from trilith.worker.stream.negatives import sampled
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ def _whole(
     for raw in stream:
         if batch_size is None or raw.end - raw.begin <= batch_size:
             yield _prepared(raw, examples, clock, unique)
-        elif NO_TIME in raw.event_ts_us:
+        elif (raw.event_ts_us < 0).any():
             # Whose time these records get is a matter of their batch.
             for _, part in raw.split_every(batch_size):
                 yield _prepared(part, examples, clock, unique)
@@ -174,7 +174,7 @@ def _prepared(
 ) -> Prepared:
     records = raw if examples.explode is None else exploded(raw, examples.explode)
     retimed = 0
-    if NO_TIME in records.event_ts_us:
+    if (records.event_ts_us < 0).any():
         records, retimed = with_times_of_others(records)
     tallies = None
     if (is_tally := only_counted(records.columns)) is not None:
@@ -274,16 +274,17 @@ def _with_tallies(
 
 
 def with_times_of_others(records: MicroBatch) -> tuple[MicroBatch, int]:
-    """Rows with NO_TIME get the event time of the row before them, the first ones that of the next.
+    """Replace the times that are not believed, and return how many there were.
 
-    Also how many did. Where no row has a time, all become misfits.
+    A row with NO_TIME gets the time of the row before it, or at the start of the next one. If no row has a time, all are rejected.
     """
-    is_timed = records.event_ts_us != NO_TIME
+    times = replaced(records.event_ts_us)
+    is_timed = times != NO_TIME
     if not is_timed.any():
         return records.reject(dict.fromkeys(range(len(is_timed)), TOO_FAR_AHEAD)), 0
     own = np.where(is_timed, np.arange(len(is_timed)), int(is_timed.argmax()))
-    timed = records.event_ts_us[np.maximum.accumulate(own)]
-    return replace(records, event_ts_us=timed), int(np.count_nonzero(~is_timed))
+    retimed = int(np.count_nonzero(records.event_ts_us < 0))
+    return replace(records, event_ts_us=times[np.maximum.accumulate(own)]), retimed
 
 
 def exploded(records: MicroBatch, spec: ExplodeSpec) -> MicroBatch:

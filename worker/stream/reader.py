@@ -15,12 +15,20 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.event_time import OffsetClock
+from trilith.ps.clock import SystemClock
 from trilith.ps.stream import oldest
 from trilith.worker.errors import SourceError
 from trilith.worker.stream.aligned import TICKS_PER_PASS, Cutting, aligned
 from trilith.worker.stream.batching import batches, batches_of_slates
-from trilith.worker.stream.event_times import BEFORE_ALL, readable_times, timed
-from trilith.worker.stream.events import PREVIEWED_RECORDS, Rejected, close_stream, live, preview
+from trilith.worker.stream.event_times import BEFORE_ALL, Context, readable_times, timed
+from trilith.worker.stream.events import (
+    PREVIEWED_RECORDS,
+    Rejected,
+    close_stream,
+    live,
+    preview,
+    replaced,
+)
 from trilith.worker.stream.merge import Feed, merged
 from trilith.worker.stream.micro_batch import MicroBatch, Misfit
 from trilith.worker.stream.passing_faults import read_on
@@ -31,6 +39,7 @@ if TYPE_CHECKING:
 
     from trilith.model.event_time import EventTimeSpec
     from trilith.ps.arrays import I64
+    from trilith.ps.clock import Clock
     from trilith.ps.stream import Positions
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.batching import Sizes
@@ -42,6 +51,7 @@ if TYPE_CHECKING:
 _QUIET_S = 0.02
 # How often it is tried to read what some shard lacks, before that is given up: for two and a half minutes or more.
 _MOST_ATTEMPTS = 256
+_PREVIEWED_PARTITIONS = 4
 LOST = "could not be read again, after a restart or a shard's failure"
 
 
@@ -53,7 +63,7 @@ class StreamReader:
     at_once: how many batches may come as one (worker.stream.batching). is_over: asked while a live stream is quiet,
     whether it is to end: nobody wants more. on_broken: see worker.stream.merge.merged. slate_keys: identifies the slates, which no
     batch splits; None: each record is one. size_at: see worker.stream.batching.batches_of_slates. windows: aligns the stream with those of other workers, which may be
-    in another pass; None: there are none. It remembers when partitions begin; for one thread at a time.
+    in another pass; None: there are none. clock: the wall clock with which event times are compared. It remembers when partitions begin; for one thread at a time.
     """
 
     def __init__(
@@ -72,6 +82,7 @@ class StreamReader:
         size_at: Callable[[int], int] | None = None,
         windows: Windows | None = None,
         pass_number: int = 0,
+        clock: Clock | None = None,
     ) -> None:
         self._source = source
         self._event_time = event_time
@@ -92,6 +103,8 @@ class StreamReader:
             pass_number * TICKS_PER_PASS,
         )
         self._earliest: dict[str, int] = {}
+        self._context = Context((clock or SystemClock()).now_us, self._first_times)
+        self._first: list[int] = []
 
     def read(
         self,
@@ -184,7 +197,9 @@ class StreamReader:
 
     def _times(self, records: MicroBatch) -> I64:
         clock = self._event_time
-        return clock.of(records.places) if isinstance(clock, OffsetClock) else records.event_ts_us
+        if isinstance(clock, OffsetClock):
+            return clock.of(records.places)
+        return replaced(records.event_ts_us)
 
     def _wait(self, source: LiveSource) -> bool:
         """Wait for more; False: nobody wants it."""
@@ -200,7 +215,7 @@ class StreamReader:
         if live(self._source) is not None:
             most_attempts = None if limit is None else _MOST_ATTEMPTS
             patient = partial(read_on, read, partition, most_attempts=most_attempts)
-        for chunk in timed(patient, begin, self._event_time, self._max_jump_us):
+        for chunk in timed(patient, begin, self._event_time, self._max_jump_us, self._context):
             if limit is not None and chunk.chunk.is_quiet:
                 source = live(self._source)
                 if chunk.chunk.is_silent and source is not None and self._wait(source):
@@ -242,16 +257,28 @@ class StreamReader:
     def _look_at(self, partition: str) -> int:
         if isinstance(self._event_time, OffsetClock):
             return 0
-        # Always of the same records, however they come in chunks: the order of the stream hangs on it.
+        return min(self._previewed(partition), default=BEFORE_ALL)
+
+    def _first_times(self) -> I64:
+        """Return the first event times of the source's first partitions."""
+        if not self._first:
+            names = self._source.partitions()[:_PREVIEWED_PARTITIONS]
+            self._first = [time for name in names for time in self._previewed(name)]
+        return np.array(self._first, np.int64)
+
+    def _previewed(self, partition: str) -> list[int]:
+        """Return the times of a partition's first records. They do not depend on its chunks, so neither does the stream's order."""
         times: list[int] = []
+        if isinstance(self._event_time, OffsetClock):
+            return times
         try:
             for chunk in preview(self._source, partition):
                 times += readable_times(chunk, self._event_time, PREVIEWED_RECORDS)
                 if chunk.span.end >= PREVIEWED_RECORDS or chunk.is_quiet:
                     break
         except SourceError:
-            return BEFORE_ALL  # it is met again, and told, when the partition is read
-        return min(times, default=BEFORE_ALL)
+            return []  # it is met again, and reported, when the partition is read
+        return times
 
     def _lost(self, partition: str, begin: int, end: int, place: int) -> MicroBatch:
         empty = pa.RecordBatch.from_pydict(

@@ -12,7 +12,7 @@ from trilith.model.event_time import EventTimeSpec
 from trilith.ps.stream import title_of
 from trilith.worker.errors import SourceError
 from trilith.worker.stream.event_times import timed
-from trilith.worker.stream.events import NO_TIME, close_stream
+from trilith.worker.stream.events import close_stream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -59,7 +59,7 @@ def _first_times(
         return np.empty(0, np.int64)
     finally:
         close_stream(chunks)
-    believed: I64 = times[times != NO_TIME]
+    believed: I64 = times[times >= 0]
     return believed
 
 

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from tests.worker.streams import TIMED, UNTIMED, consistent, timed_source
 from trilith.worker.errors import SourceError
 from trilith.worker.stream.event_times import BEFORE_ALL, timed
-from trilith.worker.stream.events import NO_TIME
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -48,14 +47,14 @@ def disbelieved(
         for time, offset in zip(
             each.event_ts_us.tolist(), each.chunk.offsets.tolist(), strict=True
         ):
-            assert time in (NO_TIME, listed[offset])
+            assert time < 0 or time == listed[offset]
         assert all(listed[r.offset] is None for r in each.chunk.rejected)
     assert at == max(begin, len(listed))
     return offsets_without_time(found)
 
 
 def offsets_without_time(found: Sequence[TimedChunk]) -> set[int]:
-    return {o for one in found for o in one.chunk.offsets[one.event_ts_us == NO_TIME].tolist()}
+    return {o for one in found for o in one.chunk.offsets[one.event_ts_us < 0].tolist()}
 
 
 def log_of(seed: int, records: int, skew_s: int = 0) -> I64:
