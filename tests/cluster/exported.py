@@ -34,6 +34,15 @@ def export(job, *more):
     return CliRunner().invoke(app, [*map(str, given)])
 
 
+def exported_predict(job):
+    """Return the function predict() of a job's export."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(job.with_name("out"))
+        predict = runpy.run_path(str(job.with_name("out") / "score.py"))["predict"]
+        del sys.modules["features"]
+    return predict
+
+
 def check_export(job) -> None:
     """Train a job of the shop. ONNX Runtime answers as Predict does, also of ids that are new and values that are missing."""
     train(job)
@@ -45,10 +54,7 @@ def check_export(job) -> None:
     filled_in = pa.table(
         {**known, "event_ts_us": [FIRST_S * 1_000_000] * len(examples)}
     ).to_pylist()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(job.with_name("out"))
-        predict = runpy.run_path(str(job.with_name("out") / "score.py"))["predict"]
-        del sys.modules["features"]
+    predict = exported_predict(job)
     examples = [one | more for one, more in zip(examples, filled_in, strict=True)]
     expected = np.stack([*answer.heads.values()] or [answer.probabilities], axis=1)
     print(f"largest difference {np.abs(predict(examples) - expected).max():.1e}")

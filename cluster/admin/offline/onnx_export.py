@@ -76,11 +76,12 @@ def _inputs(plan: Plan, width: int, files: dict[str, str]) -> dict[str, Any]:
         "held": spec.held,
         "computed": [one.name for one in spec.computed],
         "missing": [*map(canonical_text, spec.missing.texts)],
-        "missing_numbers": spec.missing.in_numbers,
+        "missing_numbers": [*spec.missing.texts, *spec.missing.in_numbers],
         "seed": shard.seed,
         "tables": {
             table.name: {
                 "file": files[table.name],
+                "served_as": table.served_as,
                 **asdict(table.initializer),
                 "slots_with_admission": [
                     one.slot for one in table.slots if one.admission != AdmitAll()

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 
 import pytest
 
-from tests.cluster.exported import check_export, export
-from tests.cluster.shop import BEFORE, FEATURES, ITEM, USER, shop_job, train
+from tests.cluster.exported import check_export, export, exported_predict
+from tests.cluster.recipes import rows, run
+from tests.cluster.shop import BEFORE, BRAND, FEATURES, ITEM, PRICE, USER, records, shop_job, train
 
 pytestmark = pytest.mark.system
 
@@ -58,6 +60,84 @@ JOBS = {
 @pytest.mark.parametrize("name", JOBS)
 def test_onnx_runtime_answers_as_predict_does(tmp_path, name) -> None:
     check_export(shop_job(tmp_path, **JOBS[name]))
+
+
+# By column: values that the export must read, and values that it may reject.
+SPELLINGS = {
+    "user": (
+        [3, "3.0", [3], [], "-0", "1.2e+10", "1.2E10", "12e5", 1e22, 2**64, -(2**63), 0.5, True, "TRUE", " 3", "N/A", -1, "[3]"],
+        [[3, 4], {"id": 3}, [[3]]],
+    ),
+    "about": (
+        [{"item": "i7"}, {"item": ["i7"]}, {}, None, "i7"],
+        ['{"item": "i7"}', [{"item": "i7"}], [{"key": "item", "value": "i7"}], {"item": {"id": 1}}],
+    ),
+    "tags": (
+        ["a, b", ["a", "b,c"], ["a", None, "NULL", 1.0], "a,,", "a,\u3000b", 1.5, "1.0,-1", [], ""],
+        ['["a", "b"]', "{a,b}", "['a'", "[]", [["a"], ["b"]], {"a": 1}, ["[1]"], "array(['a'])"],
+    ),
+    "age": (
+        ["2", " 2.5 ", [2], True, "1e1", "+2", ".5", "N/A", "", -1, "-1.0", 1e20, float("nan")],
+        ["$2", "50%", "1,234.5", "1,234", "1_0", "true", "\u0662", "inf", float("inf"), [1, 2], "0x10", "NAN", "NA"],
+    ),
+    "price": ([2, "2", -1, None], [1e13, "-1e13", 10**400]),
+    "look": (
+        [[1, 2, 3], [0, 0, 0], [], None],
+        ["1 2 3", "[1, 2, 3]", [1, 2], [[1, 2, 3]], [1, None, 3], [1e13, 0, 0], ["1", "2", "3"], 0],
+    ),
+}  # fmt: skip
+
+
+def test_the_export_reads_a_value_as_trilith_does_or_rejects_it(tmp_path) -> None:
+    features = [
+        USER,
+        {**ITEM, "column": "about.item"},
+        {"name": "tags", "kind": "multi_valued", "separator": ","},
+        {"name": "age", "kind": "numeric"},
+        {"name": "band", "kind": "bucketised", "column": "age", "buckets": "log2"},
+        {"name": "price", "kind": "numeric", "scale": 3, "missing": 1},
+        {"name": "look", "kind": "vector", "size": 3},
+    ]
+    shown = [
+        one | {"about": {"item": one["item"]}, "tags": one["tags"].replace("|", ",")}
+        for one in records()
+    ]
+    job = shop_job(tmp_path, shown, features=features, model=FM, missing=["-1", "N/A", "NULL"])
+    train(job)
+    assert export(job, "--format", "onnx", "--job", job).exit_code == 0
+    predict = exported_predict(job)
+    cases = [
+        (shown[0] | {column: value}, is_needed)
+        for column, lists in SPELLINGS.items()
+        for values, is_needed in zip(lists, (True, False), strict=True)
+        for value in values
+    ]
+    (tmp_path / "new.jsonl").write_text("\n".join(json.dumps(record) for record, _ in cases))
+    assert run("score", job, tmp_path / "new.jsonl", "--out", tmp_path / "new.csv").exit_code == 0
+    wrong = []
+    for (record, is_needed), row in zip(cases, rows(tmp_path / "new.csv"), strict=True):
+        try:
+            agrees = abs(predict([record])[0, 0] - float(row["probability"] or "nan")) <= 1e-5
+        except ValueError:
+            agrees = not is_needed
+        wrong += [] if agrees else [(record, row)]
+    assert wrong == []
+
+
+def test_the_export_rejects_a_null_that_a_server_would_fill_in(tmp_path) -> None:
+    job = shop_job(
+        tmp_path, records(100), features=[USER, ITEM, BRAND, PRICE], statistics={"of": ["item"]}
+    )
+    train(job)
+    assert export(job, "--format", "onnx", "--job", job).exit_code == 0
+    predict = exported_predict(job)
+    numbers = json.loads((tmp_path / "out/inputs.json").read_text())["numbers"]
+    whole = dict.fromkeys(numbers, 1) | {"user": 1, "item": "i7", "brand": "b2"}
+    assert 0 < predict([whole])[0, 0] < 1
+    for column in ("brand", "price", "item view count 1h"):
+        for nothing in (None, "", [], float("nan")):
+            with pytest.raises(ValueError, match=f"no '{column}', which a server would fill in"):
+                predict([whole | {column: nothing}])
 
 
 def test_the_program_reads_lines_and_asks_for_what_a_server_would_fill_in(tmp_path) -> None:

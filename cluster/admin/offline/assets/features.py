@@ -1,13 +1,17 @@
-"""From the values of an example to ids, rows and numbers, as Trilith makes them; inputs.json says of which features.
+"""Turn an example's values into IDs, embeddings and numbers, as Trilith does. inputs.json describes the features.
 
-Values are those of JSON: texts, numbers, booleans, null and lists. What a server fills in, an example has to bring: computed
-columns, the vector of a text, event_ts_us for features of the clock, and what the stream knew, in the columns of impressions.
+Values are JSON values. An example must include what a server would fill in: computed columns, the vector of a text, event_ts_us
+for time features, and statistics, histories and attributes in the columns that impressions have.
+
+A value gets the same meaning as in Trilith, or raises ValueError. Trilith reads more spellings, such as "$5" or a list in a string.
 """
 
 import json
 import math
 import re
 from bisect import bisect_right
+from collections.abc import Mapping
+from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone
 from functools import cache, reduce
 from itertools import product
@@ -15,16 +19,23 @@ from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import numpy as np
+import pyarrow as pa
 import pyarrow.parquet as pq
 from xxhash import xxh3_64_intdigest
 
 HERE = Path(__file__).parent
 INPUTS = json.loads((HERE / "inputs.json").read_text(encoding="utf-8"))
 WORD, IDENTITY, GOLDEN = (1 << 64) - 1, (1 << 48) - 1, 0x9E3779B97F4A7C15
+LARGEST_INPUT, LARGEST_NUMBER = 1e12, 1e14
+NUMBER = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
+# A large float, as C, Python and Java print it.
+EXPONENT = re.compile(r"-?[0-9]((\.[0-9]+)?e\+[0-9]{2,3}|\.[0-9]+E[0-9]{1,3})")
+# A string that Trilith may read as a list or an object.
+BRACKETED = re.compile(r"\s*(array\(|set\(|frozenset\(|deque\(|[\[{(])")
 
 
 def fids_of(name, example):
-    """The ids that an example has in a feature."""
+    """Return the IDs that an example has in a feature. Raises ValueError."""
     feature = INPUTS["ids"][name]
     kind, prefix = feature["kind"], feature["slot"] << 48
     if kind == "cross":
@@ -33,46 +44,35 @@ def fids_of(name, example):
             reduce(lambda a, b: prefix | _hash(_hash(a) * GOLDEN ^ b) & IDENTITY, one)
             for one in members
         ]
-    if kind == "history":
-        values = _needed(example, f"{name} as served")[: feature["longest"]]
-    elif kind in ("hour_of_day", "day_of_week"):
-        zone = (
-            ZoneInfo(feature["zone"])
-            if feature["zone"]
-            else timezone(timedelta(hours=feature["utc_offset_hours"]))
-        )
-        time = datetime.fromtimestamp(_needed(example, "event_ts_us") // 1_000_000, zone)
-        return [prefix | (time.hour if kind == "hour_of_day" else time.weekday())]
-    elif kind == "bucketised":
-        return [prefix | _identity(_bucket(feature, _number(_value(feature, example))))]
-    elif kind == "multi_valued":
-        given, separator = _value(feature, example), feature["separator"]
-        values = given if isinstance(given, list) else [given]
-        if separator:
-            values = [part.strip() for one in values for part in _text(one).split(separator)]
-        values = [one for one in values if _text(one)]
-    else:
-        values = [_value(feature, example)]
-    return [prefix | _identity(_text(one)) for one in values]
+    with _blaming(name):
+        if kind == "history":
+            values = _several(_needed(example, f"{name} as served"), None)[: feature["longest"]]
+        elif kind in ("hour_of_day", "day_of_week"):
+            time = _local_time(feature, _needed(example, "event_ts_us"))
+            return [prefix | (time.hour if kind == "hour_of_day" else time.weekday())]
+        elif kind == "bucketised":
+            return [prefix | _identity(_bucket(feature, _number(_value(feature, example))))]
+        elif kind == "multi_valued":
+            values = _several(_value(feature, example), feature["separator"])
+        else:
+            values = [_single(_value(feature, example))]
+        return [prefix | _identity(_text(one)) for one in values]
 
 
 def numbers_of(example):
-    """The input `numbers` of an example; NaN where it has none."""
+    """Return the input `numbers` of an example, with NaN for unknown numbers. Raises ValueError."""
     found = []
     for name, feature in INPUTS["numbers"].items():
         served = example.get(f"{name} as served")
-        if feature["kind"] == "statistic":
-            value = _needed(example, name)
-            found.append(math.nan if value is None else value)
-        elif feature["kind"] != "numeric":
-            vector = np.array(
-                _value(feature, example) or [0] * feature["size"], np.float64
-            ).reshape(feature["size"])
-            found += [*vector / ((feature.get("unit_length") and np.linalg.norm(vector)) or 1)]
-        elif served is not None:
-            found.append(np.uint32(served).view(np.float32))
-        else:
-            found.append(_scaled(feature, _number(_value(feature, example))))
+        with _blaming(name):
+            if feature["kind"] == "statistic":
+                found.append(_statistic(feature, name, example))
+            elif feature["kind"] != "numeric":
+                found += _vector(feature, _value(feature, example))
+            elif served is not None:
+                found.append(np.uint32(served).view(np.float32))
+            else:
+                found.append(_scaled(feature, _number(_value(feature, example))))
     return found
 
 
@@ -100,17 +100,67 @@ def row_of(table, fid):
 
 @cache
 def _rows(table):
-    rows = pq.read_table(
-        HERE / INPUTS["tables"][table]["file"], columns=["fid", "weights"]
-    ).sort_by("fid")
-    weights = rows["weights"].combine_chunks().flatten().to_numpy()
-    return rows["fid"].to_numpy(), weights.reshape(-1, INPUTS["width"])
+    rules = INPUTS["tables"][table]
+    rows = pq.read_table(HERE / rules["file"], columns=["fid", "last_seen", "weights"]).sort_by(
+        "fid"
+    )
+    weights = rows["weights"].combine_chunks().flatten().to_numpy().reshape(-1, INPUTS["width"])
+    return rows["fid"].to_numpy(), _rounded(weights, rules["served_as"], rows)
+
+
+def _rounded(weights, served_as, rows):
+    """Round weights as a server does for a table with served_as."""
+    if served_as == "float16":
+        return np.clip(weights, -65_504, 65_504).astype(np.float16).astype(np.float32)
+    if served_as == "int8":
+        bits = (np.abs(weights).max(axis=1, keepdims=True) / np.float32(127)).view(np.uint32)
+        scales = ((bits + np.uint32(0xFFFF)) & np.uint32(0xFFFF_0000)).view(np.float32)
+        return np.rint(weights / np.where(scales > 0, scales, 1)) * scales
+    if served_as == "q2.13":
+        seconds = rows["last_seen"].cast(pa.timestamp("s", "UTC")).cast(pa.int64()).fill_null(0)
+        mixed = rows["fid"].to_numpy() ^ seconds.to_numpy().astype(np.uint64) * np.uint64(GOLDEN)
+        mixed = mixed[:, None] + np.arange(1, INPUTS["width"] + 1, dtype=np.uint64) * np.uint64(
+            GOLDEN
+        )
+        for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+            mixed = (mixed ^ mixed >> np.uint64(shift)) * np.uint64(factor)
+        steps = np.floor(weights * 2.0**13 + (mixed >> np.uint64(11)) * 2.0**-53)
+        return (np.clip(steps, -32_767, 32_767) / 2**13).astype(np.float32)
+    return weights
+
+
+@contextmanager
+def _blaming(name):
+    try:
+        yield
+    except (ValueError, TypeError, OverflowError) as error:
+        raise ValueError(f"feature {name!r}: {error}") from None
+
+
+def _member(value, column):
+    """Return the value of a column such as "user.id", which may be nested. None: there is none."""
+    if not isinstance(value, Mapping):
+        if isinstance(value, list) or (isinstance(value, str) and BRACKETED.match(value)):
+            raise ValueError(f"{column!r} is within {value!r:.80}; make that an object")
+        return None
+    if column in value:
+        return value[column]
+    for at, character in enumerate(column):
+        if character == "." and column[:at] in value:
+            found = _member(value[column[:at]], column[at + 1 :])
+            if found is not None:
+                return found
+    return None
 
 
 def _needed(example, column):
-    if column not in example:
-        raise ValueError(f"the example has no {column!r}, which a server would fill in; add it")
+    if example.get(column) is None:
+        raise _not_filled_in(column)
     return example[column]
+
+
+def _not_filled_in(column):
+    return ValueError(f"the example has no {column!r}, which a server would fill in; add it")
 
 
 def _value(feature, example):
@@ -119,20 +169,95 @@ def _value(feature, example):
         return INPUTS["held"][name]
     if example.get(f"{name} as served") is not None:
         return example[f"{name} as served"]
-    is_filled_in = feature.get("attribute_of") or column in INPUTS["computed"]
-    return _needed(example, column) if is_filled_in else example.get(column)
+    value = _member(example, column)
+    if feature.get("attribute_of") and _is_missing(feature, value):
+        raise _not_filled_in(column)
+    if column in INPUTS["computed"] and column not in example:
+        raise _not_filled_in(column)
+    return value
+
+
+def _is_missing(feature, value):
+    if feature["kind"] == "numeric":
+        return math.isnan(_number(value))
+    return not (_text(_single(value)) if feature["kind"] == "categorical" else value)
+
+
+def _single(value):
+    """Return the only value of a list, or a scalar as it is."""
+    if isinstance(value, list | tuple):
+        if len(value) > 1:
+            raise ValueError(f"{value!r:.80} has several values; give one")
+        return value[0] if value else None
+    return value
+
+
+def _several(given, separator):
+    """Return the values of a multi-valued feature that are not missing."""
+    values = list(given) if isinstance(given, list | tuple) else [given]
+    for one in values:
+        if isinstance(one, str) and BRACKETED.match(one):
+            raise ValueError(f"{one!r:.80} looks like a list in a string; give a JSON array")
+    if separator:
+        texts = (one if isinstance(one, str) else _text(one) for one in values)
+        values = [part.strip() for text in texts for part in text.split(separator)]
+    return [one for one in values if _text(one)]
+
+
+def _statistic(feature, name, example):
+    number = _number(example.get(name), ())
+    # Only a mean can be unknown to a server.
+    if math.isnan(number) and not (feature["measure"] == "mean" and name in example):
+        raise _not_filled_in(name)
+    return number
+
+
+def _vector(feature, value):
+    size = feature["size"]
+    if value is None or (isinstance(value, list | tuple) and not value):
+        return [0.0] * size
+    vector = np.array(value if np.ndim(value) == 1 else ())
+    is_usable = vector.shape == (size,) and vector.dtype.kind in "iuf"
+    if not (is_usable and (np.abs(vector) <= LARGEST_INPUT).all()):
+        raise ValueError(f"{value!r:.80} is not a list of {size} numbers up to {LARGEST_INPUT:g}")
+    return [*vector / ((feature.get("unit_length") and np.linalg.norm(vector)) or 1)]
+
+
+def _local_time(feature, event_ts_us):
+    offset = timedelta(hours=feature["utc_offset_hours"])
+    zone = ZoneInfo(feature["zone"]) if feature["zone"] else timezone(offset)
+    return datetime.fromtimestamp(event_ts_us // 1_000_000, zone)
 
 
 def _text(value):
-    """The same for 12, 12.0 and "12"; empty for what is missing."""
+    """Return the same string for 12, 12.0 and "12", and an empty one for a missing value."""
+    value = value.item() if isinstance(value, np.generic) else value
+    if not isinstance(value, str | int | float | None):
+        raise TypeError(f"{value!r:.80} is not a string, a number or a boolean")
+    if isinstance(value, str) and EXPONENT.fullmatch(value) and math.isfinite(float(value)):
+        value = float(value)
     text = str(int(value) if isinstance(value, float) and value.is_integer() else value)
-    text = re.sub(r"^(-?(?:0|[1-9][0-9]*))\.0+$", r"\1", text)
+    if whole := re.fullmatch(r"(-?(?:0|[1-9][0-9]*))(?:\.0+)?", text):
+        text = "0" if whole[1] == "-0" else whole[1]
     text = text.lower() if text in ("True", "TRUE", "False", "FALSE") else text
     return "" if value is None or value != value or text in INPUTS["missing"] else text
 
 
-def _number(value):
-    return float(value) if _text(value) not in ("", *INPUTS["missing_numbers"]) else math.nan
+def _number(value, missing=None):
+    """Return a value as a float, or NaN if it is missing. missing: its spellings; None: those of the job."""
+    missing = INPUTS["missing_numbers"] if missing is None else missing
+    value = _single(value)
+    if isinstance(value, str):
+        value = value.strip()
+        if not value or value in missing:
+            return math.nan
+        if not NUMBER.fullmatch(value):
+            raise ValueError(f"{value!r:.80} is not a plain number; write it as in 1234.5")
+    number = math.nan if value is None else float(value)
+    if math.isinf(number):
+        raise ValueError("the number is infinite")
+    is_missing = any(NUMBER.fullmatch(text) and float(text) == number for text in missing)
+    return math.nan if is_missing else number
 
 
 def _identity(text):
@@ -156,6 +281,8 @@ def _scaled(feature, x):
     is_learned, transform = feature.get("normalised"), feature["transform"]
     if math.isnan(x) and not is_learned:
         raise ValueError(f"{feature['column']!r} is missing and has no default")
+    if is_learned and abs(x) > LARGEST_NUMBER:
+        x = math.copysign(LARGEST_NUMBER, x)
     if transform == "signed_log1p":
         x = math.copysign(math.log1p(abs(x)), x)
     elif transform == "log1p":
@@ -166,7 +293,10 @@ def _scaled(feature, x):
         )
     elif transform == "sqrt":
         x = -math.sqrt(-x) if is_learned and x < 0 else math.sqrt(x)
-    return (x - feature["mean"]) / feature["scale"]
+    x = (x - feature["mean"]) / feature["scale"]
+    if not is_learned and abs(x) > LARGEST_INPUT:
+        raise ValueError(f"the number is beyond {LARGEST_INPUT:g} once scaled")
+    return x
 
 
 def _hash(word):

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from collections.abc import Mapping
 
 import numpy as np
 import onnxruntime
@@ -11,7 +12,9 @@ SESSION = onnxruntime.InferenceSession(HERE / "model.onnx")
 
 
 def predict(examples):
-    """float32[examples, labels], of a mapping from columns to values for each example."""
+    """Return float32[examples, labels]. Each example maps columns to values. Raises ValueError for an unusable value."""
+    if not all(isinstance(one, Mapping) for one in examples):
+        raise ValueError("an example is not an object; give one JSON object for each")
     feed = {"numbers": np.array([numbers_of(one) for one in examples], np.float32)}
     for name, field in INPUTS["ids"].items():
         fids = [fids_of(name, one) for one in examples]
@@ -26,5 +29,9 @@ def predict(examples):
 
 
 if __name__ == "__main__":
-    for line in sys.stdin:
-        print(*predict([json.loads(line)])[0])
+    for number, line in enumerate(sys.stdin.buffer, start=1):
+        try:
+            if line.strip():
+                print(*predict([json.loads(line)])[0])
+        except ValueError as error:
+            sys.exit(f"line {number}: {error}")
