@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from trilith.model.assemble import select
 from trilith.model.batch import Batch, Inputs
 from trilith.model.candidates import Candidates, forward_candidates
 from trilith.model.computed import SUBJECT as COMPUTED
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.model.features.spec import Extracted
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32, U64
+    from trilith.ps.arrays import F32, I64, U64
     from trilith.ps.clock import Clock
     from trilith.serving.direct import RequestFeatures
     from trilith.serving.freshness import ModelVersion
@@ -78,6 +79,7 @@ class Predictor:
         self._clock = clock
         self._idle: list[tuple[Model, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")
+        self.depends_on_slate = spec.statistics is not None and spec.statistics.depend_on_slate
         self._number = {field.name: at for at, field in enumerate(spec.layout.fields)}
 
     def predict(self, query: Query) -> Prediction:
@@ -117,14 +119,14 @@ class Predictor:
         return self.with_known(found, batch)
 
     def explain(self, query: Query, label: str = "") -> ExplainedPrediction:
-        """What each feature adds to the logit of the only candidate.
+        """Return each feature's contribution to the logit of the first candidate. The others are the rest of its slate.
 
-        label: which one, of a model of several; "": the first. Raises BadRequestError if there are several
-        candidates or no such label, and what predict raises.
+        label: which one, of a model of several; "": the first. Raises BadRequestError if there is no such label, or
+        several candidates for a model that does not depend on slates; and what predict raises.
         """
-        if query.size != 1:
+        if query.size != 1 and not self.depends_on_slate:
             raise BadRequestError(f"there are {query.size} candidates; one is explained at a time")
-        batch = self.batch_of(query)
+        batch = select(self.batch_of(query), np.zeros(1, np.int64))
         with self._tools() as (model, lookups):
             return self._explained(batch, model, lookups, label)
 
@@ -169,14 +171,18 @@ class Predictor:
             Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
         )
 
-    def completed(self, batch: Batch) -> Batch:
-        """With what the stream knows of the ids. Raises NotReadyError."""
+    def completed(self, batch: Batch, slates: I64 | None = None) -> Batch:
+        """Return the batch with its statistics, histories and attributes. Raises NotReadyError.
+
+        slates: where each slate begins, and the end of the last. None: the batch is one slate.
+        """
+        # Memories read the whole batch as one slate, so that no candidate's attributes reach another.
         page = np.array([0, batch.size])
         for memory in self.spec.memories:
             batch = memory.complete(batch, page, partial(self._rows, memory.table)).batch
-        return self._counted(batch)
+        return self._counted(batch, slates)
 
-    def _counted(self, batch: Batch) -> Batch:
+    def _counted(self, batch: Batch, slates: I64 | None) -> Batch:
         """With what the stream counted of the ids, where the request does not say it. Raises NotReadyError.
 
         It is read at the event clock of the weights: by that of the wall, all windows would be empty after the stream stood still.
@@ -186,12 +192,13 @@ class Predictor:
             return batch
         found = np.empty((batch.size, len(statistics.inputs)), np.float32)
         with self._tools() as (_, lookups):
-            statistics.write_page(
+            statistics.write_slates(
                 found,
                 lambda name: batch.columns[name].fids,
                 self.weights.read({}).version.newest_event_ts_us,
                 partial(self._rows, STATISTICS),
                 lookups,
+                slates,
             )
         return statistics.completed(batch, found)
 
@@ -211,9 +218,9 @@ class Predictor:
             inputs, weights = self.inputs(batch, lookups)
             return self._prediction(model, model.forward(inputs), weights)
 
-    def predict_examples(self, batch: Batch) -> Prediction:
-        """The same of a batch that nobody has completed by what the stream knows."""
-        return self.predict_batch(self.completed(batch) if batch.size else batch)
+    def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
+        """Complete a batch, then predict it. See completed() and predict_batch()."""
+        return self.predict_batch(self.completed(batch, slates) if batch.size else batch)
 
     def logits(self, batch: Batch) -> F32:
         """The logits of such a batch, float32[size] or [size, heads]. Raises NotReadyError."""
@@ -232,7 +239,7 @@ class Predictor:
             fids, places = lookups.unique(features.fids)
             weights = self.weights.read({table: fids})
             if self.spec.statistics is not None:
-                self.spec.statistics.write_page(
+                self.spec.statistics.write_slates(
                     features.numbers,
                     lambda name: features.ids(self._number[name]),
                     weights.version.newest_event_ts_us,

@@ -159,7 +159,7 @@ def _score(
     from trilith.cluster.job.open_source import NoSource
     from trilith.cluster.scoring.prediction_file import prediction_file
     from trilith.cluster.scoring.records import ExampleReader
-    from trilith.cluster.scoring.score import columns_of, score_records
+    from trilith.cluster.scoring.score import REJECTED, columns_of, score_records
     from trilith.ps.clock import SystemClock
 
     plan = resolve(job, source=NoSource(), store=store)
@@ -170,11 +170,23 @@ def _score(
         screen.status("opening the model", spinner="line") as status,
         _scorer(plan, checkpoint, target, clock, access) as (scorer, examples),
     ):
-        reader = ExampleReader(examples, records.columns(), clock.now_us())
+        reader = ExampleReader(examples, records, clock.now_us())
+        for name in {*reader.answers, REJECTED}.intersection(keep):
+            raise typer.BadParameter(
+                f"--keep {name} would replace the output's own column {name}; rename it in {path}"
+            )
         wanted = list(dict.fromkeys([*reader.columns, *keep]))
         records.check(wanted)
         if reader.lacks_time:
             typer.echo(f"{path} has no event time: predicted as of now", err=True)
+        if reader.lacks_slates:
+            lists = () if examples.explode is None else examples.explode.lists.values()
+            column = next(iter((*examples.features.slate_columns, *lists)))
+            typer.echo(
+                f"{path} has no column {column}, so each record is scored as a slate of one item. This model compares the "
+                "items of a slate: add the column to get the predictions of whole slates",
+                err=True,
+            )
         with prediction_file(out, columns_of(reader, keep)) as writer:
             counts = score_records(
                 records.reader(wanted).read(records.file, 0),

@@ -130,6 +130,10 @@ class FileOfJob:
         """The names of the file's columns; none if it is empty. Raises SourceError."""
         return self.reader(()).columns(self.file)
 
+    def has(self, column: str) -> bool:
+        """Return whether any record may have a column. In JSON lines, that need not be one of the first. Raises SourceError."""
+        return not missing_columns([self.file], self.reader([column]), [column])[0]
+
     def check(self, wanted: Sequence[str]) -> None:
         """Raise SourceSpecError for a column that the file lacks: it would be read as never given."""
         missing, known = missing_columns([self.file], self.reader(wanted), wanted)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import csv
 import json
+import re
 import sys
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,6 +22,11 @@ if TYPE_CHECKING:
     Rows = Mapping[str, Sequence[Any]]
 
 STANDARD_OUTPUT = "-"
+# Text that a spreadsheet may evaluate. Some skip leading blanks, and some accept the full-width signs.
+_FORMULA = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20]")
+_NEGATIVE_NUMBER = re.compile(r"-(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?")
+# Spreadsheets also split at semicolons and tabs, which the csv module would not quote.
+_NEEDS_QUOTES = re.compile(r'[",;\t\r\n]')
 
 
 class PredictionWriter(Protocol):
@@ -38,14 +43,24 @@ class PredictionWriter(Protocol):
 
 class _CsvWriter:
     def __init__(self, file: TextIO, columns: Sequence[str]) -> None:
-        self._writer = csv.writer(file, lineterminator="\n")
-        self._writer.writerow(columns)
+        self._file = file
+        self.write({name: [name] for name in columns})
 
     def write(self, rows: Rows) -> None:
-        self._writer.writerows(zip(*rows.values(), strict=True))
+        lines = zip(*(map(_cell, values) for values in rows.values()), strict=True)
+        self._file.writelines(",".join(cells) + "\n" for cells in lines)
 
     def close(self) -> None:
         pass
+
+
+def _cell(value: object) -> str:
+    """Return a value as a CSV field. Text that looks like a formula gets a leading apostrophe."""
+    if not isinstance(value, str):
+        return "" if value is None else str(value)
+    if _FORMULA.match(value) and not _NEGATIVE_NUMBER.fullmatch(value):
+        value = f"'{value}"
+    return '"' + value.replace('"', '""') + '"' if _NEEDS_QUOTES.search(value) else value
 
 
 class _JsonLinesWriter:

@@ -13,26 +13,29 @@ from trilith.model.batch import Batch
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.explode import LABEL
 from trilith.model.features.rows import Rows
+from trilith.model.slates import run_bounds
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     import pyarrow as pa
 
+    from trilith.cluster.job.open_file import FileOfJob
     from trilith.model.assemble import ExampleSpec
     from trilith.model.explode import ExplodeSpec
-    from trilith.ps.arrays import I64
+    from trilith.ps.arrays import I64, U64
     from trilith.worker.stream.events import EventChunk
 
 
 @dataclass(frozen=True, slots=True)
 class Examples:
-    """The examples of consecutive records, n in all, in the order of the file.
+    """The n examples of a chunk, in the order of the file.
 
     columns: raw, n rows. rows: int64[n], the row of the chunk that each is of, ascending; items: int64[n],
     its place in that record's lists, from 0. event_ts_us: int64[n].
     batch: the features of those m examples that can be predicted; usable: int64[m], their numbers.
     unusable: why an example cannot be, by its number. without: why a row of the chunk has no example.
+    slates: where each slate begins in batch and usable, and the end of the last. None: predictions do not depend on slates.
     """
 
     columns: pa.RecordBatch
@@ -43,20 +46,28 @@ class Examples:
     usable: I64
     unusable: dict[int, str]
     without: dict[int, str]
+    slates: I64 | None
 
 
 class ExampleReader:
     """Makes examples of records that have no label, and need a time only where a feature reads it.
 
-    answers: names of what is predicted of them.
+    answers: names of what is predicted of them. slate_columns: the file's columns that group records into slates, if
+    predictions depend on slates. lacks_slates: they do, but the file has neither such a column nor lists.
     """
 
-    def __init__(self, examples: ExampleSpec, available: Sequence[str], now_us: int) -> None:
-        """available: names of the file's columns. now_us: the time of examples if the file has none."""
+    def __init__(self, examples: ExampleSpec, file: FileOfJob, now_us: int) -> None:
+        """now_us: the time of examples if the file has none."""
+        available = file.columns()
         self._features = examples.features
         self.answers = examples.answers
         self._now_us = now_us
         self._explode = _without_clicks(examples, available)
+        statistics = self._features.statistics
+        self._needs_slates = statistics is not None and statistics.depend_on_slate
+        wanted = self._features.slate_columns if self._needs_slates else ()
+        self.slate_columns = tuple(filter(file.has, wanted))
+        self.lacks_slates = self._needs_slates and not (self.slate_columns or self.has_items)
         self._event_time = None
         reads_clock = any(one.reads == "time" for one in self._features.features)
         if reads_clock and isinstance(examples.event_time, EventTimeSpec):
@@ -71,15 +82,19 @@ class ExampleReader:
     def columns(self) -> tuple[str, ...]:
         named = self._features.asked_columns if self._explode is None else self._explode.columns
         time = () if self._event_time is None else (self._event_time.column,)
-        return tuple(dict.fromkeys([*named, *time]))
+        return tuple(dict.fromkeys([*named, *time, *self.slate_columns]))
 
     @property
     def has_items(self) -> bool:
         """Whether a record may be several examples."""
         return self._explode is not None
 
+    def slate_keys(self, columns: pa.RecordBatch) -> U64:
+        """Return a key for each record that is equal within a slate."""
+        return self._features.slate_keys(columns)
+
     def examples_of(self, chunk: EventChunk) -> Examples:
-        """The examples of a chunk. Raises FeatureError for a missing column."""
+        """Return the examples of a chunk that holds whole slates. Raises FeatureError for a missing column."""
         times, mistimed = self._times(chunk.columns)
         columns, rows = chunk.columns, np.arange(chunk.columns.num_rows)
         without: dict[int, str] = {}
@@ -100,17 +115,27 @@ class ExampleReader:
         extracted = self._features.extract(columns, times, asked=True)
         for at, found in extracted.rejections.items():
             unusable.setdefault(at, found.reason)
+        usable, slates = np.delete(np.arange(extracted.size), list(unusable)), None
+        if self._needs_slates and len(usable):
+            keys = self.slate_keys(chunk.columns)[rows]
+            usable = usable[np.argsort(keys[usable], kind="stable")]
+            slates = run_bounds(keys[usable])
+            # A request has one time, so a slate is predicted at the time of its earliest record.
+            earliest = np.repeat(np.minimum.reduceat(times[usable], slates[:-1]), np.diff(slates))
+            if (earliest != times[usable]).any():
+                times[usable] = earliest
+                extracted = self._features.extract(columns, times, asked=True)
         batch = Batch(extracted.size, extracted.columns, extracted.dense, times)
-        usable = np.delete(np.arange(extracted.size), list(unusable))
         return Examples(
             columns=columns,
             rows=rows,
             items=np.arange(len(rows)) - np.searchsorted(rows, rows),
             event_ts_us=times,
-            batch=select(batch, usable) if unusable else batch,
+            batch=select(batch, usable) if unusable or slates is not None else batch,
             usable=usable,
             unusable=unusable,
             without=without,
+            slates=slates,
         )
 
     def _times(self, columns: pa.RecordBatch) -> tuple[I64, dict[int, str]]:

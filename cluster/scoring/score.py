@@ -4,24 +4,31 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 
+from trilith.cluster.scoring.regrouping import Spill, whole_slates
 from trilith.model.canonical import text_of
 from trilith.model.values import python_value
+from trilith.worker.arrow import arrow_array
+from trilith.worker.stream.events import DEFAULT_CHUNK_ROWS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from trilith.cluster.scoring.prediction_file import PredictionWriter
     from trilith.cluster.scoring.records import ExampleReader, Examples
     from trilith.cluster.scoring.scorers import Scorer
-    from trilith.ps.arrays import F32
+    from trilith.ps.arrays import F32, I64
     from trilith.worker.stream.events import EventChunk
 
 RECORD, ITEM, REJECTED = "record", "item", "rejected"
+# Records whose rows are put back in order at once.
+_SORTED_AT_ONCE = 16 * DEFAULT_CHUNK_ROWS
 
 
 @dataclass(slots=True)
@@ -58,61 +65,73 @@ def score_records(
     called with the records done. Raises what reading and scoring raise.
     """
     counts = ScoreCounts()
-    names = columns_of(reader, keep)
-    for chunk in chunks:
-        examples = reader.examples_of(chunk)
-        scores = scorer.score(examples) if len(examples.usable) else None
-        rows = _rows(chunk, examples, reader.answers, scores, keep)
-        writer.write({name: rows[name] for name in names})
-        counts.records = chunk.span.end
-        counts.predictions += len(examples.usable)
-        counts.rejected.update(reason for reason in rows[REJECTED] if reason is not None)
-        if on_progress is not None:
-            on_progress(counts.records)
+    types = columns_of(reader, keep)
+
+    def scored(whole: Iterable[EventChunk]) -> Iterator[tuple[I64, dict[str, list[Any]]]]:
+        for chunk in whole:
+            examples = reader.examples_of(chunk) if len(chunk.offsets) else None
+            records, rows = _rows(chunk, examples, reader.answers, scorer, keep)
+            counts.records += len(chunk.offsets) + len(chunk.rejected) + chunk.skipped
+            counts.predictions += rows[REJECTED].count(None)
+            counts.rejected.update(reason for reason in rows[REJECTED] if reason is not None)
+            yield records, {name: rows[name] for name in types}
+            if on_progress is not None:
+                on_progress(counts.records)
+
+    if not reader.slate_columns:
+        for _, rows in scored(chunks):
+            writer.write(rows)
+        return counts
+    # Predictions are held as float64, which keeps their short decimal form.
+    schema = pa.schema(types | dict.fromkeys(reader.answers, pa.float64()))
+    with TemporaryDirectory(prefix="trilith-") as folder:
+        unscored, unsorted = Spill(Path(folder, "records")), Spill(Path(folder, "predictions"))
+        for records, rows in scored(whole_slates(chunks, reader.slate_keys, unscored)):
+            batch = pa.RecordBatch.from_pydict(rows, schema).append_column("", arrow_array(records))
+            unsorted.add(batch, records // _SORTED_AT_ONCE)
+        for batch in unsorted.drain():
+            order = np.argsort(batch.column(len(types)).to_numpy(), kind="stable")
+            for begin in range(0, len(order), DEFAULT_CHUNK_ROWS):
+                part = arrow_array(order[begin : begin + DEFAULT_CHUNK_ROWS])
+                writer.write(batch.select(range(len(types))).take(part).to_pydict())
     return counts
 
 
 def _rows(
     chunk: EventChunk,
-    examples: Examples,
-    names: Sequence[str],
-    scores: F32 | None,
+    examples: Examples | None,
+    answers: Sequence[str],
+    scorer: Scorer,
     keep: Sequence[str],
-) -> dict[str, list[Any]]:
-    """The rows of a chunk by column: its examples, and records without any where they belong."""
-    size = len(examples.rows)
-    answers: dict[str, list[float | None]] = {name: [None] * size for name in names}
-    if scores is not None:
-        # By way of text, which has no more digits than tell one float32 from the next.
-        written = scores.reshape(-1, len(names)).T.astype(str).tolist()
-        for name, texts in zip(names, written, strict=True):
-            for at, text in zip(examples.usable.tolist(), texts, strict=True):
-                answers[name][at] = float(text)
-    reasons = [examples.unusable.get(at) for at in range(size)]
-    kept = [_texts(chunk, name) for name in keep]
-    found = {
-        RECORD: chunk.offsets[examples.rows].tolist(),
-        ITEM: examples.items.tolist(),
-        **answers,
-        REJECTED: reasons,
+) -> tuple[I64, dict[str, list[Any]]]:
+    """Score a chunk. Return the record of each output row, ascending, and the rows by column."""
+    # For each output row: its record, the chunk's row, its item, and why it has no prediction.
+    found: list[tuple[int, int | None, int | None, str | None]] = []
+    predicted: dict[int, list[str]] = {}
+    if examples is not None:
+        offsets = chunk.offsets.tolist()
+        each = enumerate(zip(examples.rows.tolist(), examples.items.tolist(), strict=True))
+        found += [(offsets[row], row, item, examples.unusable.get(at)) for at, (row, item) in each]
+        found += [(offsets[row], row, None, why) for row, why in examples.without.items()]
+        if len(examples.usable):
+            scores: F32 = scorer.score(examples).reshape(-1, len(answers))
+            # By way of text, which has no more digits than tell one float32 from the next.
+            written = scores.astype(str).tolist()
+            predicted = dict(zip(examples.usable.tolist(), written, strict=True))
+    found += [(one.offset, None, None, one.reason) for one in chunk.rejected]
+    records = np.array([one[0] for one in found], np.int64)
+    order = np.argsort(records, kind="stable").tolist()
+    rows: dict[str, list[Any]] = {
+        RECORD: records[order].tolist(),
+        ITEM: [found[at][2] for at in order],
+        REJECTED: [found[at][3] for at in order],
     }
-    for name, texts in zip(keep, kept, strict=True):
-        found[name] = [texts[row] for row in examples.rows.tolist()]
-    others: list[tuple[int, int | None, str]]
-    others = [(one.offset, None, one.reason) for one in chunk.rejected]
-    others += [(int(chunk.offsets[row]), row, why) for row, why in examples.without.items()]
-    if not others:
-        return found
-    for offset, row, why in others:
-        found[RECORD].append(offset)
-        found[ITEM].append(None)
-        for name in names:
-            found[name].append(None)
-        found[REJECTED].append(why)
-        for name, texts in zip(keep, kept, strict=True):
-            found[name].append(None if row is None else texts[row])
-    order = np.argsort(found[RECORD], kind="stable").tolist()
-    return {name: [values[at] for at in order] for name, values in found.items()}
+    for label, name in enumerate(answers):
+        rows[name] = [float(predicted[at][label]) if at in predicted else None for at in order]
+    for name in keep:
+        texts = _texts(chunk, name) if examples is not None else []
+        rows[name] = [None if (row := found[at][1]) is None else texts[row] for at in order]
+    return records[order], rows
 
 
 def _texts(chunk: EventChunk, name: str) -> list[str | None]:

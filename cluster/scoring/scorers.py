@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
+from trilith.cluster.errors import RunError
 from trilith.model.values import python_value
 from trilith.serving.errors import TooLargeError, WrongModelError
 from trilith.serving.inputs import input_fields
@@ -37,12 +38,12 @@ class StoredScorer:
         self._predictor = predictor
 
     def score(self, examples: Examples) -> F32:
-        self.last = self._predictor.predict_examples(examples.batch)
+        self.last = self._predictor.predict_examples(examples.batch, examples.slates)
         return _scores(self.last)
 
 
 class ServedScorer:
-    """Asks servers. Examples that a feature of the clock tells apart go in requests of their own."""
+    """Sends examples to servers: one request for each slate if predictions depend on slates, and otherwise as few as possible."""
 
     def __init__(self, client: PredictClient, plan: Plan) -> None:
         """Raises WrongModelError if the servers have a model of other columns, and PredictError."""
@@ -61,11 +62,14 @@ class ServedScorer:
         self._model = served.name
 
     def score(self, examples: Examples) -> F32:
-        parts = [
-            alike[begin : begin + self._most]
-            for alike in self._alike(examples)
-            for begin in range(0, len(alike), self._most)
-        ]
+        if examples.slates is None:
+            parts = [
+                alike[begin : begin + self._most]
+                for alike in self._alike(examples)
+                for begin in range(0, len(alike), self._most)
+            ]
+        else:
+            parts = np.split(np.arange(len(examples.usable)), examples.slates[1:-1])
         scores = np.concatenate([self._ask(examples, part) for part in parts])
         return scores[np.argsort(np.concatenate(parts))]
 
@@ -80,7 +84,9 @@ class ServedScorer:
         return [np.flatnonzero(group == one) for one in range(int(group.max()) + 1)]
 
     def _ask(self, examples: Examples, part: I64) -> F32:
-        """Ask for some of the usable examples; for half of them at a time where they are too large."""
+        """Predict some of the usable examples. Halve a request that is too large, or raise RunError if it is a slate."""
+        if len(part) > self._most:
+            raise _too_large(len(part), "serve.max_candidates")
         rows = examples.usable[part]
         candidates: dict[str, Any] = {
             name: [python_value(examples.columns.column(name)[row]) for row in rows.tolist()]
@@ -91,14 +97,23 @@ class ServedScorer:
             self.last = self._client.predict_packed(
                 {}, candidates, model=self._model, event_ts_us=at_us
             )
-        except TooLargeError:
+        except TooLargeError as error:
             if len(part) == 1:
                 raise
+            if examples.slates is not None:
+                raise _too_large(len(part), "serve.max_message_bytes") from error
             half = len(part) // 2
             return np.concatenate(
                 [self._ask(examples, part[:half]), self._ask(examples, part[half:])]
             )
         return _scores(self.last)
+
+
+def _too_large(size: int, limit: str) -> RunError:
+    return RunError(
+        f"a slate of {size:,} items exceeds the server's {limit}, and splitting it would change its predictions; raise that "
+        "limit, or leave out --target to score from the store"
+    )
 
 
 def _scores(answer: Prediction) -> F32:

@@ -141,6 +141,11 @@ class Statistics:
         """How rows add up."""
         return Tally(1 + len(self.labels), self.windows_s, self.numbers)
 
+    @cached_property
+    def depend_on_slate(self) -> bool:
+        """Whether a candidate's inputs depend on the other candidates of its slate."""
+        return any(one.context for one in self.inputs)
+
     def numbers_of(self, rows: Rows) -> F64:
         """What is in the columns of numbers, float64[n, columns]; NaN: nothing. Rejects rows with anything else."""
         found = np.empty((rows.size, len(self.numbers)))
@@ -183,18 +188,28 @@ class Statistics:
         inputs = self._measure(seen, known, counted, self._measures if measures else _NO_MEASURES)
         return Completed(inputs, known.fids, known.rows, counted)
 
-    def write_page(
-        self, out: F32, ids: Ids, now_us: int, read: Read, lookups: LookupBuilder
+    def write_slates(
+        self,
+        out: F32,
+        ids: Ids,
+        now_us: int,
+        read: Read,
+        lookups: LookupBuilder,
+        bounds: I64 | None = None,
     ) -> None:
-        """Write the inputs of a page that somebody asks about into the last columns of out, float32[n, width]; nothing is counted."""
+        """Write the inputs of candidates into the last columns of out, float32[n, width]. Nothing is counted.
+
+        bounds: where each slate begins, and the end of the last: int64[slates + 1]. None: all candidates are one slate.
+        """
         n, tick = len(out), min(max(now_us // _TICK_US + 1, 1), MOST_TICK)
 
         def seen() -> _Seen:
             happened = np.zeros((1 + len(self.labels), n), np.uint8)
-            return _Seen(np.array([0, n]), np.full(n, tick), happened, _NO_PARTS)
+            slates = np.array([0, n]) if bounds is None else bounds
+            return _Seen(slates, np.full(n, tick), happened, _NO_PARTS)
 
         known = self._look_up(n, seen, ids, read, lookups)
-        if out.size > BRIEF:
+        if out.size > BRIEF or bounds is not None:
             self.within(out)[:] = self._measure(seen(), known, _NOTHING_COUNTED, self._measures)
             return
         tallies.inputs_of_few(

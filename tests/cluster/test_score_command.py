@@ -99,6 +99,31 @@ def test_a_server_and_its_store_give_the_same(
     assert abs(float(answer.probabilities[0]) - expected[7]) <= 1e-6
 
 
+def test_kept_text_is_no_formula_in_csv_and_unchanged_elsewhere(
+    store: Path, tmp_path: Path
+) -> None:
+    formulas = [
+        "=1+1",
+        "+size 8",
+        "-50% sale",
+        "@shop",
+        "\t=1",
+        "\r=1",
+        " =1",
+        "-1+1",
+        "\uff1d1",
+        '=A1&","',
+    ]
+    plain = ["-12.5", "-1e-07", "a=b", "two\rlines", "two\nlines", 'a "b"; c', "'quoted'"]
+    record = rows(DATA)[0]
+    lines = [json.dumps(record | {"=note": text}) for text in (*formulas, *plain)]
+    (tmp_path / "new.jsonl").write_text("\n".join(lines), encoding="utf-8")
+    found = scored(store, tmp_path / "new.jsonl", tmp_path / "scored.csv", "--keep", "=note")
+    assert [row["'=note"] for row in found] == [f"'{text}" for text in formulas] + plain
+    found = scored(store, tmp_path / "new.jsonl", tmp_path / "scored.jsonl", "--keep", "=note")
+    assert [row["=note"] for row in found] == formulas + plain
+
+
 def test_standard_input_to_standard_output(store: Path) -> None:
     records = "\n".join([HEADER, *RECORDS[:3]]).encode()
     result = run("score", JOB, "-", "--out", "-", "--store", store, stdin=records)
@@ -132,6 +157,7 @@ def test_each_item_of_a_list_has_a_row(tmp_path: Path) -> None:
     [
         (HEADER.replace("minutes", "minuts"), (), 3, "no column minutes, did you mean minuts?"),
         (HEADER, ("--keep", "user"), 3, "no column user"),
+        (HEADER, ("--keep", "probability"), 2, "would replace the output's own column"),
         (HEADER, ("--epoch", "7000"), 4, "no checkpoint '7000'"),
         (HEADER, ("--format", "xml"), 2, "csv, tsv, jsonl"),
     ],

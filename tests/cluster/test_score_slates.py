@@ -1,0 +1,126 @@
+"""trilith score, explain and Recommend give an item the prediction that Predict gives it in its slate."""
+
+from __future__ import annotations
+
+import json
+import random
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.cluster.recipes import rows, run
+from tests.cluster.shop import FIRST_S, ITEM, USER, query, records, shop_job, stored, train
+from tests.seeds import seed_of
+from trilith.cluster.scoring import score
+from trilith.ps.clock import SystemClock
+from trilith.serving.starting import start_server
+from trilith.worker.stream.events import DEFAULT_CHUNK_ROWS
+
+pytestmark = pytest.mark.system
+
+AGE = {"name": "age", "kind": "numeric"}
+HOUR = {"name": "hour", "kind": "hour_of_day"}
+HEADER = "slate,ts,user,item,age"
+
+
+@pytest.fixture(scope="module")
+def job(tmp_path_factory):
+    shown = [one | {"slate": n // 5, "user": n // 5 % 12} for n, one in enumerate(records())]
+    job = shop_job(
+        tmp_path_factory.mktemp("slates"),
+        shown,
+        features=[USER, ITEM, AGE, HOUR],
+        statistics="auto",
+        model={"kind": "deepfm", "dim": 3, "hidden": [6]},
+        train={"batch_size": 50, "metrics": {"impression": "slate"}},
+    )
+    train(job)
+    return job
+
+
+@pytest.fixture(scope="module")
+def predictor(job):
+    return stored(job).predictor(SystemClock())
+
+
+def predicted(predictor, *items):
+    """Return Predict's probabilities for one slate of user 1."""
+    asked = query(predictor, {"user": 1, "age": 3}, [{"item": item} for item in items])
+    return predictor.predict(asked).probabilities.tolist()
+
+
+def scored(job, folder, lines, *options):
+    (folder / "new.csv").write_text("\n".join(lines), encoding="utf-8")
+    result = run("score", job, folder / "new.csv", "--out", folder / "out.csv", *options)
+    return result, rows(folder / "out.csv") if result.exit_code == 0 else []
+
+
+def probabilities(found):
+    return [float(row["probability"] or "nan") for row in found]
+
+
+def test_a_slate_is_whole_however_far_apart_its_records_are(
+    job, predictor, tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(score, "_SORTED_AT_ONCE", 3_000)
+    print("seed", seed := seed_of())
+    rng = random.Random(seed)  # noqa: S311
+    kinds = [[f"i{item}" for item in rng.sample(range(150), size)] for size in range(1, 9)]
+    expected = [predicted(predictor, *items) for items in kinds]
+    places = [(n, at) for n in range(DEFAULT_CHUNK_ROWS // 3) for at in range(n % 8 + 1)]
+    rng.shuffle(places)
+    lines = [f"s{n},{FIRST_S},1,{kinds[n % 8][at]},3" for n, at in places]
+    _, found = scored(job, tmp_path, [HEADER, *lines], "--keep", "slate")
+    assert [(row["record"], row["slate"]) for row in found] == [
+        (str(record), f"s{n}") for record, (n, _) in enumerate(places)
+    ]
+    np.testing.assert_allclose(
+        probabilities(found), [expected[n % 8][at] for n, at in places], atol=1e-5
+    )
+
+
+def test_a_slate_is_its_usable_records_at_the_time_of_the_earliest(
+    job, predictor, tmp_path
+) -> None:
+    lines = [
+        f"7,{FIRST_S + 3_600},1,i1,3",
+        f",{FIRST_S},1,i2,3",
+        f"7,{FIRST_S - 3_600},1,i9,old",
+        "cut,short",
+        f"NULL,{FIRST_S},1,i3,3",
+        f"7.0,{FIRST_S},1,i4,3",
+        f",{FIRST_S},1,i5,3",
+    ]
+    result, found = scored(job, tmp_path, [HEADER, *lines], "--keep", "item", "--json")
+    first, last = predicted(predictor, "i1", "i4")
+    two, three, five = (predicted(predictor, item)[0] for item in ("i2", "i3", "i5"))
+    np.testing.assert_allclose(
+        probabilities(found), [first, two, np.nan, np.nan, three, last, five], atol=1e-6
+    )
+    assert [row["item"] for row in found] == ["i1", "i2", "i9", "", "i3", "i4", "i5"]
+    counts = json.loads(result.stdout)
+    assert (counts["records"], counts["predictions"], len(counts["rejected"])) == (7, 5, 2)
+
+
+def test_a_file_without_the_slate_column_gets_a_warning(job, predictor, tmp_path) -> None:
+    result, found = scored(
+        job, tmp_path, ["ts,user,item,age", f"{FIRST_S},1,i1,3", f"{FIRST_S},1,i2,3"]
+    )
+    assert "has no column slate, so each record is scored as a slate of one" in result.stderr
+    alone = predicted(predictor, "i1") + predicted(predictor, "i2")
+    np.testing.assert_allclose(probabilities(found), alone, atol=1e-6)
+
+
+@pytest.mark.parametrize("limit", [{"max_candidates": 299}, {"max_message_bytes": 1_024}])
+def test_a_slate_is_never_split_into_requests(job, predictor, tmp_path, limit) -> None:
+    server = start_server(predictor, SystemClock(), replace(stored(job).plan.serve, **limit))
+    try:
+        lines = [f"7,{FIRST_S},1,i{item},3" for item in range(300)]
+        result, _ = scored(job, tmp_path, [HEADER, *lines], "--target", server.target)
+    finally:
+        server.stop()
+    assert result.exit_code != 0
+    assert f"a slate of 300 items exceeds the server's serve.{next(iter(limit))}" in " ".join(
+        result.output.split()
+    )
