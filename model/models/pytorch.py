@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -15,8 +16,10 @@ from trilith.model.kernels.embedding import scatter
 from trilith.model.model import BUFFER, DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.options import ModelOptions, dim_key, kind_key
+from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_module import ModuleSpec, import_torch, saved_buffers, seeded
 from trilith.model.models.torch_onnx import by_name, exported, runtime_of, start_runtime
+from trilith.model.models.torch_trial import tried_out
 from trilith.model.scratch import Pending, Scratch
 from trilith.ps.machine import processors
 from trilith.ps.optimizers import RunningMean
@@ -48,10 +51,11 @@ class ModuleModel:
 
     def __init__(self, spec: ModuleSpec, options: PyTorchModel, *, has_heads: bool) -> None:
         """Raises ModelOptionsError, MissingExtraError."""
-        self._spec, self._options, self._has_heads = spec, options, has_heads
+        self._options, self._has_heads = options, has_heads
         self._torch = import_torch()
         self._use_threads(1)
-        self._module = spec.make()
+        self._spec = tried_out(spec)
+        self._module = self._spec.make()
         self._parameters = {f"module.{name}": one for name, one in self._module.named_parameters()}
         self._initial = {name: _array(one).copy() for name, one in self._parameters.items()}
         self._buffers = {n: _array(one).copy() for n, one in saved_buffers(self._module).items()}
@@ -144,13 +148,15 @@ class ModuleModel:
                 self._module.to(self._device)
         worth = min(max(batch.size * self._size // _WORK_OF_A_THREAD, 1), self._processors)
         self._use_threads(self._options.threads or worth)
-        # A batch norm refuses to learn from a single example.
-        self._load(state, training=batch.size > 1)
+        # A single example has no variance.
+        self._load(state, training=batch.size > 1 or not self._spec.has_own_statistics)
         tensors = [*map(self._tensor, arrays)]
-        leaves = [one.requires_grad_() for one in (*tensors[:2], *tensors[3::2])]
+        leaves = self._spec.leaves(tensors)
         # By its place in the stream: a batch that is read again drops the same units.
         place = repr([self._spec.seed, *((int(span.begin), int(span.end)) for span in batch.spans)])
-        with seeded(xxh3_64_intdigest(place.encode())), self._torch.enable_grad():
+        # The context slows every operation down, and a module without buffers does not need it.
+        norms = streaming_batch_norm(batch.size) if self._buffers else nullcontext()
+        with seeded(xxh3_64_intdigest(place.encode())), self._torch.enable_grad(), norms:
             logits = self._spec.logits(self._module, tensors)
         self._pending.put(inputs, (leaves, logits))
         return np.array(_array(logits), order="C")

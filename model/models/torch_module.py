@@ -19,7 +19,7 @@ from trilith.model.errors import FeatureError, ModelOptionsError
 from trilith.model.extras import import_extra
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from trilith.model.features import FeatureLayout, FidField
 
@@ -81,6 +81,9 @@ class ModuleSpec:
     """All that it takes to make the same module in any process. path: MODULE:CLASS. arguments: as JSON.
 
     Tensors travel as a flat list: ids, linear, all dense inputs, then the vectors and the lengths of each history.
+
+    model.models.torch_trial sets the last two fields. never_empty: the histories for which the module gets one entry of zeros
+    instead of none. has_own_statistics: whether its own code updates buffers from the values of a batch.
     """
 
     path: str
@@ -90,6 +93,8 @@ class ModuleSpec:
     dim: int
     labels: int
     seed: int
+    never_empty: tuple[str, ...] = ()
+    has_own_statistics: bool = False
 
     @cached_property
     def ids(self) -> tuple[FidField, ...]:
@@ -112,50 +117,68 @@ class ModuleSpec:
         )
 
     def make(self) -> Any:
-        """The module with its initial values, tried out. Raises ModelOptionsError, MissingExtraError."""
+        """Return the module with its initial values. Raises ModelOptionsError, MissingExtraError."""
         torch = import_torch()
+        # The fused Transformer of eval() mode returns NaN for an empty history, and other values at padded positions.
+        torch.backends.mha.set_fastpath_enabled(False)
         with seeded(self.seed), self.blamed("cannot be made"):
             make = imported(self.path, Path(self.folder))
             if other := other_source(self.path, Path(self.folder)):
-                raise self._error(f"is known to this process as {other}; rename one of the files")
+                raise self.error(f"is known to this process as {other}; rename one of the files")
             module = make(self.shapes, **json.loads(self.arguments))
             if not isinstance(module, torch.nn.Module):
-                raise self._error(f"makes a {type(module).__name__}; it must be a torch.nn.Module")
+                raise self.error(f"makes a {type(module).__name__}; it must be a torch.nn.Module")
             module.float().eval()
             # Lazy layers get their shapes by it.
             with torch.no_grad():
-                self.logits(module, [*map(torch.from_numpy, self.made_up(3))])
+                self.logits(module, [*map(torch.from_numpy, self.made_up(3, empty=()))])
         return module
 
     def inputs(self, tensors: Sequence[Any]) -> ModuleInputs:
         ids, linear, dense, *lists = tensors
         spans, shapes = self.layout.spans, self.shapes
+        lengths = dict(zip(shapes.histories, lists[1::2], strict=True))
         return ModuleInputs(
             ids,
             linear,
             dense[:, [spans[name].start for name in shapes.numbers]] if shapes.vectors else dense,
             dict(zip(shapes.histories, lists[::2], strict=True)),
-            dict(zip(shapes.histories, lists[1::2], strict=True)),
+            lengths | {name: lengths[name].clamp(min=1) for name in self.never_empty},
             {name: dense[:, spans[name]] for name in shapes.vectors},
         )
 
+    @staticmethod
+    def leaves(tensors: Sequence[Any]) -> list[Any]:
+        """Make the tensors that come from embeddings require a gradient, and return them: ids, linear, each history."""
+        return [one.requires_grad_() for one in (*tensors[:2], *tensors[3::2])]
+
     def logits(self, module: Any, tensors: Sequence[Any]) -> Any:
-        """What the module says, [n, labels]. Raises ModelOptionsError."""
+        """Run the module and return its logits, [n, labels]. Raises ModelOptionsError."""
+        torch, size = import_torch(), len(tensors[0])
+        if size == 1:  # squeeze() would remove the batch dimension
+            tensors = [torch.cat([one, one]) for one in tensors]
+        # The module may write into its inputs, which autograd forbids for a leaf.
+        tensors = [one.clone() if one.requires_grad else one for one in tensors]
         with self.blamed("failed"):
             found, n = module(self.inputs(tensors)), len(tensors[0])
-        shape = [*found.shape] if import_torch().is_tensor(found) else type(found).__name__
+        shape = [*found.shape] if torch.is_tensor(found) else type(found).__name__
         wanted = [n] if self.labels == 1 else [n, self.labels]
         if shape not in (wanted, [n, self.labels]):
-            raise self._error(f"returned {shape} for {n} examples; return logits of shape {wanted}")
-        return found.reshape(n, self.labels).float()
+            raise self.error(f"returned {shape} for {n} examples; return logits of shape {wanted}")
+        return found.reshape(n, self.labels)[:size].float()
 
-    def made_up(self, n: int) -> list[Any]:
-        """The flat list for n examples, as arrays; the first has no history."""
+    def made_up(self, n: int, empty: Collection[str] | None = None) -> list[Any]:
+        """Return the flat list for n synthetic examples, as arrays.
+
+        Lengths are unsorted. Only batches of more than three examples have a full history. empty: the histories that are empty in
+        the first example; None: all.
+        """
         rng = np.random.default_rng(n)
         shapes = ((n, len(self.ids), self.dim), (n,), (n, self.layout.dense_width))
         found: list[Any] = [rng.standard_normal(shape, np.float32) for shape in shapes]
-        for longest in self.shapes.histories.values():
-            lengths = np.minimum(np.arange(n), longest)
+        for name, longest in self.shapes.histories.items():
+            lengths = np.resize(np.array([1, 2, 1, longest, 3], np.int64), n).clip(max=longest)
+            lengths[0] = 0 if empty is None or name in empty else 1
             there = np.arange(longest)[:, None] < lengths[:, None, None]
             found += [rng.standard_normal((n, longest, self.dim), np.float32) * there, lengths]
         return found
@@ -168,7 +191,7 @@ class ModuleSpec:
         except ModelOptionsError:
             raise
         except FeatureError as error:
-            raise self._error(error.reason) from error
+            raise self.error(error.reason) from error
         except Exception as error:
             file = self.path.partition(":")[0].replace(".", os.sep) + ".py"
             lines = [
@@ -177,9 +200,10 @@ class ModuleSpec:
                 if f.filename.endswith(os.sep + file)
             ]
             where = f" at {file}:{lines[-1]}" if lines else ""
-            raise self._error(f"{what}{where}: {type(error).__name__}: {error}") from error
+            raise self.error(f"{what}{where}: {type(error).__name__}: {error}") from error
 
-    def _error(self, problem: str) -> ModelOptionsError:
+    def error(self, problem: str) -> ModelOptionsError:
+        """Return an error that names the module."""
         return ModelOptionsError("torch", [f"{self.path} {problem}"])
 
 

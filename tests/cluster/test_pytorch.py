@@ -96,7 +96,7 @@ def test_a_run_that_goes_on_with_other_shards_ends_as_one_that_never_stopped(tmp
 
     whole = dense_after("whole", (601, 1))
     assert whole == dense_after("parts", (300, 2), (601, 3))
-    assert whole["buffer.layers.1.num_batches_tracked"] == [1, 12], "all but the batch of one"
+    assert whole["buffer.layers.1.num_batches_tracked"] == [1, 13], "the batch of one too"
 
 
 @pytest.mark.system

@@ -2,6 +2,7 @@
 
 import torch
 from torch import nn
+from torch.nn.utils.rnn import pack_padded_sequence
 
 
 class Everything(nn.Module):
@@ -34,5 +35,77 @@ class Does(nn.Module):
 
     def forward(self, x):
         if self.what == "branch":
-            return x.linear if x.linear.sum() > 0 else -x.linear
+            return x.linear if x.linear.isfinite().all() else -x.linear
         return {"vectors": x.ids[:, 0], "nothing": None}[self.what]
+
+
+class Sequence(nn.Module):
+    """Summarizes the history `before` in one of the usual ways, or with one of the usual mistakes."""
+
+    def __init__(self, shapes, how, batch_first=True):
+        super().__init__()
+        self.summarize, dim = getattr(self, how), shapes.dim
+        if how in ("attention", "masked_by_values"):
+            self.layer = nn.MultiheadAttention(dim, 2, batch_first=batch_first)
+        elif how == "transformer":
+            layer = nn.TransformerEncoderLayer(dim, 2, 8, batch_first=batch_first)
+            self.layer = nn.TransformerEncoder(layer, 1)
+        elif how in ("packed", "sorted_only", "recurrent"):
+            self.layer = nn.GRU(dim, dim, batch_first=batch_first)
+        self.register_buffer("average", torch.zeros(dim))
+        self.out = nn.Linear(dim, 1)
+        nn.init.zeros_(self.out.weight)
+
+    def forward(self, x):
+        read, lengths = x.histories["before"], x.lengths["before"]
+        padding = torch.arange(read.shape[1]) >= lengths[:, None]
+        logits = x.linear
+        logits += self.out(self.summarize(x.ids[:, 1:2], read, lengths, padding)).squeeze()
+        return logits
+
+    def attention(self, item, read, _lengths, padding):
+        return self.layer(item, read, read, key_padding_mask=padding)[0][:, 0]
+
+    def masked_by_values(self, item, read, lengths, _padding):
+        return self.attention(item, read, lengths, (read == 0).all(2))
+
+    def transformer(self, _item, read, _lengths, padding):
+        return self.layer(read, src_key_padding_mask=padding).mean(1)
+
+    def packed(self, _item, read, lengths, _padding):
+        return self.layer(pack_padded_sequence(read, lengths, True, enforce_sorted=False))[1][0]
+
+    def sorted_only(self, _item, read, lengths, _padding):
+        return self.layer(pack_padded_sequence(read, lengths, True))[1][0]
+
+    def recurrent(self, _item, read, _lengths, _padding):
+        return self.layer(read)[0][:, -1]
+
+    def mean(self, item, read, lengths, _padding):
+        return read.sum(1) / lengths[:, None] * item.squeeze().softmax(1)
+
+    def nan_in_gradient(self, _item, read, lengths, _padding):
+        return (read.sum(1) / lengths[:, None]).nan_to_num()
+
+    def trimmed(self, _item, read, lengths, _padding):
+        return read[:, : lengths.max()].mean(1)
+
+    def centered(self, item, *_):
+        return item[:, 0] - item[:, 0].mean(0)
+
+    def always_dropped(self, item, *_):
+        return nn.functional.dropout(item[:, 0])
+
+    def own_average(self, item, *_):
+        if self.training:
+            self.average.lerp_(item[:, 0].detach().var(0), 0.1)
+        return item[:, 0] - self.average
+
+
+class Normalized(nn.Module):
+    def __init__(self, shapes):
+        super().__init__()
+        self.norm = nn.BatchNorm1d(len(shapes.numbers))
+
+    def forward(self, x):
+        return x.linear + self.norm(x.numbers)[:, 0]
