@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Annotated, Any, Self
 
 from trilith.ps.addresses import is_loopback
+from trilith.ps.net.http_calls import IDLE_S
 from trilith.ps.net.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
 from trilith.ps.net.tracing import TracingSection
 from trilith.ps.section import Address, Duration, Text, at_most, key, section
@@ -117,6 +118,12 @@ class ServingConfig:
         "0.0.0.0:8080",
         default=None,
     )
+    http_idle_timeout_s: Annotated[Duration, at_most("1d")] = key(
+        "How long an idle HTTP connection stays open. Set it above the idle timeout of your load balancer.",
+        "1h",
+        name="http_idle_timeout",
+        default=IDLE_S,
+    )
     sync_interval_s: Annotated[Duration, at_most("30d")] = key(
         "Wall time between two epochs: how often replicas get what was learned. With more than 16 shards, it is at "
         "least shards / 64 seconds.",
@@ -226,6 +233,8 @@ class ServingConfig:
                 raise ConfigError(f"{name} is {port}; it must be 0 (any) to 65535")
         if not self.grace_s >= 0:
             raise ConfigError(f"grace_s is {self.grace_s}; it must be 0 or more")
+        if not self.http_idle_timeout_s > 0:
+            raise ConfigError("http_idle_timeout is 0; set it above 0, or leave it out")
         if not self.host:
             raise ConfigError(
                 "host is empty; use 127.0.0.1, or 0.0.0.0 to be reached from other machines"

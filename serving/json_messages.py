@@ -4,6 +4,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from trilith.ps.net.http_calls import Double, Int64
+
 _SCALAR = ["string", "number", "boolean", "null"]
 # Checked as each is used, where the feature's name is known.
 Value = Annotated[
@@ -16,29 +18,34 @@ Value = Annotated[
 # PHP writes an empty object as [].
 Nothing = Annotated[list[None], Meta(max_length=0)]
 Features = dict[str, Value] | Nothing
-Count = Annotated[int, Meta(ge=0, lt=1 << 32)]
+Count = Annotated[Int64, Meta(ge=0, lt=1 << 32)]
 Microseconds = Annotated[
-    int, Meta(ge=-(1 << 63), le=(1 << 63) - 1, description="Since the Unix epoch.")
+    Int64,
+    Meta(
+        ge=-(1 << 63),
+        le=(1 << 63) - 1,
+        description="Microseconds since the Unix epoch. 0 or null: now.",
+    ),
 ]
-Score = float | None
+Score = Double | None
 
 
 class Thompson(Struct, forbid_unknown_fields=True):
     """Each place gets the best score, drawn from what is known. `scale` multiplies the standard deviations."""
 
-    scale: float = 1.0
+    scale: Double = 1.0
 
 
 class Ucb(Struct, forbid_unknown_fields=True):
     """Each place gets the best score, which is so many standard deviations above the prediction."""
 
-    deviations: float = 1.0
+    deviations: Double = 1.0
 
 
 class EpsilonGreedy(Struct, forbid_unknown_fields=True):
     """Each place gets the best prediction, or with this probability any candidate."""
 
-    epsilon: float
+    epsilon: Double
 
 
 class Explore(Struct, forbid_unknown_fields=True):
@@ -54,7 +61,7 @@ class _Request(Struct, forbid_unknown_fields=True, kw_only=True):
     context: Annotated[Features, Meta(description="Features that all candidates share.")] = {}
     model: Annotated[str, Meta(description="A name, or live or candidate. Empty: any.")] = ""
     request_id: Annotated[
-        str | int,
+        str | Int64,
         Meta(description="Comes back in the answer; feedback names it. Empty: the server's."),
     ] = ""
     event_ts_us: Microseconds | None = None
@@ -73,15 +80,15 @@ class Filter(Struct, forbid_unknown_fields=True):
 
     any_of: Value = None
     none_of: Value = None
-    at_least: float | None = None
-    at_most: float | None = None
+    at_least: Double | None = None
+    at_most: Double | None = None
 
 
 class RecommendRequest(_Request, kw_only=True):
     """The `k` best of all items. `where` has a value, a list of values or a filter for each attribute."""
 
     k: Count = 10
-    where: dict[str, str | int | float | bool | list[Value] | Filter] | Nothing = {}
+    where: dict[str, str | Int64 | Double | bool | list[Value] | Filter] | Nothing = {}
     exclude: Annotated[list[Value], Meta(description="Ids of items to leave out.")] = []
     include_had: Annotated[bool, Meta(description="Also items in a history of the context.")] = (
         False
@@ -91,10 +98,10 @@ class RecommendRequest(_Request, kw_only=True):
 class ShardVersion(Struct):
     """The last epoch that was applied of a shard."""
 
-    shard: int
-    generation: int
-    epoch: int
-    event_ts_us: int
+    shard: Int64
+    generation: Int64
+    epoch: Int64
+    event_ts_us: Int64
 
 
 class ModelVersion(Struct):
@@ -107,7 +114,7 @@ class ModelVersion(Struct):
 class Choice(Struct):
     """What one place shows: a candidate by its place in the request, and how probable this choice was."""
 
-    candidate: int
+    candidate: Int64
     score: Score
     propensity: Score
 
@@ -121,10 +128,10 @@ class PredictResponse(Struct, kw_only=True, omit_defaults=True):
     request_id: str
     model: str
     loss: str
-    staleness_s: Annotated[float, Meta(description="The age of the weights.")]
-    newest_event_ts_us: Annotated[int, Meta(description="Of the newest event that was learned.")]
+    staleness_s: Annotated[Double, Meta(description="The age of the weights.")]
+    newest_event_ts_us: Annotated[Int64, Meta(description="Of the newest event that was learned.")]
     version: ModelVersion
-    unknown_fids: Annotated[dict[str, int], Meta(description="By table, ids without a row.")]
+    unknown_fids: Annotated[dict[str, Int64], Meta(description="By table, ids without a row.")]
     heads: Annotated[dict[str, list[Score]], Meta(description="Each of several labels.")] = {}
     choices: Annotated[list[Choice], Meta(description="With explore: what to show.")] = []
     deviations: Annotated[list[Score], Meta(description="With explore: of the log-odds.")] = []
@@ -134,7 +141,7 @@ class RecommendResponse(PredictResponse, kw_only=True):
     """The ids of the best items, best first, and what is predicted of them; `among` how many."""
 
     items: list[str]
-    among: int
+    among: Int64
 
 
 class Feature(Struct):
@@ -144,7 +151,7 @@ class Feature(Struct):
     kind: str
     multi_valued: bool
     required: bool
-    size: int
+    size: Int64
 
 
 class Arm(Struct):
@@ -152,7 +159,7 @@ class Arm(Struct):
 
     name: str
     label: str
-    share: float
+    share: Double
 
 
 class ModelResponse(Struct):
@@ -160,10 +167,10 @@ class ModelResponse(Struct):
 
     name: str
     ready: bool
-    rows: int
-    staleness_s: float
-    newest_event_ts_us: int
+    rows: Int64
+    staleness_s: Double
+    newest_event_ts_us: Int64
     version: ModelVersion
-    max_candidates: int
+    max_candidates: Int64
     features: list[Feature]
     models: list[Arm]

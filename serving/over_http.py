@@ -78,7 +78,9 @@ def predict_over_http(
         ),
     )
     limits = config.threads, config.max_concurrent_requests, config.max_message_bytes
-    return HttpService("predict", endpoints, *limits, tokens, refused)
+    return HttpService(
+        "predict", endpoints, *limits, tokens, refused, idle_s=config.http_idle_timeout_s
+    )
 
 
 def _with_codes(work: Callable[[HttpCall], object]) -> Callable[[HttpCall], object]:
@@ -160,7 +162,7 @@ def _set_shared(
     request.model = asked.model
     request.request_id = str(asked.request_id)
     request.ignore_unknown_features = asked.ignore_unknown_features
-    if asked.event_ts_us is not None:
+    if asked.event_ts_us:  # Go, Java and .NET write 0 for a number that is not set
         request.event_ts_us = asked.event_ts_us
 
 

@@ -14,6 +14,14 @@ from jsonschema import Draft202012Validator
 DEADLINE_S = 60.0
 
 
+def number_formats(node: Any) -> list[str | None]:
+    """Return the format of each integer and number in a part of an OpenAPI document."""
+    if isinstance(node, dict) and node.get("type") in ("integer", "number"):
+        return [node.get("format")]
+    children = node.values() if isinstance(node, dict) else node if isinstance(node, list) else ()
+    return [found for child in children for found in number_formats(child)]
+
+
 class Answer(NamedTuple):
     status: int
     body: Any

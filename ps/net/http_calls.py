@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
 
 import msgspec
 
 from trilith.ps.errors import PsError
+from trilith.ps.net import json_bodies
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from trilith.ps.net.intake import Refused
     from trilith.ps.net.tokens import Tokens
 
 _Request = TypeVar("_Request")
+
+# The default timeout between two requests of a connection. A load balancer must close first, or it sends requests into a
+# closing connection. Google's waits 600 s.
+IDLE_S = 620.0
+
+# The numbers of requests and responses. Without a format, OpenAPI generators use 32 bits.
+Int64 = Annotated[int, msgspec.Meta(extra_json_schema={"format": "int64"})]
+Double = Annotated[float, msgspec.Meta(extra_json_schema={"format": "double"})]
 
 # As https://google.aip.dev/193 has them; any other code is 500.
 STATUSES: Mapping[str, HTTPStatus] = {
@@ -62,14 +72,17 @@ class Failure(msgspec.Struct):
 
 
 class HttpCall(Protocol):
-    """A request whose body is whole. parameters: of its path and its query. token: empty: it carries none. is_of_page: a browser
-    has sent it for some web page.
+    """A request whose body has arrived, in UTF-8.
+
+    parameters: of its path and its query. token: empty if it has none. is_of_page: a browser sent it for a web page.
+    is_forwarded: a proxy passed it on, so it may come from another machine.
     """
 
     body: bytes
     parameters: Mapping[str, str]
     token: bytes
     is_of_page: bool
+    is_forwarded: bool
 
     def is_active(self) -> bool:
         """Whether its caller still waits."""
@@ -98,7 +111,10 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class HttpService:
-    """Endpoints that share callers and limits, which are those of GrpcSettings. close: called once no call is under way."""
+    """Endpoints that share callers and limits, which are those of GrpcSettings. close: called once no call is under way.
+
+    idle_s: the timeout between two requests of a connection. A server uses that of its first service.
+    """
 
     name: str
     endpoints: Sequence[Endpoint]
@@ -108,15 +124,24 @@ class HttpService:
     tokens: Tokens | None = None
     refused: Refused | None = None
     close: Callable[[], None] = lambda: None
+    idle_s: float = IDLE_S
 
 
 def decoded_json(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
-    """The request that a body holds. Raises HttpError."""
+    """Decode the request in a body (see ps.net.json_bodies.decode). Raises HttpError."""
+    with decoding(body):
+        return json_bodies.decode(decoder, body)
+
+
+@contextmanager
+def decoding(body: bytes) -> Iterator[None]:
+    """Raise HttpError if the body is empty, or the block fails to decode it."""
     if not body:
         raise HttpError("INVALID_ARGUMENT", "the call has no request; send a JSON object")
     try:
-        return decoder.decode(body.removeprefix(b"\xef\xbb\xbf"))
-    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        yield
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        hint = "; send UTF-8" if isinstance(error, UnicodeError) else ""
         raise HttpError(
-            "INVALID_ARGUMENT", f"the request cannot be decoded ({len(body)} bytes): {error}"
+            "INVALID_ARGUMENT", f"the request cannot be decoded ({len(body)} bytes): {error}{hint}"
         ) from error

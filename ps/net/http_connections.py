@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Between two requests, and for an answer to be taken. Longer than load balancers keep theirs, so that they hang up first.
-IDLE_S = 120.0
 _LOOK_S, _LOOK_CLOSELY_S = 0.5, 0.005
 # After a connection that could not be taken, as where all files of the process are open.
 _PAUSE_S = 0.1
@@ -64,7 +62,7 @@ class Connection(asyncio.Protocol):
         self.state, self.due_s = _State.ANSWERING, math.inf
 
     def answered(self) -> None:
-        self.state, self.due_s = _State.IDLE, self._owner.clock.monotonic_s() + IDLE_S
+        self.state, self.due_s = _State.IDLE, self._owner.clock.monotonic_s() + self._owner.idle_s
         self._owner.renew(self)
 
     def close(self) -> None:
@@ -122,9 +120,11 @@ class Connections:
         protocol: Callable[[], asyncio.Protocol],
         certificates: Certificates | None,
         clock: Clock,
+        idle_s: float,
     ) -> None:
-        """listeners: closed by close(). certificates: None: plain text."""
+        """listeners: closed by close(). certificates: None: plain text. idle_s: the timeout between two requests."""
         self.clock = clock
+        self.idle_s = idle_s
         self._listeners = listeners
         self._protocol = protocol
         self._certificates = certificates

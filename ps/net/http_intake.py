@@ -22,7 +22,8 @@ from aiohttp.web import RequestPayloadError
 
 from trilith.ps.net.backlog import Backlog
 from trilith.ps.net.connection import said_token
-from trilith.ps.net.http_calls import HttpError
+from trilith.ps.net.http_calls import HttpError, decoding
+from trilith.ps.net.json_bodies import as_utf8
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 TIMEOUT_HEADER = "Timeout-Ms"
 _LONGEST_TIMEOUT_MS = 86_400_000
+# A proxy or a tunnel adds at least one of these, unless it is configured not to.
+_PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
 # The bodies of calls under way have at most the bytes of so many of the largest.
 _LARGEST_AT_ONCE = 64
 # A body of so many bytes has room in any case: whoever holds large ones back keeps no usual request out.
@@ -49,10 +52,12 @@ class _Call:
     parameters: Mapping[str, str]
     token: bytes
     is_of_page: bool
+    is_forwarded: bool
     deadline_s: float | None
     clock: Clock
     transport: asyncio.Transport | None
     body: bytes = b""
+    charset: str | None = None
     size: int = 0
 
     def is_active(self) -> bool:
@@ -91,8 +96,15 @@ class HttpIntake:
         token = said_token((("authorization", said),))
         self._check_token(endpoint, token)  # 1
         deadline_s = self._deadline_s(endpoint, headers.get(TIMEOUT_HEADER))
-        is_of_page = "Origin" in headers
-        call = _Call(parameters, token, is_of_page, deadline_s, self._clock, request.transport)
+        call = _Call(
+            parameters,
+            token,
+            "Origin" in headers,
+            any(name in headers for name in _PROXY_HEADERS),
+            deadline_s,
+            self._clock,
+            request.transport,
+        )
         try:
             if request.body_exists:
                 await self._read(endpoint, request, call)  # 2
@@ -100,6 +112,11 @@ class HttpIntake:
             return await self._in_turn(endpoint, call)  # 3
         finally:
             self._bytes -= call.size
+
+    @property
+    def has_tokens(self) -> bool:
+        """Whether callers need a token."""
+        return self._service.tokens is not None
 
     def close(self) -> None:
         """End its threads, once they have done what waits."""
@@ -145,6 +162,8 @@ class HttpIntake:
             why = f"the body breaks off after {call.size} bytes: {error}"
             self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why))
         call.body = b"".join(parts)
+        # Parsing the header takes longer than this check.
+        call.charset = None if call.body.isascii() else request.charset
 
     def _check_size(self, endpoint: Endpoint, size: int) -> None:
         most = self._service.max_message_bytes
@@ -185,6 +204,9 @@ class HttpIntake:
             if not call.is_active():
                 why = "the deadline passed before the call began; nothing was done"
                 self._refuse(endpoint, HttpError("DEADLINE_EXCEEDED", why))
+            if call.body:
+                with decoding(call.body):
+                    call.body = as_utf8(call.body, call.charset)
             found = endpoint.work(call)
             self._backlog.answered()
         except Exception as error:  # noqa: BLE001  # raised to whoever awaits the answer

@@ -7,6 +7,7 @@ import logging
 import math
 import threading
 import uuid
+from contextlib import suppress
 from functools import cached_property
 from http import HTTPStatus
 from typing import TYPE_CHECKING
@@ -18,9 +19,9 @@ from trilith.ps.addresses import joined
 from trilith.ps.errors import SpecError
 from trilith.ps.faults import shortened
 from trilith.ps.listening import PortUnavailableError, listeners
-from trilith.ps.net.http_calls import Failure, Fault, HttpError
-from trilith.ps.net.http_connections import IDLE_S, Connections
-from trilith.ps.net.http_intake import HttpIntake
+from trilith.ps.net.http_calls import IDLE_S, Failure, Fault, HttpError
+from trilith.ps.net.http_connections import Connections
+from trilith.ps.net.http_intake import TIMEOUT_HEADER, HttpIntake
 from trilith.ps.net.openapi import ALIVE, DOCUMENT, READY, Status, openapi_document
 from trilith.ps.net.web_server import Certificates
 
@@ -43,6 +44,11 @@ _BACKLOG = 1_024
 # What an end takes beyond the grace of the calls.
 _END_S = 2.0
 _STARTING = "this server is starting, and has no model yet; try again soon"
+
+# CORS. Any origin is safe for a service with tokens, because a browser never adds a bearer token by itself.
+_ANY_ORIGIN = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": "Retry-After"}
+_ALLOWED_HEADERS = f"Authorization, Content-Type, {TIMEOUT_HEADER}, *"
+_PREFLIGHT_CACHE_S = 7_200
 
 
 class HttpServer:
@@ -118,22 +124,33 @@ class HttpServer:
         certificates: Certificates | None,
         grace_s: asyncio.Future[float],
     ) -> None:
+        idle_s = self._services[0].idle_s if self._services else IDLE_S
         server = web.Server(
             self._handle,
             logger=_UNHEARD,
             access_log=None,
             auto_decompress=False,
-            keepalive_timeout=IDLE_S,
+            keepalive_timeout=idle_s,
         )
-        self._connections = Connections(sockets, server, certificates, self._clock)
+        self._connections = Connections(sockets, server, certificates, self._clock, idle_s)
         self._has_finished = await self._connections.close(await grace_s)
 
     async def _handle(self, request: web.BaseRequest) -> web.Response:
+        response = await self._respond(request)
+        if "Origin" in request.headers:
+            with suppress(HttpError):  # an unknown path
+                if self._route(request.path)[1].has_tokens:
+                    response.headers.update(_ANY_ORIGIN)
+        return response
+
+    async def _respond(self, request: web.BaseRequest) -> web.Response:
         connection = self._connections.of(request.protocol)
         if connection is None:
             return self._failure(HttpError("UNAVAILABLE", "the connection has ended"), request)
         connection.awaits_request()
         try:
+            if request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers:
+                return self._preflight(request)
             return self._response(await self._answer(request, connection))
         except HttpError as error:
             return self._failure(error, request)
@@ -164,6 +181,23 @@ class HttpServer:
                 raise HttpError("INVALID_ARGUMENT", why)
             parameters[name] = value
         return await intake.answer(endpoint, request, parameters, connection.arrived)
+
+    def _preflight(self, request: web.BaseRequest) -> web.Response:
+        """Respond to the request by which a browser checks whether a web page may call an endpoint."""
+        if not self._services:
+            raise HttpError("UNAVAILABLE", _STARTING)
+        endpoint, intake, _ = self._route(request.path)
+        if not intake.has_tokens:
+            why = (
+                f"any web page could call {endpoint.path}; to allow calls from browsers, add serve.tokens for "
+                "predictions, and events.tokens for feedback and events"
+            )
+            raise HttpError("PERMISSION_DENIED", why)
+        response = self._response(Status("allowed"))
+        response.headers["Access-Control-Allow-Methods"] = endpoint.verb
+        response.headers["Access-Control-Allow-Headers"] = _ALLOWED_HEADERS
+        response.headers["Access-Control-Max-Age"] = str(_PREFLIGHT_CACHE_S)
+        return response
 
     def _readiness(self) -> Status:
         if self._is_leaving:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer, TracerProvider
 
 _OURS = "/trilith."
+_CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode}
 _starting = threading.Lock()
 
 
@@ -190,17 +191,17 @@ def _path(method: str | bytes) -> str:
 
 
 def _about(method: str | bytes) -> dict[str, str]:
-    """As OpenTelemetry's conventions name it."""
-    _, service, name = _path(method).split("/")
-    return {"rpc.system": "grpc", "rpc.service": service, "rpc.method": name}
+    """Return the attributes of a call, by OpenTelemetry's stable RPC conventions."""
+    return {"rpc.system.name": "grpc", "rpc.method": _path(method)[1:]}
 
 
 def _end(span: Span, code: Any) -> None:
     from opentelemetry.trace import StatusCode
 
     # gRPC gives a server's code as what it was set to, which may be a number.
-    value = code.value[0] if isinstance(code, grpc.StatusCode) else int(code)
-    span.set_attribute("rpc.grpc.status_code", value)
-    if value:
+    name = code.name if isinstance(code, grpc.StatusCode) else _CODE_NAMES.get(int(code), "UNKNOWN")
+    span.set_attribute("rpc.status_code", name)
+    if name != "OK":
+        span.set_attribute("error.type", name)
         span.set_status(StatusCode.ERROR)
     span.end()

@@ -16,7 +16,7 @@ from openapi_spec_validator import validate
 from tests.certificates import Authority
 from tests.conditions import until
 from tests.serving.world import CONTEXT, DEADLINE_S, NOW_US, TWO, block, make_world
-from tests.web import Web
+from tests.web import Web, number_formats
 from trilith.ps.net.tls import Tls
 from trilith.ps.net.tokens import TokenSource
 from trilith.serving.client import PredictClient
@@ -167,6 +167,38 @@ def test_another_path_or_verb_is_told_those_there_are(both) -> None:
 
 def test_the_document_is_openapi(both) -> None:
     validate(both[0].document)
+
+
+def test_every_number_of_the_document_has_64_bits(both) -> None:
+    assert set(number_formats(both[0].document["components"])) == {"int64", "double"}
+
+
+def test_a_web_page_may_call_only_a_service_with_tokens(both) -> None:
+    page = {"Origin": "https://shop.test"}
+    preflight = {**page, "Access_Control_Request_Method": "POST"}
+    denied = both[0].unchecked("/v1/predict", verb="OPTIONS", **preflight)
+    assert (denied.status, "serve.tokens" in denied.error[2]) == (403, True)
+    for answer in (denied, both[0].ask("/v1/predict", USUAL, **page)):
+        assert "Access-Control-Allow-Origin" not in answer.headers
+    with served(tokens=(TokenSource("a-shop-token"),)) as (_, web):
+        allowed = web.unchecked("/v1/predict", verb="OPTIONS", **preflight)
+        assert "Authorization" in allowed.headers["Access-Control-Allow-Headers"]
+        with_token = web.ask("/v1/predict", USUAL, Authorization="Bearer a-shop-token", **page)
+        answers = allowed, with_token, web.ask("/v1/predict", USUAL, **page)
+    assert [one.status for one in answers] == [200, 200, 401]
+    assert {one.headers["Access-Control-Allow-Origin"] for one in answers} == {"*"}
+
+
+def test_an_idle_connection_is_closed_after_the_configured_timeout() -> None:
+    with served(http_idle_timeout_s=0.05) as (_, web), closing(web.connect()) as connection:
+        assert web.send(connection, "/healthz").status == 200
+        assert connection.sock.recv(1) == b""
+
+
+def test_the_declared_charset_of_a_body_is_used(both) -> None:
+    body = '{"requestId": "Zoë", "candidates": [{"position": 1, "item_id": 1}]}'.encode("latin-1")
+    answer = both[0].ask("/v1/predict", body, Content_Type="text/plain; charset=ISO-8859-1")
+    assert answer.body["request_id"] == "Zoë"
 
 
 def test_it_lives_before_it_is_ready_and_answers_after_it_is_withdrawn() -> None:

@@ -11,6 +11,7 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.semconv.attributes import rpc_attributes
 from opentelemetry.trace import SpanKind, StatusCode
 
 from tests.serving.world import CONTEXT, DEADLINE_S, TWO, World
@@ -59,13 +60,15 @@ def test_a_prediction_is_part_of_its_callers_trace(provider: TracerProvider, wor
     assert answered.parent is not None
     assert answered.parent.span_id == asked.context.span_id
     assert answered.attributes is not None
-    assert answered.attributes["rpc.grpc.status_code"] == 0
+    assert dict(answered.attributes) == {
+        rpc_attributes.RPC_SYSTEM_NAME: "grpc",
+        rpc_attributes.RPC_METHOD: PREDICT,
+        rpc_attributes.RPC_STATUS_CODE: "OK",
+    }
     for refused in ended(exporter)[2:4]:
         assert refused.status.status_code is StatusCode.ERROR
         assert refused.attributes is not None
-        assert (
-            refused.attributes["rpc.grpc.status_code"] == grpc.StatusCode.INVALID_ARGUMENT.value[0]
-        )
+        assert refused.attributes[rpc_attributes.RPC_STATUS_CODE] == "INVALID_ARGUMENT"
     # Health checks are nobody's business.
     assert {span.name for span in ended(exporter)} == {PREDICT, "page"}
 

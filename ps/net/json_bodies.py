@@ -1,0 +1,155 @@
+"""Decode JSON request bodies in the forms that common serializers write by default (ADR 0080)."""
+
+from __future__ import annotations
+
+import codecs
+import json
+from contextlib import suppress
+from functools import cache
+from typing import Any, TypeVar
+
+import msgspec
+import numpy as np
+from msgspec import inspect
+
+_Request = TypeVar("_Request")
+
+# An empty object takes 2 bytes in a body and about 70 in memory, so the size limit of a body does not bound memory.
+MOST_CONTAINERS = 1_000_000
+_COUNTED_AT_ONCE = 1 << 20
+_LEGACY_CHARSETS = frozenset({"iso-8859-1", "latin1", "windows-1252"})
+_EXACT = 1 << 53
+
+
+def as_utf8(body: bytes, charset: str | None) -> bytes:
+    """Return a body as UTF-8 without a byte order mark.
+
+    UTF-16 and UTF-32 are detected. `charset`, from the Content-Type header, applies only if the body is not valid
+    UTF-8, because some clients declare ISO-8859-1 whatever they send. Raises ValueError.
+    """
+    encoding = json.detect_encoding(body)
+    if not encoding.startswith("utf-8"):
+        return body.decode(encoding).encode()
+    body = body.removeprefix(codecs.BOM_UTF8)
+    if not body.isascii():
+        try:
+            body.decode()
+        except UnicodeDecodeError:
+            if charset is None or charset.lower() not in _LEGACY_CHARSETS:
+                raise
+            return body.decode(charset).encode()
+    return body
+
+
+def check_containers(body: bytes) -> None:
+    """Raise ValueError if JSON has too many objects or arrays, without decoding it."""
+    for opening, name in ((b"{", "objects"), (b"[", "arrays")):
+        # One more is allowed for the container of all the others.
+        if len(body) > 2 * MOST_CONTAINERS and body.count(opening) > MOST_CONTAINERS + 1:
+            count = _count_outside_strings(body, opening)
+            if count > MOST_CONTAINERS + 1:
+                raise ValueError(
+                    f"{count:,} JSON {name} at once; at most {MOST_CONTAINERS:,}: split the request"
+                )
+
+
+def _count_outside_strings(body: bytes, character: bytes) -> int:
+    characters = np.frombuffer(body.replace(b"\\\\", b"").replace(b'\\"', b""), np.uint8)
+    count, in_string = 0, False
+    for start in range(0, len(characters), _COUNTED_AT_ONCE):
+        part = characters[start : start + _COUNTED_AT_ONCE]
+        inside = np.logical_xor.accumulate(part == ord('"')) ^ in_string
+        count += int(np.count_nonzero((part == ord(character)) & ~inside))
+        in_string = bool(inside[-1])
+    return count
+
+
+def parse(body: bytes) -> Any:
+    """Parse JSON, including the NaN and Infinity that Python writes. Raises ValueError and RecursionError."""
+    try:
+        return msgspec.json.decode(body)
+    except msgspec.DecodeError:
+        if b"NaN" not in body and b"Infinity" not in body:
+            raise
+    value = json.loads(body.decode())
+    json.dumps(value, ensure_ascii=False).encode()  # rejects unpaired surrogates, as msgspec does
+    return value
+
+
+def decode(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
+    """Decode a request. Raises ValueError and RecursionError.
+
+    A body that does not match the type exactly is converted: null members are dropped, member names match in any case
+    and without underscores, and numbers may be strings. Keys of mappings, such as feature names, stay as they are.
+    """
+    check_containers(body)
+    with suppress(msgspec.DecodeError):
+        return decoder.decode(body)
+    kind: Any = decoder.type
+    value = _normalized(parse(body), _type_info(kind))
+    request: _Request = msgspec.convert(value, kind, strict=False)
+    return request
+
+
+def folded(name: str) -> str:
+    """Return the form that snake_case, camelCase, PascalCase and kebab-case spellings of a name share."""
+    return name.replace("_", "").replace("-", "").strip().casefold()
+
+
+@cache
+def _type_info(kind: Any) -> inspect.Type:
+    return inspect.type_info(kind)
+
+
+def _options(kind: inspect.Type) -> list[inspect.Type]:
+    if isinstance(kind, inspect.Metadata):
+        return _options(kind.type)
+    if isinstance(kind, inspect.UnionType):
+        return [option for one in kind.types for option in _options(one)]
+    return [kind]
+
+
+def _normalized(value: Any, kind: inspect.Type) -> Any:
+    for option in _options(kind):
+        match option, value:
+            case inspect.StructType(), dict():
+                return _members(value, option)
+            case inspect.DictType(value_type=inner), dict() if _is_typed(inner):
+                return {
+                    key: _normalized(one, inner) for key, one in value.items() if one is not None
+                }
+            case inspect.ListType(item_type=inner), list() if _is_typed(inner):
+                return [_normalized(one, inner) for one in value]
+    return value
+
+
+def _is_typed(kind: inspect.Type) -> bool:
+    return not isinstance(_options(kind)[0], inspect.AnyType)
+
+
+def _members(given: dict[str, Any], struct: inspect.StructType) -> dict[str, Any]:
+    fields = {folded(field.name): field for field in struct.fields}
+    members: dict[str, Any] = {}
+    for name, value in given.items():
+        field = fields.get(folded(name))
+        if value is None:
+            continue
+        if field is None:
+            raise ValueError(
+                f"unknown field `{name}`; the fields are {', '.join(one.name for one in struct.fields)}"
+            )
+        if field.name in members:
+            raise ValueError(f"field `{field.name}` is given in two spellings; send one")
+        members[field.name] = _member(value, field)
+    return members
+
+
+def _member(value: Any, field: inspect.Field) -> Any:
+    takes_integers = any(isinstance(one, inspect.IntType) for one in _options(field.type))
+    if not (isinstance(value, float) and takes_integers):
+        return _normalized(value, field.type)
+    if field.name.endswith("_us") and abs(value) < 1 << 63:
+        return round(value)  # time.time() * 1e6 has a fraction
+    if abs(value) >= _EXACT:
+        raise ValueError(f"`{field.name}` is {value}, which has lost digits; send it as a string")
+    return value
