@@ -14,6 +14,7 @@ import builtins
 import collections.abc
 import google.protobuf.descriptor
 import google.protobuf.internal.containers
+import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import sys
 import typing
@@ -29,12 +30,36 @@ DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
 class AppendRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    class _OnUnusable:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: typing_extensions.TypeAlias = ValueType
+
+    class _OnUnusableEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[AppendRequest._OnUnusable.ValueType], builtins.type):
+        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+        REJECT: AppendRequest._OnUnusable.ValueType  # 0
+        """Reject the whole request. If some records are usable and the job quarantines the others, append all and warn."""
+        SKIP: AppendRequest._OnUnusable.ValueType  # 1
+        """Append the usable records, and count the others in `skipped`."""
+        APPEND: AppendRequest._OnUnusable.ValueType  # 2
+        """Append all records without these checks."""
+
+    class OnUnusable(_OnUnusable, metaclass=_OnUnusableEnumTypeWrapper):
+        """A record is unusable if its event_ts_us is in another unit, or if the job of the service can never train on it."""
+
+    REJECT: AppendRequest.OnUnusable.ValueType  # 0
+    """Reject the whole request. If some records are usable and the job quarantines the others, append all and warn."""
+    SKIP: AppendRequest.OnUnusable.ValueType  # 1
+    """Append the usable records, and count the others in `skipped`."""
+    APPEND: AppendRequest.OnUnusable.ValueType  # 2
+    """Append all records without these checks."""
+
     STREAM_FIELD_NUMBER: builtins.int
     PRODUCER_FIELD_NUMBER: builtins.int
     SEQUENCE_FIELD_NUMBER: builtins.int
     JSON_LINES_FIELD_NUMBER: builtins.int
     MSGPACK_FIELD_NUMBER: builtins.int
     ARROW_FIELD_NUMBER: builtins.int
+    ON_UNUSABLE_FIELD_NUMBER: builtins.int
     stream: builtins.str
     """Letters, digits, '.', '-' and '_', at most 200. A stream begins to exist with its first record."""
     producer: builtins.str
@@ -51,6 +76,7 @@ class AppendRequest(google.protobuf.message.Message):
     """A msgpack array of maps."""
     arrow: builtins.bytes
     """An Arrow IPC stream."""
+    on_unusable: Global___AppendRequest.OnUnusable.ValueType
     def __init__(
         self,
         *,
@@ -60,9 +86,10 @@ class AppendRequest(google.protobuf.message.Message):
         json_lines: builtins.bytes = ...,
         msgpack: builtins.bytes = ...,
         arrow: builtins.bytes = ...,
+        on_unusable: Global___AppendRequest.OnUnusable.ValueType = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["arrow", b"arrow", "json_lines", b"json_lines", "msgpack", b"msgpack", "records", b"records"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["arrow", b"arrow", "json_lines", b"json_lines", "msgpack", b"msgpack", "producer", b"producer", "records", b"records", "sequence", b"sequence", "stream", b"stream"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["arrow", b"arrow", "json_lines", b"json_lines", "msgpack", b"msgpack", "on_unusable", b"on_unusable", "producer", b"producer", "records", b"records", "sequence", b"sequence", "stream", b"stream"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["records", b"records"]) -> typing.Literal["json_lines", "msgpack", "arrow"] | None: ...
 
 Global___AppendRequest: typing_extensions.TypeAlias = AppendRequest
@@ -73,17 +100,25 @@ class AppendResponse(google.protobuf.message.Message):
 
     RECORDS_FIELD_NUMBER: builtins.int
     IS_REPEATED_FIELD_NUMBER: builtins.int
+    SKIPPED_FIELD_NUMBER: builtins.int
+    WARNING_FIELD_NUMBER: builtins.int
     records: builtins.int
     """How many records the request held."""
     is_repeated: builtins.bool
     """Whether they were in the stream already."""
+    skipped: builtins.int
+    """With SKIP: how many of the records were not appended."""
+    warning: builtins.str
+    """Why records were skipped, or why the job will not train on some that were appended. Empty: there is no such record."""
     def __init__(
         self,
         *,
         records: builtins.int = ...,
         is_repeated: builtins.bool = ...,
+        skipped: builtins.int = ...,
+        warning: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["is_repeated", b"is_repeated", "records", b"records"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_repeated", b"is_repeated", "records", b"records", "skipped", b"skipped", "warning", b"warning"]) -> None: ...
 
 Global___AppendResponse: typing_extensions.TypeAlias = AppendResponse
 

@@ -62,7 +62,8 @@ class EventsServicer(object):
     def Append(self, request, context):
         """Appends all records of a request, or none. Once it answers, they are durable.
 
-        INVALID_ARGUMENT: the request is wrong; the message names the field. Do not retry.
+        INVALID_ARGUMENT: the request is wrong, or the job can never train on its records (see `on_unusable`); the
+        message names the field. Do not retry.
         RESOURCE_EXHAUSTED: with the trailing metadata grpc-retry-pushback-ms: the server has enough to do, or its
         disk is full; retry after so many milliseconds. Without it: the request is too large, or too many calls
         are running.

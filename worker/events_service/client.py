@@ -74,7 +74,7 @@ class EventsClient:
         Their values are text, numbers, booleans, None, dates, lists of these, and mappings. Without event_ts_us they
         get the time as of now. Raises RecordsError, which names the field, for other
         values; StreamNameError; AppendError where earlier records were lost, or too many wait and none was
-        acknowledged within settings.timeout_s.
+        acknowledged within settings.timeout_s. Records that the job can never train on count as lost.
         """
         now_us = self._clock.now_us()
         if isinstance(records, pa.RecordBatch):
@@ -129,8 +129,11 @@ class EventsClient:
                 )
             return self._senders[stream]
 
-    def _send(self, request: pb.AppendRequest, timeout_s: float) -> None:
-        self._call(request, timeout=timeout_s, metadata=self._address.metadata)
+    def _send(self, request: pb.AppendRequest, timeout_s: float) -> pb.AppendResponse:
+        response: pb.AppendResponse = self._call(
+            request, timeout=timeout_s, metadata=self._address.metadata
+        )
+        return response
 
 
 def _timed(record: dict[str, Any], now_us: int) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.types as pt
 
+from trilith.ps.net.json_bodies import check_containers
 from trilith.worker.arrow import one_batch
 from trilith.worker.errors import RecordsError
 from trilith.worker.events_service.arrival import with_times
@@ -44,6 +45,10 @@ def read_records(request: pb.AppendRequest, now_us: int) -> pa.RecordBatch:
     match request.WhichOneof("records"):
         case "json_lines":
             _check_count(request.json_lines.count(b"\n"))
+            try:
+                check_containers(request.json_lines)
+            except ValueError as error:
+                raise RecordsError(f"json_lines: {error}") from error
             records = columns_of(_objects(request.json_lines))
         case "msgpack":
             try:

@@ -116,14 +116,22 @@ class EventsRelay:
             producer, sequence = uuid.uuid4().hex, 0
         request.producer, request.sequence = producer, sequence + 1
         try:
-            return pb.AppendResponse(records=self._send(request, timeout_s, token).records)
+            response = self._send(request, timeout_s, token)
+            response.is_repeated = False  # only by this relay, not by the caller
+            return response
         finally:
             self._producers.append((producer, sequence + 1))
 
     def append_records(self, stream: str, records: pa.RecordBatch) -> None:
-        """Return once records are durable. Raises as append() does."""
+        """Append the job's own records, and return once they are durable. Raises as append() does.
+
+        They are not screened: nobody could correct them, and the joiner counts those that it cannot use.
+        """
         for part in in_parts(records, _MOST_BYTES):
-            self.append(pb.AppendRequest(stream=stream, arrow=encoded(part)), _IMPRESSIONS_S)
+            request = pb.AppendRequest(
+                stream=stream, arrow=encoded(part), on_unusable=pb.AppendRequest.APPEND
+            )
+            self.append(request, _IMPRESSIONS_S)
 
     def close(self) -> None:
         """End the connection; appends under way fail."""

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     Item = dict[str, Any] | pa.RecordBatch
     # Sends a request within so many seconds. Raises grpc.RpcError.
-    Send = Callable[[pb.AppendRequest, float], object]
+    Send = Callable[[pb.AppendRequest, float], pb.AppendResponse]
 
 logger = logging.getLogger(__name__)
 
@@ -177,32 +177,36 @@ class Sender:
             return len(items), str(error)
         lost, why = 0, ""
         for part in in_parts(records, _MOST_BYTES):
-            failure = self._deliver(part)
-            if failure is None:
+            outcome = self._deliver(part)
+            if isinstance(outcome, pb.AppendResponse):
+                if outcome.skipped:
+                    lost, why = lost + outcome.skipped, outcome.warning
                 continue
             self._producer, self._sequence = self._new_id(), 0
-            if failure.is_refusal and len(batches) > 1 and part.num_rows == records.num_rows:
+            if outcome.is_refusal and len(batches) > 1 and part.num_rows == records.num_rows:
                 # Each may be welcome by itself.
                 each = [self._sent([batch]) for batch in batches]
                 return sum(count for count, _ in each), max(why for _, why in each)
-            lost, why = lost + part.num_rows, failure.reason
+            lost, why = lost + part.num_rows, outcome.reason
         return lost, why
 
-    def _deliver(self, records: pa.RecordBatch) -> _Failure | None:
-        """Send one request until it is acknowledged (None), or is given up."""
+    def _deliver(self, records: pa.RecordBatch) -> pb.AppendResponse | _Failure:
+        """Send one request until it is acknowledged, or is given up."""
         self._sequence += 1
         request = pb.AppendRequest(
             stream=self._stream,
             producer=self._producer,
             sequence=self._sequence,
             arrow=encoded(records),
+            # A request mixes the records of many calls, so an unusable one must not fail the others.
+            on_unusable=pb.AppendRequest.SKIP,
         )
         attention = Attention(self._clock, _ATTEMPT_S + _LONGEST_PAUSE_S)
         bound_s, before, is_first = _FIRST_PAUSE_S, None, True
         while not self._stopped.is_set():
             left_s = self._settings.timeout_s - attention.look()
             try:
-                self._send(request, min(max(left_s, 0.0), _ATTEMPT_S))
+                return self._send(request, min(max(left_s, 0.0), _ATTEMPT_S))
             except grpc.RpcError as error:
                 left_s = self._settings.timeout_s - attention.look()
                 call: Any = error
@@ -220,8 +224,6 @@ class Sender:
                 self._stopped.wait(pause_s)
             except ValueError:  # the channel was closed
                 break
-            else:
-                return None
         return _Failure("the client was closed")
 
 

@@ -10,11 +10,13 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, NoReturn
 
 import grpc
+import numpy as np
 
 from trilith.ps.faults import shortened
 from trilith.ps.net.connection import retry_hint
 from trilith.worker import events_pb2 as pb
 from trilith.worker import events_pb2_grpc as pb_grpc
+from trilith.worker.arrow import arrow_array
 from trilith.worker.errors import (
     ConsumerNameError,
     CorruptSegmentError,
@@ -25,12 +27,18 @@ from trilith.worker.errors import (
     StreamNameError,
 )
 from trilith.worker.events_service.payload import read_records
+from trilith.worker.events_service.screening import check_stream, unusable_records
 from trilith.worker.events_service.served_streams import ServedStreams
+from trilith.worker.log.records import storable
+from trilith.worker.log.streams import is_stream_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    import pyarrow as pa
+
     from trilith.ps.clock import Clock
+    from trilith.worker.events_service.stream_rules import StreamRules
     from trilith.worker.log.streams import LogStreams
 
 logger = logging.getLogger(__name__)
@@ -39,6 +47,8 @@ logger = logging.getLogger(__name__)
 _BUSY_S, _FULL_S = 0.05, 1.0
 # How long a call may read, and how long before its deadline it ends by itself.
 _LONGEST_READ_S, _LAST_S = 300.0, 0.5
+# The log has one warning for each of this many streams that the job does not read.
+_MOST_WARNINGS = 100
 
 
 class _BusyError(Exception):
@@ -59,11 +69,15 @@ class EventsService(pb_grpc.EventsServicer):
         *,
         most_bytes: int,
         most_readers: int,
+        rules: StreamRules | None = None,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
         """most_bytes: of records that are under way at
-        once; at least one request is. most_readers: calls of Read at once. new_id: makes ids of logged faults.
+        once; at least one request is. most_readers: calls of Read at once. rules: None if the service belongs to no
+        job. new_id: makes ids of logged faults.
         """
+        self._rules = rules
+        self._unread: set[str] = set()
         self._streams = streams
         self._served = ServedStreams(streams.folder)
         self._clock = clock
@@ -150,9 +164,40 @@ class EventsService(pb_grpc.EventsServicer):
 
     def _append(self, request: pb.AppendRequest) -> pb.AppendResponse:
         records = read_records(request, self._clock.now_us())
+        response = pb.AppendResponse(records=records.num_rows)
+        if request.on_unusable != pb.AppendRequest.APPEND and records.num_rows:
+            records = self._screened(request, records, response)
+            if not records.num_rows:
+                return response
         log = self._streams.stream(request.stream)
-        is_new = log.append(records, request.producer, request.sequence)
-        return pb.AppendResponse(records=records.num_rows, is_repeated=not is_new)
+        response.is_repeated = not log.append(records, request.producer, request.sequence)
+        return response
+
+    def _screened(
+        self, request: pb.AppendRequest, records: pa.RecordBatch, response: pb.AppendResponse
+    ) -> pa.RecordBatch:
+        """Return the records to append, and describe the unusable ones in the response. Raises RecordsError."""
+        stream = request.stream
+        if not is_stream_name(stream):
+            raise StreamNameError(stream)
+        records = storable(records)
+        if self._rules is not None:
+            response.warning = check_stream(stream, records, self._rules, self._streams.folder)
+        if response.warning and stream not in self._unread and len(self._unread) < _MOST_WARNINGS:
+            self._unread.add(stream)
+            logger.warning("%s", response.warning)
+        found = unusable_records(stream, records, self._rules, self._clock.now_us())
+        if not found:
+            return records
+        unusable = np.logical_or.reduce([one.rows for one in found])
+        if request.on_unusable == pb.AppendRequest.SKIP:
+            response.skipped, response.warning = int(unusable.sum()), shortened(found[0].reason)
+            return records.take(arrow_array(np.flatnonzero(~unusable)))
+        fatal = next((one for one in found if not one.is_quarantined), None)
+        if fatal is not None or unusable.all():
+            raise RecordsError(f"{fatal or found[0]}; nothing was appended")
+        response.warning = shortened(f"the job will quarantine {found[0]}")
+        return records
 
     @contextmanager
     def _room(self, size: int) -> Iterator[None]:

@@ -12,6 +12,7 @@ import pytest
 
 from trilith.ps.clock import ManualClock
 from trilith.worker.errors import AppendError
+from trilith.worker.events_pb2 import AppendResponse
 from trilith.worker.events_service.sender import Sender, SenderSettings
 
 if TYPE_CHECKING:
@@ -36,13 +37,14 @@ class NoAnswer(grpc.RpcError):
 def test_records_are_not_given_up_because_their_sender_stood_still() -> None:
     clock, attempts = ManualClock(), 0
 
-    def send(_: object, within_s: float) -> None:
+    def send(_: object, within_s: float) -> AppendResponse:
         nonlocal attempts
         attempts += 1
         assert within_s > 0
         if attempts == 1:
             clock.advance_s(3_600)
             raise NoAnswer
+        return AppendResponse()
 
     sender = Sender("clicks", send, SenderSettings(timeout_s=60.0), clock, lambda: "one")
     sender.put([{"n": 1}])
@@ -57,10 +59,11 @@ def test_a_service_that_hangs_for_two_minutes_costs_no_record(
     monkeypatch.setattr(random, "uniform", lambda *_: 0.0)
     clock = ManualClock()
 
-    def send(_: object, within_s: float) -> None:
+    def send(_: object, within_s: float) -> AppendResponse:
         if clock.monotonic_s() < 120:
             clock.advance_s(within_s)
             raise NoAnswer
+        return AppendResponse()
 
     sender = Sender("clicks", send, SenderSettings(), clock, lambda: "one")
     sender.put([{"n": 1}])
@@ -82,13 +85,14 @@ class Service:
         settings = SenderSettings(max_batch=max_batch)
         self._sender = Sender("clicks", self._send, settings, ManualClock(), lambda: "one")
 
-    def _send(self, request: AppendRequest, _within_s: float) -> None:
+    def _send(self, request: AppendRequest, _within_s: float) -> AppendResponse:
         self._asked.set()
         self._open.wait()
         numbers = pa.ipc.open_stream(request.arrow).read_all().column(0).to_pylist()
         if 13 in numbers:
             raise Refusal
         self.taken.append(numbers)
+        return AppendResponse()
 
     def append(self, *batches: dict[str, list[int]]) -> None:
         """These, while a first request is under way."""
