@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.model.arrow import Lists, is_list, lists_of, nulls, plain, text_buffers, without
+from trilith.model.arrow import Lists, is_list, lists_of, nulls, plain, take, text_buffers, without
 from trilith.model.canonical import text_of
 
 if TYPE_CHECKING:
@@ -37,10 +37,13 @@ def texts(column: Column) -> tuple[Column, Bool | None]:
     """The canonical texts of a column: pa.string(), null for null; and which values have none.
 
     The mask is bool[n], or None if every value has a text; a value without one is null. Bytes that are
-    not UTF-8 have none, nor have dates beyond the year 9999, lists and objects.
+    not UTF-8 have none, nor have dates beyond the year 9999, lists of several values and objects. A list of one
+    value has the text of that value, and an empty list is null.
     """
     column = plain(column)
     kind = column.type
+    if is_list(kind):
+        return _single_texts(column)
     if pt.is_string(kind):
         return (column, None) if is_utf8(column) else _decoded(column.cast(pa.binary()))
     if pt.is_integer(kind) or pt.is_boolean(kind) or pt.is_null(kind):
@@ -147,6 +150,15 @@ def _as_lists(columns: Sequence[Column]) -> list[Column]:
     lists = [lists_of(column) for column in columns]
     values = unified([each.values for each in lists])
     return [Lists(each.offsets, held).column for each, held in zip(lists, values, strict=True)]
+
+
+def _single_texts(column: Column) -> tuple[Column, Bool | None]:
+    """Return texts() of a list column. unified() turns a whole column into lists if a single record has one."""
+    lists = lists_of(column)
+    lengths = np.diff(lists.offsets)
+    found, failed = texts(take(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1)))
+    failed = lengths > 1 if failed is None else failed | (lengths > 1)
+    return found, failed if failed.any() else None
 
 
 def _whole_numbers(column: Column) -> Column:

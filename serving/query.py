@@ -211,10 +211,10 @@ class _Gathered:
 
     def column(self) -> Column:
         """The column, in the type of its values; values of several types become texts."""
-        if len(self._arms) == 1:
-            (arm,) = self._arms
-            if arm not in _PLURALS:
-                return column_of(arm, self._values)
+        if self._arms.isdisjoint(_PLURALS):
+            if len(self._arms) == 1:
+                return column_of(next(iter(self._arms)), self._values)
+            return column_of("string", [text_of(value) for value in self._values])
         several = [_listed(value) for value in self._values]
         lengths = np.fromiter(map(len, several), dtype=np.int64, count=len(several))
         flat = [value for values in several for value in values]

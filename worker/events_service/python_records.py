@@ -20,7 +20,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 def plain_record(record: Any) -> dict[str, Any]:
     """A copy of a record, which the caller may change meanwhile.
 
-    Values are text, numbers, booleans, None, and lists and mappings of these; dates, times, decimals and UUIDs
+    Values are text, numbers, booleans, None, and lists and mappings of these; dates, times, decimals, UUIDs and UTF-8 bytes
     become the text that is the same id (model.canonical), and a time in event_ts_us its microseconds. Raises RecordsError.
     """
     if not isinstance(record, Mapping):
@@ -35,7 +35,7 @@ def plain_record(record: Any) -> dict[str, Any]:
             # NaT of pandas is a datetime that does not equal itself.
             is_time = name == EVENT_TIME and isinstance(value, datetime) and value == value
             found[_text(name)] = _microseconds(value) if is_time else _plain(value)
-        except (TypeError, UnicodeEncodeError, RecursionError) as error:
+        except (TypeError, UnicodeError, RecursionError) as error:
             raise RecordsError(
                 f"field {name!r} holds {type(value).__name__}: {error}; send text, numbers, booleans, dates, lists or "
                 "mappings of these"
@@ -55,7 +55,7 @@ def _plain(value: object) -> Any:
             return {_text(name): _plain(inner) for name, inner in value.items()}
         case list() | tuple():
             return [_plain(inner) for inner in value]
-        case date() | Decimal() | UUID():
+        case date() | Decimal() | UUID() | bytes():
             return text_of(value)
     raise TypeError("no value of a record")
 

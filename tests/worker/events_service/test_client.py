@@ -133,7 +133,7 @@ def test_whoever_appends_waits_where_too_many_records_do(tmp_path: Path) -> None
     ("record", "message"),
     [
         ({"when": object()}, "field 'when' holds object"),
-        ({"a": {"b": [b"x"]}}, "field 'a' holds dict"),
+        ({"a": {"b": [b"\xff"]}}, "field 'a' holds dict"),
         ({"a": "\ud800"}, "field 'a' holds str"),
         ({1: 2}, "field 1 holds int: the name of a field must be text"),
         ({}, "a record has no fields"),

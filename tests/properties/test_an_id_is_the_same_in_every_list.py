@@ -1,0 +1,146 @@
+"""IDs of several types in one list keep their identity in requests, events, the joiner and lists of records."""
+
+from __future__ import annotations
+
+import json
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from tests.more import more
+from trilith.model.explode import ExplodeSpec
+from trilith.model.features import Categorical, FeatureSpec, MultiValued
+from trilith.model.fids import fid
+from trilith.serving import json_messages
+from trilith.serving.direct import DirectReader, WireRequest
+from trilith.serving.inputs import input_fields
+from trilith.serving.over_http import _predict_message
+from trilith.serving.query import QueryRules, read_query
+from trilith.serving.requests import named_request, packed_request
+from trilith.worker import events_pb2
+from trilith.worker.arrow import concatenated
+from trilith.worker.events_service.payload import columns_of, read_records
+from trilith.worker.events_service.python_records import plain_record
+from trilith.worker.joiner.keys import keys_of
+
+URL = "https://shop.example/" + "a-long-path/" * 300
+# Each ID as a string, with its other spellings.
+IDS = {
+    "0": [0, 0.0, -0.0],
+    "11": [11, 11.0, "11.0"],
+    "-7": [-7, -7.0],
+    "2.5": [2.5],
+    "true": [True],
+    "b": [],
+    "011": [],
+    URL + "1": [],
+    URL + "2": [],
+    **{str(2**bits): [2**bits, 2.0**bits] for bits in (48, 53, 63, 64)},
+    **{str(one): [one] for one in (2**53 + 1, 2**63 - 1, 2**63 + 3, 2**64 - 2, 3 - 2**62, 10**25)},
+}
+ITEMS = FeatureSpec((Categorical("item", "item", 1),))
+TAGS = FeatureSpec((MultiValued("item", "item", 1),))
+RULES = QueryRules(input_fields(ITEMS), 100)
+SEEDS = [0, *more(range(1, 30))]
+
+
+def slates(seed, count=150):
+    """Yield distinct IDs as strings, and the same IDs in random spellings."""
+    rng = np.random.default_rng(seed)
+    for _ in range(count):
+        names = [[*IDS][at] for at in rng.permutation(len(IDS))[: rng.integers(1, 5)]]
+        yield names, [spelled(rng, name) for name in names]
+
+
+def spelled(rng, name):
+    spellings = [name, *IDS[name], *IDS[name]]
+    return spellings[rng.integers(len(spellings))]
+
+
+def requests(items):
+    candidates = [{"item": item} for item in items]
+    body = msgspec.json.decode(
+        json.dumps({"candidates": candidates}), type=json_messages.PredictRequest
+    )
+    yield _predict_message(body, 100)
+    yield named_request({}, candidates)
+    yield packed_request({}, {"item": items})
+    yield packed_request({}, {"item": [[item] for item in items]})
+
+
+def fids(spec, columns):
+    found = spec.extract(columns, np.zeros(columns.num_rows, np.int64))
+    assert not found.rejections
+    return found.columns["item"].fids.tolist()
+
+
+def appended(records):
+    """Yield the records as the events service receives them from each kind of client."""
+    lines = "\n".join(map(json.dumps, records)).encode()
+    yield read_records(events_pb2.AppendRequest(json_lines=lines), 0)
+    yield columns_of([plain_record(record) for record in records])
+    yield concatenated([columns_of([record]) for record in records])
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_click_has_the_key_of_its_impression(seed) -> None:
+    rng, direct = np.random.default_rng(seed), DirectReader(ITEMS, 100, 1_000)
+    for names, items in slates(seed):
+        expected = [fid(1, name) for name in names]
+        keys = keys_of(pa.record_batch({"request_id": ["5"] * len(names), "item": names}))[0]
+        assert len(np.unique(keys, axis=0)) == len(names)
+        for request in requests(items):
+            shown = read_query(request, RULES, 0).candidates
+            assert fids(ITEMS, shown) == expected, items
+            shown = shown.append_column("request_id", pa.array(["5"] * len(names)))
+            assert keys_of(shown)[0].tolist() == keys.tolist(), items
+            wire = direct.decode(request.SerializeToString())
+            if isinstance(wire, WireRequest) and (found := direct.features(wire, 0)):
+                assert found.ids(0).tolist() == expected, items
+        clicks = [
+            {
+                "request_id": [5, "5", 5.0, [5]][rng.integers(4)],
+                "item": [item, item, [item]][rng.integers(3)],
+            }
+            for item in (spelled(rng, name) for name in names)
+        ]
+        for actions in appended(clicks):
+            assert keys_of(actions)[0].tolist() == keys.tolist(), clicks
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_the_lists_of_records_keep_their_ids(seed) -> None:
+    rng, explode = (
+        np.random.default_rng(seed),
+        ExplodeSpec({"item": "item"}, positive_in="clicked"),
+    )
+    drawn = list(slates(seed))
+    for several in zip(drawn[::3], drawn[1::3], drawn[2::3], strict=True):
+        expected = [fid(1, name) for names, _ in several for name in names]
+        labels = [int(name == names[-1]) for names, _ in several for name in names]
+        lists = [items for _, items in several]
+        for request in (
+            named_request({}, [{"item": items} for items in lists]),
+            packed_request({}, {"item": lists}),
+        ):
+            assert fids(TAGS, read_query(request, RULES, 0).candidates) == expected, lists
+        for written in (list, json.dumps, str):
+            records = [
+                {"item": written(items), "clicked": spelled(rng, names[-1])}
+                for names, items in several
+            ]
+            for columns in appended(records):
+                assert fids(TAGS, columns) == expected, records
+                examples = explode.explode(columns).columns
+                assert fids(ITEMS, examples) == expected, records
+                assert examples["label"].to_pylist() == labels, records
+
+
+def test_feedback_takes_every_id_that_a_request_takes() -> None:
+    items = [b"ab", np.uint64(2**63 + 3), np.float32(11), np.str_("b"), np.bytes_(b"c")]
+    expected = [fid(1, name) for name in ("ab", 2**63 + 3, 11, "b", "c")]
+    request = named_request({}, [{"item": item} for item in items])
+    assert fids(ITEMS, read_query(request, RULES, 0).candidates) == expected
+    assert fids(ITEMS, columns_of([plain_record({"item": item}) for item in items])) == expected
