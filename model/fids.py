@@ -27,12 +27,12 @@ from trilith.model.arrow import dictionary, filled_words, nulls, take, text_buff
 from trilith.model.canonical import BOOLEANS, canonical_text, is_whole
 from trilith.model.errors import FeatureError
 from trilith.model.kernels.fids import ALIAS_SLOTS, fids_of_texts, fids_of_words
-from trilith.model.missing import USUAL_MISSING
+from trilith.model.missing import PLACEHOLDERS, USUAL_MISSING
 
 if TYPE_CHECKING:
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import I64, U64
+    from trilith.ps.arrays import I64, U64, Bool
 
 IDENTITY_BITS = 48
 IDENTITY_MASK = (1 << IDENTITY_BITS) - 1
@@ -89,6 +89,18 @@ def column_fids(prefix: np.uint64, column: Column, missing: MissingTexts = USUAL
 def missing_fid(prefix: np.uint64) -> np.uint64:
     """The fid of null and of the empty text in a slot."""
     return prefix | np.uint64(MISSING_IDENTITY)
+
+
+def identify_nothing(fids: U64) -> Bool:
+    """Return which fids are of a missing ID or a placeholder, bool[n]. Records that share one have nothing in common."""
+    known, identities = _anonymous_identities(), fids & np.uint64(IDENTITY_MASK)
+    found: Bool = known.take(np.searchsorted(known, identities), mode="clip") == identities
+    return found
+
+
+@cache
+def _anonymous_identities() -> U64:
+    return np.array(sorted(map(_identity, ("", *PLACEHOLDERS))), np.uint64)
 
 
 def _identity(canonical: str) -> int:

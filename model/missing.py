@@ -23,6 +23,14 @@ USUAL = (
     *("#NA", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN", "NaT", "\\N"),
 )
 
+# Strings that trackers write where they have no ID. Each has an embedding like any category, but identifies nothing:
+# see model.fids.identify_nothing().
+PLACEHOLDERS = (
+    *("undefined", "Undefined", "UNDEFINED", "[object Object]"),
+    *("(not set)", "(none)", "(null)", "<null>", "<nil>", "Null"),
+    *("00000000-0000-0000-0000-000000000000", "0" * 32, "0" * 24),
+)
+
 
 @dataclass(frozen=True)
 class MissingTexts:

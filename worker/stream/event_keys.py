@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.model.fids import column_fids, missing_fid
+from trilith.model.fids import column_fids, identify_nothing
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.values import identifiers
 from trilith.ps.learned_events import MARK_BITS, encoded_events
@@ -83,7 +83,7 @@ class UniqueEvents:
         learned = encoded_events(self._marks(raw, own), event_ts_us[first] // _US)
         within_s = np.inf if self.within_s is None else self.within_s
         keys = EventKeys(own, fids, learned, within_s, len(np.unique(fids)) == len(fids))
-        present = fids != missing_fid(_NO_SLOT)
+        present = ~identify_nothing(fids)
         return keys if present.all() else keys.chosen(np.flatnonzero(present))
 
     def _marks(self, raw: MicroBatch, places: I64) -> U32:
