@@ -136,6 +136,7 @@ class ExampleSpec:
             spans=spans,
             ingest_us=ingest_us,
             weights=weights,
+            exact=self.features.exact_numbers(rows),
         )
         if not rejections:
             return Assembled(batch, (), numbers)
@@ -162,6 +163,7 @@ def select(batch: Batch, rows: I64) -> Batch:
         ingest_us=batch.ingest_us,
         weights=None if batch.weights is None else batch.weights[rows],
         sampling=batch.sampling,
+        exact=None if batch.exact is None else batch.exact[rows],
     )
 
 
@@ -170,6 +172,7 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
     first = batches[0]
     labels = [batch.labels for batch in batches if batch.labels is not None]
     weights = [batch.weights for batch in batches if batch.weights is not None]
+    exact = [batch.exact for batch in batches if batch.exact is not None]
     return replace(
         first,
         size=sum(batch.size for batch in batches),
@@ -181,4 +184,5 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
         event_ts_us=np.concatenate([batch.event_ts_us for batch in batches]),
         labels=np.concatenate(labels) if labels else None,
         weights=np.concatenate(weights) if weights else None,
+        exact=np.concatenate(exact) if len(exact) == len(batches) else None,
     )

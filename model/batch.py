@@ -88,7 +88,8 @@ class Batch:
     loss takes them (model.loss). spans: the parts of the stream that the batch covers, including rejected
     records. ingest_us: when the batch was read. names: the texts of ids whose names are kept; None: none are.
     weights: float32[size], how many examples each counts for; None: one. sampling: how its negatives were chosen
-    from more; None: all are there.
+    from more; None: all are there. exact: complex128[size, k], the values of FeatureSpec.filtered_numbers, to be stored
+    (model.features.exact_numbers); None: there are none.
     """
 
     size: int
@@ -101,6 +102,7 @@ class Batch:
     names: IdTexts | None = None
     weights: F32 | None = None
     sampling: NegativeSampling | None = None
+    exact: npt.NDArray[np.complex128] | None = None
 
     def example_counts(self, labels: F32) -> F32 | None:
         """How many examples of the stream each stands for, float32[size]; None: one."""
@@ -126,6 +128,7 @@ class Batch:
             names,
             None if self.weights is None else self.weights[rows],
             self.sampling,
+            None if self.exact is None else self.exact[rows],
         )
 
 

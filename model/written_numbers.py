@@ -65,6 +65,8 @@ def number_written(text: str) -> float | None:
         digits = digits.replace(".", "").replace(",", ".")
     elif not _PLAIN.fullmatch(digits):
         return None
+    if share and "e" not in digits.lower():
+        return float(f"{digits}e-2")  # 12.3 / 100 is not 0.123
     return float(digits) / 100 if share else float(digits)
 
 

@@ -116,7 +116,8 @@ def _filters(given: Sequence[str]) -> Where:
             found[name] = value.split("|") if sign == "=" else Not(value.split("|"))
             continue
         try:
-            found[name] = replace(found.get(name, Between()), **{side: float(value)})
+            bound = int(value) if value.removeprefix("-").isdecimal() else float(value)
+            found[name] = replace(found.get(name, Between()), **{side: bound})
         except ValueError:
             raise typer.BadParameter(f"{value!r} in {text!r} is no number") from None
     return found

@@ -30,7 +30,12 @@ def with_memories(job: Job, features: FeatureSpec, errors: ErrorLocations) -> Fe
     histories = _histories(features)
     expires = any(getattr(one, "ttl", None) for one in job.settings.features)
     # What is known of an id comes first: histories may be of that.
-    attributes = attributes_of(features.features, features.layout.numbers, expires=expires)
+    attributes = attributes_of(
+        features.features,
+        features.layout.numbers,
+        expires=expires,
+        filtered=features.filtered_numbers,
+    )
     memories: list[Memory] = [] if attributes is None else [attributes]
     if vectors := _vectors(features):
         begins = tuple(features.layout.spans[one.name].start for one in vectors)

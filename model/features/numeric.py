@@ -40,6 +40,8 @@ LARGEST_INPUT = 1e12
 _LARGEST_NUMBER = 1e14
 # Below this, log1p has no number, or soon none: normalised features go on from here with their own logarithm.
 _LOG1P_EDGE = -0.999
+# This many significant digits tell any two float32 apart.
+_FLOAT32_DIGITS = 9
 # What takes numbers that a transform has no number for.
 _FOR_ALL = {"log1p": "; signed_log1p takes it", "sqrt": "; signed_log1p takes it"}
 _TWO_READINGS = "is a number with two readings, such as 1,234 or (5); write 1234, 1.234 or -5"
@@ -169,6 +171,30 @@ class Numeric(DenseFeature):
     def without(self) -> float:
         """The input where there is no number, and nobody knows one."""
         return self.unknown if self.missing is None else float(self._input(np.array(self.missing)))
+
+    def estimated(self, inputs: F32) -> F64:
+        """Return for each input the number with the fewest digits that gives it. NaN stays NaN."""
+        with np.errstate(all="ignore"):
+            scaled = inputs.astype(np.float64) * (self.scale or 1.0) + (self.mean or 0.0)
+            found = near = self._untransformed(scaled)
+            first_place = np.floor(np.log10(np.abs(near)))
+            for digits in range(_FLOAT32_DIGITS, -1, -1):
+                places = digits - 1 - first_place
+                up, down = 10.0 ** np.maximum(places, 0), 10.0 ** np.maximum(-places, 0)
+                short = np.round(near * up / down) * down / up
+                found = np.where(self._input(short) == inputs, short, found)
+        return found
+
+    def _untransformed(self, values: F64) -> F64:
+        """Reverse _transformed()."""
+        if self.transform == "none":
+            return values
+        if self.transform == "log1p":
+            below = np.log1p(_LOG1P_EDGE) - values
+            extended = _LOG1P_EDGE - np.expm1(below)
+            return np.where(self.normalised & (below > 0), extended, np.expm1(values))
+        sizes = np.square(values) if self.transform == "sqrt" else np.expm1(np.abs(values))
+        return np.copysign(sizes, values)
 
     def _scaled(self, rows: Rows, numbers: Numbers) -> F32:
         """Numbers as they are."""

@@ -14,9 +14,11 @@ import pyarrow as pa
 from trilith.model.batch import FidColumn
 from trilith.model.computed import SUBJECT, with_computed
 from trilith.model.errors import FeatureError
+from trilith.model.features.exact_numbers import Exact, exact_numbers
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.features.layout import FeatureLayout, FidField
 from trilith.model.features.memories import served_column
+from trilith.model.features.numeric import Numeric
 from trilith.model.features.rows import Rows
 from trilith.model.features.statistics import believed
 from trilith.model.missing import USUAL_MISSING, MissingTexts
@@ -158,6 +160,20 @@ class FeatureSpec:
     def slate_keys(self, columns: pa.RecordBatch) -> U64:
         """Return a key for each row that is equal within a slate; see model.slates."""
         return slate_keys(columns, self.slate_columns, self.missing)
+
+    @cached_property
+    def filtered_numbers(self) -> tuple[Numeric, ...]:
+        """The numeric attributes of the recommended items, which requests can filter by."""
+        numeric = (one for one in self.features if isinstance(one, Numeric) and one.attribute_of)
+        return tuple(one for one in numeric if one.attribute_of == self.recommended)
+
+    def exact_numbers(self, rows: Rows) -> Exact | None:
+        """Return their values for Batch.exact. extract() rejects the invalid ones."""
+        found = [
+            exact_numbers(rows.aside().scalars(one.name, one.column), self.missing)
+            for one in self.filtered_numbers
+        ]
+        return np.stack(found, axis=1) if found else None
 
     @property
     def counted_numbers(self) -> tuple[str, ...]:

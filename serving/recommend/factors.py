@@ -15,12 +15,14 @@ import numpy as np
 
 from trilith.model.assemble import select
 from trilith.model.batch import Batch, FidColumn, Lookup
-from trilith.model.features import Cross
+from trilith.model.features import Cross, FidFeature
+from trilith.model.features.attributes import Attributes
 from trilith.model.features.memories import identities
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.derived import projection_of
 from trilith.model.platt import ScaledModel
+from trilith.ps.features import ATTRIBUTES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -47,18 +49,34 @@ def attributes_of_items(spec: FeatureSpec) -> dict[str, Feature]:
     return {one.name: one for one in own if not one.is_vector}
 
 
-def attributes_in(spec: FeatureSpec, batch: Batch) -> dict[str, F64]:
-    """Their values in a completed batch, float64[n] each: the 48 bits of an id, or the input of a number."""
-    spans = spec.layout.spans
-    return {
-        name: np.asarray(
-            batch.dense[:, spans[name].start]
-            if name in spans
-            else identities(batch.columns[name].fids),
-            np.float64,
-        )
-        for name in attributes_of_items(spec)
+def remainder_of(feature: str) -> str:
+    """Return the name under which attributes_in() has a number's remainder; see model.features.exact_numbers."""
+    return f"{feature}\0remainder"
+
+
+def attribute_names(spec: FeatureSpec) -> list[str]:
+    """Return the keys of attributes_in()."""
+    return [*attributes_of_items(spec), *(remainder_of(one.name) for one in spec.filtered_numbers)]
+
+
+def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
+    """Return the attributes of a completed batch's items, float64[n] each: the 48 bits of an ID, or a number, NaN if unknown."""
+    spec = predictor.spec
+    found = {
+        name: identities(batch.columns[name].fids).astype(np.float64)
+        for name, one in attributes_of_items(spec).items()
+        if isinstance(one, FidFeature)
     }
+
+    def read(fids: U64) -> F32:
+        return predictor.weights.read({ATTRIBUTES: fids}).rows[ATTRIBUTES]
+
+    for memory in spec.memories:
+        if isinstance(memory, Attributes):
+            for one in memory.filtered:
+                numbers = memory.exact(one, batch, read)
+                found |= {one.name: numbers.real, remainder_of(one.name): numbers.imag}
+    return found
 
 
 class Factoriser:
@@ -99,7 +117,7 @@ class Factoriser:
         for name in self._own.intersection(self._layout.vectors):
             if (projection := inputs.dense.get(projection_of(name))) is not None:
                 factors[:, 1:] += inputs.batch.dense[:, self._layout.spans[name]] @ projection
-        return ItemFactors(factors[:-1], attributes_in(self._spec, batch))
+        return ItemFactors(factors[:-1], attributes_in(self._predictor, batch))
 
     def taste(self, context: Batch) -> F32:
         """Of a completed example without an item, float32[dim]."""

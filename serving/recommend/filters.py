@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.features import DenseFeature, FidFeature
+from trilith.model.features import FidFeature
+from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, exact_numbers
 from trilith.model.features.memories import identities
 from trilith.model.features.rows import Rows
 from trilith.serving.errors import BadRequestError, FeatureValueError
-from trilith.serving.recommend.factors import attributes_of_items
+from trilith.serving.recommend.factors import attributes_of_items, remainder_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -21,41 +22,52 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F64, Bool
     from trilith.serving import predict_pb2 as pb
 
+    Values = np.ndarray[Any, Any]
+
 # Each goes through all items.
 _MOST_FILTERS = 32
 
 
 class Filter(NamedTuple):
-    """Of one attribute, in the values of serving.recommend.factors.attributes_in(). What is empty or None asks nothing."""
+    """A test of one attribute, in the values of serving.recommend.factors.attributes_in().
+
+    any_of, none_of: ascending; NaN stands for an unknown number. at_least, at_most: one bound each. An empty array tests
+    nothing. All four are complex if an integer needs its remainder (model.features.exact_numbers), and else float64.
+    """
 
     feature: str
-    any_of: F64
-    none_of: F64
-    at_least: float | None
-    at_most: float | None
+    any_of: Values
+    none_of: Values
+    at_least: Values
+    at_most: Values
 
 
 def passes(filters: Sequence[Filter], attributes: Mapping[str, F64], among: Bool) -> Bool:
-    """Which of some items, bool[n], pass all filters. A number that nobody knows lies within no bounds."""
+    """Return which of some items, bool[n], pass all filters. An unknown number lies within no bounds."""
     for one in filters:
-        values = attributes[one.feature]
+        values: Values = attributes[one.feature]
+        if np.iscomplexobj(one.any_of):
+            values = values + 1j * attributes[remainder_of(one.feature)]
         if len(one.any_of):
             among = among & _is_in(values, one.any_of)
         if len(one.none_of):
             among = among & ~_is_in(values, one.none_of)
-        if one.at_least is not None:
-            among = among & (values >= one.at_least)
-        if one.at_most is not None:
-            among = among & (values <= one.at_most)
+        with np.errstate(invalid="ignore"):  # of complex NaN
+            if len(one.at_least):
+                among = among & (values >= one.at_least)
+            if len(one.at_most):
+                among = among & (values <= one.at_most)
     return among
 
 
-def _is_in(values: F64, ascending: F64) -> Bool:
+def _is_in(values: Values, ascending: Values) -> Bool:
     """Not np.isin() for many: it would sort all items."""
-    if len(ascending) < 10:
-        return np.isin(values, ascending)
-    found: Bool = ascending.take(np.searchsorted(ascending, values), mode="clip") == values
-    return found
+    found: Bool = (
+        np.isin(values, ascending)
+        if len(ascending) < 10
+        else ascending.take(np.searchsorted(ascending, values), mode="clip") == values
+    )
+    return found | np.isnan(values) if np.isnan(ascending[-1]) else found
 
 
 def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Filter]:
@@ -76,40 +88,33 @@ def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Filter]
 
 
 def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Filter:
-    least = message.at_least if message.HasField("at_least") else None
-    most = message.at_most if message.HasField("at_most") else None
-    if least is None and most is None and not message.any_of and not message.none_of:
+    least = [message.at_least] if message.HasField("at_least") else []
+    most = [message.at_most] if message.HasField("at_most") else []
+    if not (least or most or message.any_of or message.none_of):
         raise FeatureValueError(
             message.feature, "its filter names no value; give one, or leave it out"
         )
-
-    def bound(given: float | None) -> float | None:
-        if given is None:
-            return None
-        if isinstance(feature, FidFeature) or math.isnan(given):
-            raise FeatureValueError(
-                message.feature, "bounds are numbers, for a numeric feature; name values"
-            )
-        return given if math.isinf(given) else float(values_of(feature, [repr(given)], spec)[0])
-
-    any_of, none_of = (
-        np.sort(values_of(feature, one, spec)) for one in (message.any_of, message.none_of)
-    )
-    return Filter(feature.name, any_of, none_of, bound(least), bound(most))
+    if any(isinstance(feature, FidFeature) or math.isnan(one) for one in (*least, *most)):
+        raise FeatureValueError(
+            message.feature, "bounds are numbers, for a numeric feature; name values"
+        )
+    given = [np.sort(values_of(feature, one, spec)) for one in (message.any_of, message.none_of)]
+    given += [np.array(least), np.array(most)]
+    sizes = np.abs(np.concatenate(given).real)
+    is_large = ((sizes >= LEAST_ROUNDED) & (sizes <= MOST_ROUNDED)).any()
+    return Filter(feature.name, *(one + 0j if is_large else one.real for one in given))
 
 
-def values_of(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> F64:
-    """What a feature makes of values; of numbers it keeps the order. Raises FeatureValueError."""
+def values_of(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Values:
+    """Return the identities of IDs as float64, or exact numbers. Raises FeatureValueError."""
     if not texts:
         return np.empty(0)
     columns = pa.RecordBatch.from_pydict({feature.columns[0]: [*texts]})
     rows = Rows(columns, np.zeros(len(texts), np.int64), spec.missing)
     if isinstance(feature, FidFeature):
         return identities(feature.extract(rows, {}).fids).astype(np.float64)
-    assert isinstance(feature, DenseFeature)  # noqa: S101  # there are no others
-    found = feature.extract(rows).astype(np.float64)
-    for row, rejection in rows.rejections.items():
-        raise FeatureValueError(
-            feature.name, f"{texts[row][:50]!r} in its filter {rejection.problem}"
-        )
-    return found
+    unreadable = rows.numbers(feature.name, feature.columns[0]).unreadable
+    if unreadable is not None and unreadable.any():
+        text = texts[int(unreadable.argmax())]
+        raise FeatureValueError(feature.name, f"{text[:50]!r} in its filter is not a number")
+    return exact_numbers(columns.column(0), spec.missing)

@@ -17,7 +17,7 @@ from trilith.ps.features import NAMES
 from trilith.ps.name_codec import NAME_BYTES, are_cut
 from trilith.serving.recommend.approximate import Groups
 from trilith.serving.recommend.catalog import Catalog
-from trilith.serving.recommend.factors import Factoriser, attributes_of_items
+from trilith.serving.recommend.factors import Factoriser, attribute_names
 from trilith.serving.row_store import RowChanges
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class CatalogKeeper:
         self._replica = predictor.replica
         self._factoriser = Factoriser(predictor)
         self._exact_up_to = exact_up_to
-        self.catalog = Catalog(self._factoriser.dim, attributes_of_items(predictor.spec))
+        self.catalog = Catalog(self._factoriser.dim, attribute_names(predictor.spec))
         self.groups: Groups | None = None
         self._next_groups: Groups | None = None
         self._moves = 0

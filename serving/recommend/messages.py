@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from trilith.model.canonical import text_of
+from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.prediction import Prediction, prediction_of
@@ -58,12 +61,38 @@ def recommend_request(
     )
     for name, wanted in where.items():
         if isinstance(wanted, Between):
-            request.where.add(feature=name, at_least=wanted.at_least, at_most=wanted.at_most)
+            set_bounds(request.where.add(feature=name), wanted.at_least, wanted.at_most)
         elif not isinstance(wanted, Not):
             request.where.add(feature=name, any_of=texts_of(name, wanted))
         elif unwanted := texts_of(name, wanted.values):
             request.where.add(feature=name, none_of=unwanted)
     return request
+
+
+def set_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
+    """Set the bounds of a filter. Raises FeatureValueError for a bound that is not a number.
+
+    Bounds travel as doubles. A 64-bit integer is rounded outward, and the integers that this admits are excluded one by one.
+    """
+    for side, given, outward in (("at_least", at_least, -1), ("at_most", at_most, 1)):
+        if given is None:
+            continue
+        try:
+            bound = float(str(given) if isinstance(given, np.float32) else given)
+        except OverflowError:
+            bound = math.inf if given > 0 else -math.inf
+        except (TypeError, ValueError):
+            why = f"its bound {given!r} is not a number; give an integer or a float"
+            raise FeatureValueError(message.feature, why) from None
+        if (
+            isinstance(given, int | np.integer | Decimal)
+            and LEAST_ROUNDED <= abs(bound) <= MOST_ROUNDED
+        ):
+            integer = int(given)
+            if (int(bound) - integer) * outward < 0:
+                bound = math.nextafter(bound, outward * math.inf)
+            message.none_of.extend(map(str, range(int(bound), integer, -outward)))
+        setattr(message, side, bound)
 
 
 def texts_of(name: str, values: Any) -> list[str]:

@@ -17,7 +17,7 @@ from trilith.ps.features import NAMES
 from trilith.ps.name_codec import decoded_names
 from trilith.serving.errors import BadRequestError, FeatureValueError, NotReadyError
 from trilith.serving.recommend.catalog import Catalog
-from trilith.serving.recommend.factors import Factoriser, attributes_in, attributes_of_items
+from trilith.serving.recommend.factors import Factoriser, attribute_names, attributes_in
 from trilith.serving.recommend.filters import filters_of, passes, values_of
 from trilith.serving.recommend.keeper import CatalogKeeper, are_items
 
@@ -104,7 +104,7 @@ class Recommender:
     def rehearse(self) -> None:
         """Call each kernel once, so that nobody waits for the compiler."""
         other, fids = (
-            Catalog(self._factoriser.dim, attributes_of_items(self._spec)),
+            Catalog(self._factoriser.dim, attribute_names(self._spec)),
             self._fids(["0"]),
         )
         with self._lock:
@@ -148,7 +148,9 @@ class Recommender:
             listed = self._predictor.batch_of(query)
             # The catalog may be a moment behind.
             there = passes(
-                filters, attributes_in(self._spec, listed), np.ones(len(names), np.bool_)
+                filters,
+                attributes_in(self._predictor, listed) if filters else {},
+                np.ones(len(names), np.bool_),
             )
             if there.sum() >= k or there.all() or len(excluded) > _SPARE * self._most:
                 return self._best(names, query, listed, np.flatnonzero(there), k)
@@ -175,7 +177,7 @@ class Recommender:
         if groups is not None:
             places = groups.best(taste, k * (_SPARE if filters else 2))
             items = self.keeper.catalog.items
-            attributes = {one.feature: items.attributes[one.feature][places] for one in filters}
+            attributes = {name: values[places] for name, values in items.attributes.items()}
             places = places[passes(filters, attributes, items.is_there[places])]
             if len(places) >= k:
                 return items.fids[places[:k]]

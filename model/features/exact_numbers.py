@@ -1,0 +1,73 @@
+"""The exact values of numeric attributes, which filters compare; the model's own input is transformed and rounded.
+
+A number is a complex128. Its real part is the nearest float64, and its imaginary part is the remainder of a 64-bit integer
+that float64 cannot hold. NumPy orders complex numbers by their real part first, so they compare as the numbers do.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.types as pt
+
+from trilith.model.arrow import plain, take
+from trilith.model.numbers import numbers_of
+from trilith.model.values import texts
+
+if TYPE_CHECKING:
+    from trilith.model.arrow import Column
+    from trilith.model.missing import MissingTexts
+    from trilith.ps.arrays import F32, U64
+
+Exact: TypeAlias = npt.NDArray[np.complex128]
+
+# Integers of these magnitudes have a remainder.
+LEAST_ROUNDED, MOST_ROUNDED = 2**53, 2**64
+_INTEGER = re.compile(r"\s*([+-]?[0-9]{1,24})(?:\.0*)?\s*")
+# A remainder is within ±1,024, so it fits 12 bits with this offset.
+_OFFSET = 2_048
+_MIX = np.uint64(0x9E3779B97F4A7C15)
+
+
+def exact_numbers(column: Column, missing: MissingTexts) -> Exact:
+    """Read a column as numbers_of() does, without rounding. A float32 counts as the decimal that it prints as."""
+    column = plain(column)
+    if pt.is_float32(column.type) or pt.is_decimal(column.type):
+        column = column.cast(pa.string())
+    values = numbers_of(column, missing).values
+    found = values.astype(np.complex128)
+    rows = np.flatnonzero((np.abs(values) >= LEAST_ROUNDED) & (np.abs(values) <= MOST_ROUNDED))
+    if len(rows):
+        for row, text in zip(rows.tolist(), texts(take(column, rows))[0].to_pylist(), strict=True):
+            if digits := _INTEGER.fullmatch(text or ""):
+                found.imag[row] = int(digits[1]) - int(values[row])
+    return found
+
+
+def packed(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
+    """Split numbers into two entries of 48 bits. inputs: what the model is given for each number.
+
+    The second entry ends with a checksum of the first and of the input, because the three are stored in separate rows.
+    """
+    bits = numbers.real.copy().view(np.uint64)
+    high, remainders = bits >> np.uint64(16), (numbers.imag + _OFFSET).astype(np.uint64)
+    low = (bits & np.uint64(0xFFFF)) << np.uint64(32) | remainders << np.uint64(20)
+    return high, low | _checksum(high, inputs)
+
+
+def unpacked(high: U64, low: U64, inputs: F32) -> Exact:
+    """Reverse packed(). Return NaN if the entries are absent (zeros), or do not belong to each other and to the input."""
+    found = (high << np.uint64(16) | low >> np.uint64(32)).view(np.float64).astype(np.complex128)
+    found.imag = (low >> np.uint64(20) & np.uint64(0xFFF)).astype(np.float64) - _OFFSET
+    found[(low == 0) | (low & np.uint64(0xFFFFF) != _checksum(high, inputs))] = np.nan
+    return found
+
+
+def _checksum(high: U64, inputs: F32) -> U64:
+    """Return 20 bits."""
+    found: U64 = (high * _MIX ^ inputs.copy().view(np.uint32)) * _MIX >> np.uint64(44)
+    return found
