@@ -67,12 +67,13 @@ class ProtobufDecoder:
         self._members = members
         # Of its own: another version has the same names.
         self._pool: Any = descriptor_pool.DescriptorPool()
-        self._added: set[str] = set()
-        self._file = _compiled(schema.text)
+        self._files: dict[str, Any] = {}
+        file = _compiled(schema.text)
         try:
-            self._add("the schema", self._file, schema.references)
+            self._add("the schema", file, schema.references)
         except (TypeError, RecursionError) as error:
             raise BadSchemaError(str(error)) from error
+        self._file = self._indexed_file(file)
         self._making = threading.Lock()
         self._readers: dict[tuple[int, ...], tuple[Callable[[bytes], Any], Convert]] = {}
         self._converts: dict[str, Convert] = {}
@@ -94,13 +95,25 @@ class ProtobufDecoder:
 
     def _add(self, name: str, file: Any, references: Mapping[str, str]) -> None:
         """Add a file after those that it imports."""
-        self._added.add(name)
+        self._files[name] = file
         for other in file.dependency:
-            if other not in self._added:
+            if other not in self._files:
                 found = _compiled(references[other]) if other in references else _built_in(other)
                 self._add(other, found, references)
         file.name = name
         self._pool.Add(file)
+
+    def _indexed_file(self, file: Any) -> Any:
+        """Return the file that message indexes refer to.
+
+        A file without messages and with a single `import public` stands for the file that it imports.
+        """
+        # The pool has rejected cycles of imports.
+        while not file.message_type and len(file.public_dependency) == 1:
+            if not 0 <= file.public_dependency[0] < len(file.dependency):
+                raise BadSchemaError("its public import is not among its imports")
+            file = self._files[file.dependency[file.public_dependency[0]]]
+        return file
 
     def _reader(self, index: tuple[int, ...]) -> tuple[Callable[[bytes], Any], Convert]:
         names, types = [self._file.package], self._file.message_type

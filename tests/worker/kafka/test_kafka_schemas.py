@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from tests.worker.kafka.mock_cluster import mock_cluster
 from tests.worker.kafka.registry import (
@@ -133,6 +135,33 @@ def test_each_message_is_read_by_its_own_version_and_each_is_asked_for_once(
     ]
     assert (sum(chunk.skipped for chunk in chunks), reasons(chunks)) == (1, {})
     assert len(registry.asked) == 2
+
+
+@pytest.mark.parametrize("imports", [["user"], ["inner"], ["user", "other"]])
+def test_a_schema_with_only_one_public_import_stands_for_that_file(
+    topics: Topics, imports: list[str]
+) -> None:
+    def register(name: str, file: Any, *public: str) -> dict[str, Any]:
+        file.dependency.extend(public)
+        file.public_dependency.extend(range(len(public)))
+        schema = {
+            "schemaType": "PROTOBUF",
+            "schema": base64.b64encode(file.SerializeToString()).decode(),
+            "references": [{"name": one, "subject": one, "version": 1} for one in public],
+        }
+        return topics.registry.register(name, schema)
+
+    user = compiled(user=USER)("people.User")
+    register("user", FileDescriptorProto.FromString(user.DESCRIPTOR.file.serialized_pb))
+    register("inner", FileDescriptorProto(), "user")
+    register("other", FileDescriptorProto(message_type=[{"name": "Other"}]))
+    schema_id = register("wrapper", FileDescriptorProto(), *imports)["id"]
+    message = b"\0" + schema_id.to_bytes(4, "big") + b"\0" + user(id=7).SerializeToString()
+    chunks = topics.read("protobuf", [message])
+    if len(imports) == 1:
+        assert rows(chunks) == [{"id": 7, "home_city": ""}]
+    else:
+        assert reasons(chunks) == {0: "of a type of message that its schema does not have"}
 
 
 def test_a_column_that_only_the_newest_version_has_is_known(topics: Topics) -> None:
