@@ -13,7 +13,7 @@ from trilith.serving import json_messages as plain
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, ServingError
 from trilith.serving.query import check_columns, checked_size
-from trilith.serving.recommend.messages import recommend_request, texts_of
+from trilith.serving.recommend.messages import recommend_request, set_bounds, texts_of
 from trilith.serving.requests import named_request, scalar_column
 
 if TYPE_CHECKING:
@@ -143,13 +143,12 @@ def _recommend_message(asked: plain.RecommendRequest) -> pb.RecommendRequest:
     request = recommend_request(context, asked.k, {}, asked.exclude)
     for name, wanted in where.items():
         one = wanted if isinstance(wanted, plain.Filter) else plain.Filter(any_of=wanted)
-        request.where.add(
+        message = request.where.add(
             feature=name,
             any_of=texts_of(name, one.any_of),
             none_of=texts_of(name, one.none_of),
-            at_least=one.at_least,
-            at_most=one.at_most,
         )
+        set_bounds(message, one.at_least, one.at_most)
     request.include_had = asked.include_had
     _set_shared(request, asked)
     return request

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from decimal import Decimal
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -15,6 +16,8 @@ from trilith.model.features import Numeric
 from trilith.model.features.exact_numbers import exact_numbers
 from trilith.model.features.rows import Rows
 from trilith.model.missing import USUAL_MISSING
+from trilith.serving.json_messages import RecommendRequest
+from trilith.serving.over_http import _recommend_message
 
 SMALL = [None, 0, 19.98, 19.99, 5994.99, 5995, 24999.99, 25000, 20260301, 20260302]
 LARGE = [2**53, 2**53 + 1, 2**53 + 2, 2**63 - 1, 2**63 + 1, 2**64 - 2, 2**64 - 1, -(2**62) - 1]
@@ -93,3 +96,10 @@ def test_short_decimals_are_estimated_exactly(transform) -> None:
 )
 def test_a_number_is_the_decimal_that_its_column_shows(column) -> None:
     assert exact_numbers(column, USUAL_MISSING).tolist() == [19.99, 0.123]
+
+
+def test_an_integer_bound_over_http_is_exact() -> None:
+    body = b'{"where": {"plain": {"at_least": %d, "at_most": %d}}}' % (2**53 + 1, 2**53 + 3)
+    [sent] = _recommend_message(msgspec.json.decode(body, type=RecommendRequest)).where
+    assert (sent.at_least, sent.at_most) == (2**53, 2**53 + 4)
+    assert sent.none_of == [str(2**53), str(2**53 + 4)]
