@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.cluster.job.data_notes.ids import IdSample
 from trilith.cluster.job.revealed import Revealed
 from trilith.cluster.plan import source_columns
 from trilith.model.computed import unsteady, unsteady_note
@@ -182,6 +183,7 @@ class _Seen:
         self._times: list[int] = []
         self._blamed: Counter[tuple[str, str | None]] = Counter()
         self._columns = _Columns(plan.examples.features)
+        self._ids = IdSample(plan.examples.features)
         self._revealed = Revealed(plan.examples.features.layout)
 
     def add(self, sample: Iterator[MicroBatch]) -> None:
@@ -193,7 +195,9 @@ class _Seen:
                 self._retimed += retimed
             if len(raw.event_ts_us):
                 self._times += [int(raw.event_ts_us.min()), int(raw.event_ts_us.max())]
-            self._columns.add(raw if explode is None else exploded(raw, explode))
+            examples = raw if explode is None else exploded(raw, explode)
+            self._columns.add(examples)
+            self._ids.add(examples.columns)
             for prepared in prepare([raw], self._plan.examples, SystemClock()):
                 self._add(prepared)
 
@@ -245,6 +249,8 @@ class _Seen:
     def _notes(self) -> list[str]:
         """What is noteworthy of the first records, and of all samples."""
         notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
+        reported = [note.split()[:3] for note in notes]
+        notes += [note for note in self._ids.notes() if note.split()[:3] not in reported]
         notes += map(unsteady_note, self._columns.unsteady)
         for name in self._revealed.names():
             if not any(note.startswith(f"feature {name} reads ") for note in notes):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 import pyarrow as pa
 import pytest
@@ -12,6 +13,9 @@ from typer.testing import CliRunner
 
 from tests.cluster.jobs import write_job
 from trilith.cluster.cli.app import app
+from trilith.cluster.job import load_job, resolve
+from trilith.cluster.job.data_notes import ids
+from trilith.cluster.job.data_notes.glance import Glance, first_records
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -76,6 +80,87 @@ def test_ids_that_only_look_the_same_are_told(tmp_path: Path) -> None:
     for output in outputs(tmp_path, lines):
         assert "user has blanks around ' u1', which is another id than 'u1'" in output
         assert "user has accents as signs of their own" in output
+
+
+def id_notes(folder: Path, users: list[Any], **changes: Any) -> str:
+    """Return the notes about the IDs of a JSON-lines file."""
+    lines = (
+        json.dumps({"ts": 1_700_000_000 + at, "user": user, "item": 1, "click": at % 2})
+        for at, user in enumerate(users)
+    )
+    (folder / "log.jsonl").write_text("\n".join(lines) + "\n")
+    settings = {
+        "source": {"format": "jsonl", "path": "log.jsonl"},
+        "event_time": {"column": "ts"},
+        "label": {"column": "click"},
+        "features": [{"name": "user", "kind": "categorical"}],
+    }
+    job = load_job(write_job(folder, **settings | changes))
+    plan = resolve(job)
+    return "\n".join(
+        ids.check(Glance(job, plan.examples, [*first_records(plan.source)], plan.source))
+    )
+
+
+USERS = [f"u{at % 50}" for at in range(100)]
+
+
+@pytest.mark.parametrize(
+    ("user", "code"),
+    [
+        ("Floor\u00a0Lamp", "U+00A0"),
+        ("lamp\u202f", "U+202F"),
+        ("la\u200bmp", "U+200B"),
+        ("la\u200dmp", "U+200D"),
+        ("\ufeff12", "U+FEFF"),
+        ("\u200e12", "U+200E"),
+        ("\u202a12\u202c", "U+202A"),
+        ("la\u00admp", "U+00AD"),
+        ("lamp\r", "U+000D"),
+    ],
+)
+def test_an_invisible_character_is_reported(tmp_path: Path, user: str, code: str) -> None:
+    assert f"user has the invisible character {code}" in id_notes(tmp_path, [*USERS, user])
+
+
+def test_ids_within_lists_are_checked(tmp_path: Path) -> None:
+    tags = [{"name": "user", "kind": "multi_valued"}]
+    slates = {"explode": {"columns": ["user"]}}
+    for changes in ({"features": tags}, slates):
+        notes = id_notes(tmp_path, [["a", "b\u200b"], ["undefined", 7]], **changes)
+        assert "U+200B" in notes
+        assert "'undefined' in 1 of 4 sampled values" in notes
+
+
+@pytest.mark.parametrize(
+    "user",
+    ["undefined", "(not set)", "[object Object]", str(UUID(int=0)), "{{user_id}}", "guest", 0, -1],
+)
+def test_a_placeholder_is_reported_unless_it_counts_as_missing(tmp_path: Path, user: Any) -> None:
+    users = USERS + [user] * 20
+    assert f"'{user}' in 20 of 120 sampled values" in id_notes(tmp_path, users)
+    assert not id_notes(tmp_path, users, missing=[str(user)])
+
+
+def test_validate_reports_an_id_once_wherever_its_samples_have_it(tmp_path: Path) -> None:
+    lines = [line.replace(",u6,", ",undefined,") for line in records(40)]
+    lines[-1] = lines[-1].replace(",u", ",\u200bu")
+    validated, trained = outputs(tmp_path, lines, order_by="ts")
+    assert validated.count("U+200B") == validated.count("has placeholders") == 1
+    assert "has placeholders" in trained
+
+
+def test_ordinary_ids_are_not_reported(tmp_path: Path) -> None:
+    family, persian = "\U0001f468\u200d\U0001f467", "\u0645\u06cc\u200c\u0634\u0648\u062f"
+    assert not id_notes(tmp_path, [*USERS, 0, "guest", "null", None, "a b", family, persian])
+    assert not id_notes(tmp_path, ["unknown"] * 50 + ["f", "m"])
+    assert not id_notes(tmp_path, USERS + ["popular"] * 50)
+
+
+def test_one_user_with_most_of_the_history_is_reported(tmp_path: Path) -> None:
+    features = [{"name": name, "kind": "categorical"} for name in ("user", "item")]
+    features.append({"name": "before", "kind": "history", "of": "item", "by": "user"})
+    assert "'kiosk' in 50" in id_notes(tmp_path, USERS + ["kiosk"] * 50, features=features)
 
 
 def test_a_job_learns_from_the_files_of_a_delta_table_that_count(tmp_path: Path) -> None:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from trilith.cluster.job.event_source import FilesSource
 from trilith.worker.errors import SourceError
-from trilith.worker.stream.events import Previewed
+from trilith.worker.stream.events import Previewed, close_stream
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+
+    import pyarrow as pa
 
     from trilith.cluster.job.job_file import Job
     from trilith.model.assemble import ExampleSpec
@@ -27,6 +30,24 @@ class Glance:
     examples: ExampleSpec
     heads: Sequence[EventChunk]
     source: Source | None = None
+
+    def first_chunks(self) -> Iterator[pa.RecordBatch]:
+        """Yield more records of each head's partition than a preview has, if they are cheap to read."""
+        section = self.job.settings.source
+        # Sorting would read the whole file, and a live source may block.
+        is_plain = isinstance(section, FilesSource) and not (section.order_by or section.follow)
+        if not is_plain or self.source is None:
+            return
+        for head in self.heads:
+            chunks = self.source.read(head.span.partition, 0)
+            try:
+                first = next(iter(chunks), None)
+            except SourceError:  # Training meets the error again and reports it.
+                return
+            finally:
+                close_stream(chunks)
+            if first is not None:
+                yield first.columns
 
 
 def first_records(source: Source) -> Iterator[EventChunk]:

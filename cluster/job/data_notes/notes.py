@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.cluster.job.data_notes import (
+    ids,
     labels,
     order,
     repeats,
@@ -48,7 +49,7 @@ _CHECKS: Sequence[Callable[[Glance], Iterable[str]]] = (
     order.check,
     times.check,
     labels.check,
-    texts.check_spelling,
+    ids.check,
     texts.check_lists,
     repeats.check,
     slates.check_undeclared,

@@ -7,17 +7,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.cluster.job.event_source import FilesSource
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.slates import is_in_slate, slate_keys
 from trilith.ps.stream import title_of
-from trilith.worker.errors import SourceError
-from trilith.worker.stream.events import close_stream
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    import pyarrow as pa
 
     from trilith.cluster.job.data_notes.glance import Glance
 
@@ -31,7 +26,7 @@ def check_undeclared(glance: Glance) -> Iterator[str]:
     is_declared = examples.explode is not None or features.slate_columns
     if is_declared or not features.is_live or not isinstance(examples.event_time, EventTimeSpec):
         return
-    records, time = _first_chunk(glance), examples.event_time.column
+    records, time = next(glance.first_chunks(), None), examples.event_time.column
     if records is None:
         return
     times = slate_keys(records, [time], features.missing)
@@ -45,22 +40,6 @@ def check_undeclared(glance: Glance) -> Iterator[str]:
                 "each sees the labels of the others, and metrics are too good"
             )
             return
-
-
-def _first_chunk(glance: Glance) -> pa.RecordBatch | None:
-    """Return more records than a preview has."""
-    section = glance.job.settings.source
-    # Sorting would read the whole file, and a live source may block.
-    is_plain = isinstance(section, FilesSource) and not (section.order_by or section.follow)
-    if not is_plain or glance.source is None or not glance.heads:
-        return None
-    chunks = glance.source.read(glance.heads[0].span.partition, 0)
-    try:
-        return next((chunk.columns for chunk in chunks), None)
-    except SourceError:  # Training meets the error again and reports it.
-        return None
-    finally:
-        close_stream(chunks)
 
 
 def check_shared_ids(glance: Glance) -> Iterator[str]:

@@ -1,10 +1,9 @@
-"""Whether texts are read as the ids that they are: that look the same, or are several values."""
+"""Report strings that hold several values but are read as one."""
 
 from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING
-from unicodedata import is_normalized
 
 import pyarrow.types as pt
 
@@ -22,27 +21,6 @@ _SEPARATORS = "|;,"
 _BLANKS_WITHIN = re.compile(r"\[\s*[^\s,'\"\[\]]+(?:\s+[^\s,'\"\[\]]+)*\s*\]")
 # PostgreSQL and Java.
 _WITHOUT_QUOTES = re.compile(r"\{[^{}:\"]*\}|\[[^\[\]'\"]*\]")
-
-
-def check_spelling(glance: Glance) -> Iterator[str]:
-    """Ids with blanks around them, or with accents as signs of their own, as macOS writes them."""
-    for section in glance.job.settings.features:
-        feature = section.feature()
-        if not isinstance(feature, ValueFeature):
-            continue
-        name = feature.column
-        texts = [
-            text
-            for head in glance.heads
-            if name in head.columns.schema.names
-            for text in head.columns[name].to_pylist()
-            if isinstance(text, str) and text.strip()
-        ]
-        how = "a function of `computed` can make them alike"
-        if spaced := next((text for text in texts if text != text.strip()), None):
-            yield f"{name} has blanks around {spaced!r}, which is another id than {spaced.strip()!r}; {how}"
-        if apart := next((text for text in texts if not is_normalized("NFC", text)), None):
-            yield f"{name} has accents as signs of their own in {apart!r}, which is another id than with one sign; {how}"
 
 
 def check_lists(glance: Glance) -> Iterator[str]:
