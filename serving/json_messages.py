@@ -80,8 +80,8 @@ class Filter(Struct, forbid_unknown_fields=True):
 
     any_of: Value = None
     none_of: Value = None
-    at_least: Double | int | None = None
-    at_most: Double | int | None = None
+    at_least: Double | Int64 | None = None
+    at_most: Double | Int64 | None = None
 
 
 class RecommendRequest(_Request, kw_only=True):
