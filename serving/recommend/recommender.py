@@ -198,6 +198,13 @@ class Recommender:
     def _best(self, names: list[str], query: Query, batch: Batch, allowed: I64, k: int) -> Best:
         found = self._predictor.predict_batch(batch)
         best = allowed[np.argsort(-found.probabilities[allowed], kind="stable")[:k]]
+        if self._predictor.depends_on_slate and 0 < len(best) < batch.size:
+            # The user is shown the best items, not the shortlist, so they are scored again as a slate of their own.
+            names = [names[at] for at in best.tolist()]
+            query = replace(query, candidates=query.candidates.take(best))
+            return self._best(
+                names, query, self._predictor.batch_of(query), np.arange(len(best)), k
+            )
         heads = {name: scores[best] for name, scores in found.heads.items()}
         found = replace(found, probabilities=found.probabilities[best], heads=heads)
         return Best(
