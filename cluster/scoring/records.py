@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import I64, U64
     from trilith.worker.stream.events import EventChunk
 
+# A date in too large a unit, such as a spreadsheet's day number, falls in 1970. So do streams that count from 0.
+_YEAR_1971_US, _YEAR_1990_US = 31_536_000_000_000, 631_152_000_000_000
+
 
 @dataclass(frozen=True, slots=True)
 class Examples:
@@ -56,12 +59,15 @@ class ExampleReader:
     predictions depend on slates. lacks_slates: they do, but the file has neither such a column nor lists.
     """
 
-    def __init__(self, examples: ExampleSpec, file: FileOfJob, now_us: int) -> None:
-        """now_us: the time of examples if the file has none."""
+    def __init__(
+        self, examples: ExampleSpec, file: FileOfJob, now_us: int, trained_until_us: int
+    ) -> None:
+        """now_us: the time of examples if the file has none. trained_until_us: the time of the model's newest event."""
         available = file.columns()
         self._features = examples.features
         self.answers = examples.answers
         self._now_us = now_us
+        self._has_real_dates = trained_until_us >= _YEAR_1990_US
         self._explode = _without_clicks(examples, available)
         statistics = self._features.statistics
         self._needs_slates = statistics is not None and statistics.depend_on_slate
@@ -145,6 +151,9 @@ class ExampleReader:
             return now, {}
         rows = Rows(columns, now, self._features.missing)
         times = self._event_time.extract(rows)
+        if self._has_real_dates:
+            problem = "falls in 1970, long before the model's events; write it in the unit or format of the job's event_time"
+            rows.reject(times < _YEAR_1971_US, "event_time", self._event_time.column, problem)
         return times, {row: found.reason for row, found in rows.rejections.items()}
 
 

@@ -21,9 +21,13 @@ if TYPE_CHECKING:
 
 
 class Scorer(Protocol):
-    """Predicts examples. last: the newest answer, which says how old the model is; None before any."""
+    """Predicts examples. last: the newest answer, which says how old the model is; None before any.
+
+    newest_event_ts_us: the time of the newest event that the model was trained on.
+    """
 
     last: Prediction | None
+    newest_event_ts_us: int
 
     def score(self, examples: Examples) -> F32:
         """What is predicted of each usable example: float32[m], or [m, labels]. Raises ServingError."""
@@ -35,6 +39,7 @@ class StoredScorer:
 
     def __init__(self, predictor: Predictor) -> None:
         self.last: Prediction | None = None
+        self.newest_event_ts_us = predictor.replica.version().newest_event_ts_us
         self._predictor = predictor
 
     def score(self, examples: Examples) -> F32:
@@ -58,6 +63,7 @@ class ServedScorer:
             raise WrongModelError(
                 f"{plan.name} with columns {', '.join(self._fields)}", repr(served.name)
             )
+        self.newest_event_ts_us = served.newest_event_ts_us
         self._most = served.max_candidates
         self._model = served.name
 

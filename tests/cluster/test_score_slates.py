@@ -11,9 +11,13 @@ import pytest
 
 from tests.cluster.recipes import rows, run
 from tests.cluster.shop import FIRST_S, ITEM, USER, query, records, shop_job, stored, train
+from tests.cluster.test_recommend import SERVE, catch_up
 from tests.seeds import seed_of
 from trilith.cluster.scoring import score
 from trilith.ps.clock import SystemClock
+from trilith.serving.config import RecommendSettings
+from trilith.serving.recommend.messages import recommend_request
+from trilith.serving.recommend.recommender import Recommender
 from trilith.serving.starting import start_server
 from trilith.worker.stream.events import DEFAULT_CHUNK_ROWS
 
@@ -32,6 +36,7 @@ def job(tmp_path_factory):
         shown,
         features=[USER, ITEM, AGE, HOUR],
         statistics="auto",
+        serve=SERVE,
         model={"kind": "deepfm", "dim": 3, "hidden": [6]},
         train={"batch_size": 50, "metrics": {"impression": "slate"}},
     )
@@ -91,16 +96,18 @@ def test_a_slate_is_its_usable_records_at_the_time_of_the_earliest(
         f"NULL,{FIRST_S},1,i3,3",
         f"7.0,{FIRST_S},1,i4,3",
         f",{FIRST_S},1,i5,3",
+        "7,45244.93,1,i6,3",
     ]
     result, found = scored(job, tmp_path, [HEADER, *lines], "--keep", "item", "--json")
     first, last = predicted(predictor, "i1", "i4")
     two, three, five = (predicted(predictor, item)[0] for item in ("i2", "i3", "i5"))
     np.testing.assert_allclose(
-        probabilities(found), [first, two, np.nan, np.nan, three, last, five], atol=1e-6
+        probabilities(found), [first, two, np.nan, np.nan, three, last, five, np.nan], atol=1e-6
     )
-    assert [row["item"] for row in found] == ["i1", "i2", "i9", "", "i3", "i4", "i5"]
+    assert [row["item"] for row in found] == ["i1", "i2", "i9", "", "i3", "i4", "i5", "i6"]
+    assert "falls in 1970" in found[-1]["rejected"]
     counts = json.loads(result.stdout)
-    assert (counts["records"], counts["predictions"], len(counts["rejected"])) == (7, 5, 2)
+    assert (counts["records"], counts["predictions"], len(counts["rejected"])) == (8, 5, 3)
 
 
 def test_a_file_without_the_slate_column_gets_a_warning(job, predictor, tmp_path) -> None:
@@ -124,3 +131,17 @@ def test_a_slate_is_never_split_into_requests(job, predictor, tmp_path, limit) -
     assert f"a slate of 300 items exceeds the server's serve.{next(iter(limit))}" in " ".join(
         result.output.split()
     )
+
+
+def test_recommended_items_are_scored_as_the_slate_that_they_form(predictor) -> None:
+    recommender = Recommender(predictor, RecommendSettings("item"), SystemClock(), 1_000)
+    catch_up(recommender.keeper)
+    context = {"user": 1, "age": 3}
+    best = recommender.recommend(
+        recommend_request(context, 5, {}, None), query(predictor, context, [{}])
+    )
+    expected = predicted(predictor, *best.items)
+    assert len(expected) == 5
+    assert expected == sorted(expected, reverse=True)
+    np.testing.assert_allclose(best.prediction.probabilities, expected, atol=1e-6)
+    assert best.prediction.known.columns()["view count size"].tolist() == [5] * 5

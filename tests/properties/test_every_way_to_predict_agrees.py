@@ -13,6 +13,7 @@ import pyarrow as pa
 import pytest
 
 from tests.cluster.exported import export, exported_predict
+from tests.cluster.jobs import TORCH
 from tests.cluster.recipes import run
 from tests.cluster.shop import BEFORE, FIRST_S, ITEM, USER, described, shop_job, stored, train
 from tests.more import more
@@ -36,6 +37,7 @@ MODELS = [
     {"kind": "fm", "dim": 3},
     {"kind": "deepfm", "dim": 3, "hidden": [6, 4]},
     {"kind": "dcn", "dim": 3, "hidden": [6]},
+    {**TORCH, "served_by": "onnx"},
 ]
 CONTEXT_FEATURES = [
     {"name": "tags", "kind": "multi_valued", "separator": "|", "pooling": "mean"},
@@ -61,9 +63,10 @@ class Slate(NamedTuple):
     candidates: list[dict[str, Any]]
 
 
-def draw_job(rng: random.Random, form: str, *, counts: bool) -> dict[str, Any]:
+def draw_job(
+    rng: random.Random, model: dict[str, Any], form: str, *, counts: bool
+) -> dict[str, Any]:
     """Return the settings of a job. form: how its slates are written. counts: whether it has statistics."""
-    model = rng.choice(MODELS)
     features = [USER, {**ITEM, **rng.choice([{}, {"admission": {"after": 2}}, {"ttl": "1h"}])}]
     features += [one for one in CONTEXT_FEATURES if rng.random() < 0.5]
     for one in ITEM_FEATURES:
@@ -90,7 +93,7 @@ def draw_job(rng: random.Random, form: str, *, counts: bool) -> dict[str, Any]:
         job["train"]["metrics"] = {"impression": "slate"}
     elif not counts and rng.random() < 0.5:
         job |= {"negatives": {"draw": {"per_record": 2, "columns": read}}, "label": None}
-    elif "hidden" in model and rng.random() < 0.5:
+    elif model["kind"] == "deepfm" and rng.random() < 0.5:
         job |= {
             "label": None,
             "labels": [{"column": "click"}, {"column": "spent", "loss": "poisson"}],
@@ -195,17 +198,17 @@ FORMS = ("lists", "column", "single")
 @pytest.mark.parametrize(
     ("number", "form", "counts"),
     [
+        (0, "column", True),
         (1, "lists", True),
         (2, "column", True),
         (3, "single", False),
-        (4, "column", True),
-        *more((number, FORMS[number % 3], number % 4 > 0) for number in range(5, 125)),
+        *more((number, FORMS[number % 3], number % 4 > 0) for number in range(4, 124)),
     ],
 )
 def test_every_way_to_predict_gives_the_same_numbers(tmp_path, number, form, counts) -> None:
     seed = seed_of(number)
     rng = random.Random(seed)  # noqa: S311
-    settings = draw_job(rng, form, counts=counts)
+    settings = draw_job(rng, MODELS[number % len(MODELS)], form, counts=counts)
     print(f"seed {seed}: {json.dumps(settings)}")
     log = [record for record, _ in records_of(draw_slates(rng, 250, is_new=False), form)]
     job = shop_job(tmp_path, log, **settings)

@@ -124,16 +124,29 @@ def test_the_export_reads_a_value_as_trilith_does_or_rejects_it(tmp_path) -> Non
     assert wrong == []
 
 
-def test_the_export_rejects_a_null_that_a_server_would_fill_in(tmp_path) -> None:
+def test_the_export_rejects_other_time_units_and_nulls_that_a_server_would_fill_in(
+    tmp_path,
+) -> None:
     job = shop_job(
-        tmp_path, records(100), features=[USER, ITEM, BRAND, PRICE], statistics={"of": ["item"]}
+        tmp_path,
+        records(100),
+        features=[USER, ITEM, BRAND, PRICE, {"name": "hour", "kind": "hour_of_day"}],
+        statistics={"of": ["item"]},
     )
     train(job)
     assert export(job, "--format", "onnx", "--job", job).exit_code == 0
     predict = exported_predict(job)
     numbers = json.loads((tmp_path / "out/inputs.json").read_text())["numbers"]
-    whole = dict.fromkeys(numbers, 1) | {"user": 1, "item": "i7", "brand": "b2"}
+    whole = dict.fromkeys(numbers, 1) | {
+        "user": 1,
+        "item": "i7",
+        "brand": "b2",
+        "event_ts_us": 17 * 10**14,
+    }
     assert 0 < predict([whole])[0, 0] < 1
+    for time in (17 * 10**8, 17 * 10**11, 17 * 10**17):
+        with pytest.raises(ValueError, match="give microseconds"):
+            predict([whole | {"event_ts_us": time}])
     for column in ("brand", "price", "item view count 1h"):
         for nothing in (None, "", [], float("nan")):
             with pytest.raises(ValueError, match=f"no '{column}', which a server would fill in"):

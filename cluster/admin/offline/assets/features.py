@@ -224,6 +224,10 @@ def _vector(feature, value):
 
 
 def _local_time(feature, event_ts_us):
+    # From 1990 to 2106, in seconds or milliseconds.
+    is_other_unit = any(631_152_000 <= event_ts_us // per_s < 1 << 32 for per_s in (1, 1_000))
+    if is_other_unit or not 0 <= event_ts_us // 1_000_000 < 1 << 32:
+        raise ValueError(f"event_ts_us is {event_ts_us}; give microseconds since the Unix epoch")
     offset = timedelta(hours=feature["utc_offset_hours"])
     zone = ZoneInfo(feature["zone"]) if feature["zone"] else timezone(offset)
     return datetime.fromtimestamp(event_ts_us // 1_000_000, zone)
