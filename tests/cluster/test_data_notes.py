@@ -123,6 +123,11 @@ def test_an_invisible_character_is_reported(tmp_path: Path, user: str, code: str
     assert f"user has the invisible character {code}" in id_notes(tmp_path, [*USERS, user])
 
 
+@pytest.mark.parametrize("user", ["1.23457E+11", "1E+15", "1,234"])
+def test_an_id_that_a_spreadsheet_formatted_is_reported(tmp_path: Path, user: str) -> None:
+    assert f"formatted numbers such as '{user}'" in id_notes(tmp_path, [*USERS, user])
+
+
 def test_ids_within_lists_are_checked(tmp_path: Path) -> None:
     tags = [{"name": "user", "kind": "multi_valued"}]
     slates = {"explode": {"columns": ["user"]}}

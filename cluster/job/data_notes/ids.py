@@ -36,8 +36,10 @@ _SUSPECTS = re.compile(
 )
 # A template that nobody filled in.
 _TEMPLATE = re.compile(r"\{\{[^{}]*\}\}|\$\{[^{}]*\}|\[object \w+\]")
+# Integers as a spreadsheet formats them: 1.23457E+11 and 1,234.
+_FORMATTED = re.compile(r"-?[0-9](?:\.[0-9]+)?E\+[0-9]+|-?[1-9][0-9]{0,2}(?:,[0-9]{3})+")
 # Matches every ID that may be worth a note, apart from the most frequent one.
-_ODD = rf"[^ -~]|^ | $|^(?:{_TEMPLATE.pattern}|{'|'.join(map(re.escape, sorted(_PLACEHOLDERS)))})$"
+_ODD = rf"[^ -~]|^ | $|^(?:{_TEMPLATE.pattern}|{_FORMATTED.pattern}|{'|'.join(map(re.escape, sorted(_PLACEHOLDERS)))})$"
 # One ID stands out if there are this many others, it has this share of all values, and this multiple of the next one's count.
 _LEAST_IDS, _LEAST_SHARE, _LEAST_MULTIPLE = 20, 0.05, 5
 # Control and format characters, and separators.
@@ -105,6 +107,11 @@ def _lookalikes(column: str, values: Collection[str]) -> Iterator[str]:
         yield f"{column} has blanks around {_shown(spaced)}, which is another id than {_shown(spaced.strip())}; {_HOW}"
     if apart := next((text for text in values if not unicodedata.is_normalized("NFC", text)), None):
         yield f"{column} has accents as signs of their own in {_shown(apart)}, which is another id than with one sign; {_HOW}"
+    if formatted := next(filter(_FORMATTED.fullmatch, values), None):
+        yield (
+            f"{column} has formatted numbers such as {_shown(formatted)}, which differ from the IDs in plain digits; "
+            "export the column as text"
+        )
     for text in values:
         if character := _invisible(text):
             name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".strip()
