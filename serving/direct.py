@@ -16,6 +16,7 @@ from trilith.model.features.rows import Rows
 from trilith.model.fids import MISSING_IDENTITY, aliases, slot_prefix
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.numbers import Numbers
+from trilith.model.time_units import is_wrong_unit
 from trilith.ps.kernels.jit import BRIEF
 from trilith.ps.net.undecodable import decoded
 from trilith.serving import predict_pb2 as pb
@@ -123,6 +124,8 @@ class DirectReader:
 
     def features(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         """The features at a time; None: a value is unusual, or wrong."""
+        if request.event_ts_us is not None and is_wrong_unit(request.event_ts_us):
+            return None  # serving.query reports it
         return self._features.extract(request, event_ts_us)
 
     def _read(self, body: bytes) -> WireRequest | None:

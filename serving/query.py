@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.canonical import text_of
+from trilith.model.time_units import is_wrong_unit, wrong_unit_message
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.inputs import column_of, list_column
 
@@ -114,10 +115,8 @@ def _batch(columns: Mapping[str, Column]) -> pa.RecordBatch:
 def _event_time(request: pb.PredictRequest, now_us: int) -> int:
     if not request.HasField("event_ts_us"):
         return now_us
-    if request.event_ts_us < 0:
-        raise BadRequestError(
-            f"event_ts_us is {request.event_ts_us}; send microseconds since the Unix epoch, 0 or more"
-        )
+    if is_wrong_unit(request.event_ts_us):
+        raise BadRequestError(wrong_unit_message(request.event_ts_us))
     return request.event_ts_us
 
 

@@ -145,8 +145,8 @@ def _members(given: dict[str, Any], struct: inspect.StructType) -> dict[str, Any
 
 
 def _member(value: Any, field: inspect.Field) -> Any:
-    takes_integers = any(isinstance(one, inspect.IntType) for one in _options(field.type))
-    if not (isinstance(value, float) and takes_integers):
+    kinds = {type(one) for one in _options(field.type)}
+    if not isinstance(value, float) or inspect.FloatType in kinds or inspect.IntType not in kinds:
         return _normalized(value, field.type)
     if field.name.endswith("_us") and abs(value) < 1 << 63:
         return round(value)  # time.time() * 1e6 has a fraction

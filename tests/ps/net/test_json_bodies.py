@@ -50,6 +50,12 @@ def test_member_names_and_numbers_are_read_in_any_spelling(members) -> None:
     )
 
 
+@pytest.mark.parametrize("bound", [math.inf, 1e300, 2.5, (1 << 53) + 1])
+def test_the_bound_of_a_filter_stays_exact(bound: float) -> None:
+    for written in (bound, str(bound)):
+        assert recommend(where={"n": {"atMost": written}}).where["n"].at_most == bound
+
+
 def test_nan_and_infinity_stay_numbers_and_strings_stay_strings() -> None:
     body = json.dumps({"candidates": [{"a": math.nan, "b": -math.inf, "c": "NaN"}]})
     [found] = decoded_json(PREDICT, body.encode()).candidates
