@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from trilith.cluster.job.job_columns import refuse_absent
 from trilith.cluster.job.live_sources import EmbeddedLogSource, KafkaSource
@@ -36,8 +37,8 @@ from trilith.worker.sources.synthetic import (
     WideStreamSpec,
     WideSyntheticClicks,
 )
-from trilith.worker.sources.tables.lake_table import LakeTableReader, UndeletedReader
-from trilith.worker.sources.tables.source import TableSource, open_table, table_around
+from trilith.worker.sources.tables.opening import open_catalog_table, open_table, table_around
+from trilith.worker.sources.tables.source import TableSource
 from trilith.worker.stream.events import TALLY
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.job.job_file import Job
     from trilith.cluster.job_document import ErrorLocations
+    from trilith.worker.sources.columnar import ColumnarReader
     from trilith.worker.sources.files import DataFile
     from trilith.worker.sources.reader import Reader
     from trilith.worker.sources.tables.lake_table import LakeTable
@@ -104,7 +106,7 @@ def open_source(
         wanted = list(dict.fromkeys(wanted))
         plain = reader_of_job(job, wanted)
         if isinstance(section, ParquetSource):
-            table = open_table(path) or (None if section.follow else table_around(path, wanted))
+            table = _table(section, path, wanted)
             if table is not None:
                 return _open_table(job, section, table, wanted, errors, also)
         find = LogFinder(path)
@@ -140,6 +142,13 @@ def _ordered(job: Job, reader: Reader, errors: ErrorLocations) -> Reader:
     return OrderedReader(reader, order_by, by_time)
 
 
+def _table(section: ParquetSource, path: str, wanted: Sequence[str]) -> LakeTable | None:
+    """Open the table that a source names; return None if it names plain files."""
+    if section.catalog is not None:
+        return open_catalog_table(section.path, section.catalog)
+    return open_table(path) or (None if section.follow else table_around(path, wanted))
+
+
 def _open_table(
     job: Job,
     section: ParquetSource,
@@ -158,9 +167,15 @@ def _open_table(
     for name in table.lacking(wanted):
         refuse_absent(job, name, known, errors)
     wanted = [*wanted, *(name for name in also if name in known)]
-    reader = LakeTableReader(table, wanted, lambda names: reader_of(section, list(names)))
-    whole = ConstantColumnsReader(reader, wanted, table.constants)
-    return TableSource(table.files, UndeletedReader(_ordered(job, whole, errors)))
+    time = event_time_of(job, errors)
+    return TableSource(
+        table,
+        wanted,
+        opener=cast("ColumnarReader", reader_of(section, wanted)).opener,
+        ordered=lambda reader: _ordered(job, reader, errors),
+        event_time=time if isinstance(time, EventTimeSpec) else None,
+        reopen=partial(_table, section, source_path(job) or "", wanted),
+    )
 
 
 def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:

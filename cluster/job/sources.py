@@ -98,9 +98,17 @@ class JsonlSource(FilesSource):
 
 
 class ParquetSource(FilesSource):
-    """Parquet files."""
+    """Parquet files, or a Delta or Iceberg table."""
 
     format: Literal["parquet"]
+    catalog: Text | dict[str, str | bool | int] | None = key(
+        "Iceberg catalog: its name in PyIceberg's configuration, or its properties. `path` is then the "
+        "table's identifier, such as shop.clicks. null: `path` is a location.",
+        "production",
+        {"type": "rest", "uri": "https://catalog:8181"},
+        default=None,
+        repr=False,
+    )
     read_with: Literal["pyarrow", "ray_data"] = key(
         "Who decodes them. ray_data: other machines of a cluster (needs trilith[data]).",
         "ray_data",

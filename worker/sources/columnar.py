@@ -69,7 +69,7 @@ class ColumnarReader:
     ) -> None:
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
-        self._opener = opener
+        self.opener = opener
         self._select = list(select) if select is not None else None
         self._chunk_rows = chunk_rows
 
@@ -123,7 +123,7 @@ class ColumnarReader:
 
     def _opened(self, file: DataFile, raw: WatchedFile) -> StoredTable | None:
         """None if the file has no bytes at all."""
-        return self._opener(file, cast("IOBase", raw)) if raw.size_bytes() else None
+        return self.opener(file, cast("IOBase", raw)) if raw.size_bytes() else None
 
     def _paths(self, file: DataFile, schema: pa.Schema) -> Sequence[ColumnPath | None] | None:
         fields: Any = schema

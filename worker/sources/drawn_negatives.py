@@ -145,7 +145,7 @@ class DrawnNegativesOfKnown(DrawnNegatives):
     def recognise(self, known: Collection[str]) -> list[str]:
         return recognise(self._source, known)
 
-    def go_on(self, learned: Mapping[str, int], event_ts_us: int) -> None:
+    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         own = {name: at // self._each for name, at in learned.items()}
         go_on(self._source, own, event_ts_us)
 

@@ -87,7 +87,9 @@ class FileSource:
                 self._name_all(())
             return list(self._parts)
 
-    def go_on(self, learned: Mapping[str, int], event_ts_us: int) -> None:
+    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+        if event_ts_us is None:
+            return  # the name of a partition tells a worker which records it has
         with self._naming:
             self._learned, self._until_us, self._files = dict(learned), event_ts_us, None
 

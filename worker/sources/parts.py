@@ -72,16 +72,16 @@ class SortsFiles(Reader, Protocol):
 class GoesOn(Protocol):
     """A source whose partitions depend on what was learned of them."""
 
-    def go_on(self, learned: Mapping[str, int], event_ts_us: int) -> None:
+    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         """Take up what a store holds, before anybody asks for partitions.
 
         learned: by partition, up to where nothing is left to learn of it in any pass. event_ts_us: the largest event
-        time that was learned from.
+        time that was learned from; None if a worker calls, which reads the partitions that it was assigned.
         """
         ...
 
 
-def go_on(source: Source, learned: Mapping[str, int], event_ts_us: int) -> None:
+def go_on(source: Source, learned: Mapping[str, int], event_ts_us: int | None) -> None:
     if isinstance(source, GoesOn):
         source.go_on(learned, event_ts_us)
 

@@ -13,7 +13,7 @@ from trilith.worker.stream.events import preview
 from trilith.worker.stream.skip_ranges import union
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.ps.store.manifest import Skips
     from trilith.worker.stream.events import EventChunk, Source
@@ -38,6 +38,15 @@ def name_in_source(name: str) -> str:
     """The partition of the source that name_in_pass() gave this name."""
     found = _LATER.fullmatch(name)
     return found[1] if found else name
+
+
+def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[str, int]:
+    """Return, for each partition of the source, the position that every pass has reached."""
+    return {
+        name: min(positions.get(name_in_pass(name, number), 0) for number in range(passes))
+        for name in positions
+        if pass_of(name) == 0
+    }
 
 
 def skips_in_pass(skips: Skips, number: int) -> Skips:

@@ -132,7 +132,7 @@ class StagedSource:
             for note in recognise(self._sources[stage], names)
         ]
 
-    def go_on(self, learned: Mapping[str, int], event_ts_us: int) -> None:
+    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         named = [(stage_of(name), at) for name, at in learned.items()]
         for stage, source in self._sources.items():
             own = {one[2]: at for one, at in named if one is not None and one[0] == stage}

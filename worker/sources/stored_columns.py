@@ -111,7 +111,9 @@ def project(
         if path is None:
             columns.append(pa.nulls(batch.num_rows))
             continue
-        column = stored[path[0]]
+        column: Any = stored[path[0]]
+        if (kind := _without_views(column.type)) != column.type:
+            column = column.cast(kind)
         for name in path[1:]:
             column = _member(column, name)
         columns.append(typed_value(column) if path[1:] else column)
@@ -134,6 +136,21 @@ def undecodable_rows(batch: pa.RecordBatch) -> dict[int, str]:
                 if not _is_text(value):
                     reasons.setdefault(row, f"{name} is not UTF-8 text")
     return reasons
+
+
+def _without_views(kind: Any) -> Any:
+    """Replace the view types that some writers choose, because Arrow cannot sort or take their rows."""
+    if pt.is_string_view(kind):
+        return pa.large_string()
+    if pt.is_binary_view(kind):
+        return pa.large_binary()
+    inner = [kind.field(i) for i in range(kind.num_fields)]
+    plain = [one.with_type(_without_views(one.type)) for one in inner]
+    if plain == inner:
+        return kind
+    if pt.is_map(kind):
+        return pa.map_(*plain[0].type)
+    return pa.struct(plain) if pt.is_struct(kind) else pa.large_list(plain[0])
 
 
 def _names_in(field: pa.Field[Any], prefix: str = "") -> list[str]:

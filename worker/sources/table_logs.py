@@ -11,8 +11,10 @@ if TYPE_CHECKING:
 
 DELTA, ICEBERG, HUDI = "a Delta table", "an Iceberg table", "a Hudi table"
 # The folder of the log.
-_DELTA_LOG, _HUDI_LOG, _ICEBERG_LOG = "_delta_log", ".hoodie", "metadata"
-_ICEBERG_SUFFIX = ".metadata.json"
+DELTA_LOG, _HUDI_LOG, ICEBERG_LOG = "_delta_log", ".hoodie", "metadata"
+ICEBERG_SUFFIXES = (".metadata.json", ".metadata.json.gz")
+# The folder of an Iceberg table's data files, beside that of its log.
+ICEBERG_DATA = "data"
 # In how many folders the files that match a pattern are looked at for a log.
 _MOST_FOLDERS = 32
 
@@ -21,31 +23,30 @@ def tables_among(paths: Iterable[str]) -> dict[str, str]:
     """The folders of tables whose logs are among these files, with the kind of each."""
     found = {}
     for path in paths:
-        if f"/{_DELTA_LOG}/" in path:
-            found[path.partition(f"/{_DELTA_LOG}/")[0]] = DELTA
+        if f"/{DELTA_LOG}/" in path:
+            found[path.partition(f"/{DELTA_LOG}/")[0]] = DELTA
         elif f"/{_HUDI_LOG}/" in path:
             found[path.partition(f"/{_HUDI_LOG}/")[0]] = HUDI
-        elif path.endswith(_ICEBERG_SUFFIX) and f"/{_ICEBERG_LOG}/" in path:
-            found[path.rpartition(f"/{_ICEBERG_LOG}/")[0]] = ICEBERG
+        elif path.endswith(ICEBERG_SUFFIXES) and f"/{ICEBERG_LOG}/" in path:
+            found[path.rpartition(f"/{ICEBERG_LOG}/")[0]] = ICEBERG
     return found
 
 
 def table_at(filesystem: Any, folder: str) -> str | None:
     """The kind of the table that a folder is; None: it is none."""
-    if filesystem.isdir(f"{folder}/{_DELTA_LOG}"):
+    if filesystem.isdir(f"{folder}/{DELTA_LOG}"):
         return DELTA
     if filesystem.isdir(f"{folder}/{_HUDI_LOG}"):
         return HUDI
-    return ICEBERG if newest_metadata(filesystem, folder) is not None else None
+    return ICEBERG if metadata_files(filesystem, folder) else None
 
 
-def newest_metadata(filesystem: Any, folder: str) -> str | None:
-    """The newest metadata file of an Iceberg table, as far as its folder tells; None: there is none."""
-    log = f"{folder}/{_ICEBERG_LOG}"
+def metadata_files(filesystem: Any, folder: str) -> list[str]:
+    """List the metadata files in the folder of an Iceberg table."""
+    log = f"{folder}/{ICEBERG_LOG}"
     if not filesystem.isdir(log):
-        return None
-    names = [path for path in filesystem.ls(log, detail=False) if path.endswith(_ICEBERG_SUFFIX)]
-    return max(names, key=_version_of, default=None)
+        return []
+    return [path for path in filesystem.ls(log, detail=False) if path.endswith(ICEBERG_SUFFIXES)]
 
 
 def tables_around(filesystem: Any, paths: Iterable[str]) -> dict[str, str]:
@@ -56,14 +57,7 @@ def tables_around(filesystem: Any, paths: Iterable[str]) -> dict[str, str]:
         while parts and "=" in parts[-1]:
             parts = parts[:-1]
         folders[str(PurePosixPath(*parts))] = None
-        if parts[-1:] == ("data",):  # that of Iceberg, beside the log
+        if parts[-1:] == (ICEBERG_DATA,):
             folders[str(PurePosixPath(*parts[:-1]))] = None
     kinds = {folder: table_at(filesystem, folder) for folder in islice(folders, _MOST_FOLDERS)}
     return {folder: kind for folder, kind in kinds.items() if kind is not None}
-
-
-def _version_of(path: str) -> tuple[int, str]:
-    """00012-….metadata.json and v12.metadata.json are version 12."""
-    name = path.rpartition("/")[2]
-    number = name.removeprefix("v").partition("-")[0].partition(".")[0]
-    return (int(number) if number.isdecimal() else -1, name)

@@ -1,167 +1,281 @@
-"""Iceberg tables, read by the library pyiceberg: their files, what was deleted, and what columns are called."""
+"""Iceberg tables, through the library pyiceberg: data files, deletes, columns and snapshots."""
 
 from __future__ import annotations
 
+import re
+import struct
 from collections import defaultdict
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilith.worker.errors import SourceSpecError
-from trilith.worker.sources.files import DataFile
-from trilith.worker.sources.tables.lake_table import LakeTable
+from trilith.worker.sources.files import located
+from trilith.worker.sources.table_logs import ICEBERG_LOG
+from trilith.worker.sources.tables.columns import child_fields
+from trilith.worker.sources.tables.iceberg_versions import metadata_text
+from trilith.worker.sources.tables.lake_table import Column, Commit, Folder, LakeTable, TableFile
+from trilith.worker.sources.tables.row_values import has_bounds
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from trilith.ps.arrays import I64
     from trilith.worker.sources.constant_columns import Constants
+    from trilith.worker.sources.tables.lake_table import Bounds
 
-_FIELD_ID = b"PARQUET:field_id"
-# No file has a column of this name.
-_NOWHERE = "\0"
+# With this FileIO the library finds servers and credentials as our own file systems do.
+_FSSPEC = {"py-io-impl": "pyiceberg.io.fsspec.FsspecFileIO"}
 
 
-def open_iceberg(metadata: str, filesystem: Any, root: str) -> LakeTable:
-    """The version of a table that a metadata file tells of; `root` is the table's folder in its file system.
+def open_metadata(filesystem: Any, path: str) -> LakeTable:
+    """Open the version of a table that a metadata file describes.
 
-    Raises ImportError without the library, SourceSpecError for what nobody here can read, and what the library raises.
+    Raises ImportError without the library, SourceSpecError for unsupported tables, and the library's errors.
     """
-    from pyiceberg.io.pyarrow import schema_to_pyarrow
-    from pyiceberg.table import StaticTable
+    from pyiceberg.table.metadata import TableMetadataUtil
 
-    # So it finds servers and credentials as our own file systems do.
-    properties = {"py-io-impl": "pyiceberg.io.fsspec.FsspecFileIO"}
-    table: Any = StaticTable.from_metadata(filesystem.unstrip_protocol(metadata), properties)
-    table.io = copy = _Copy(table, filesystem, root)
-    tasks = list(table.scan().plan_files())
-    if other := {task.file.file_format.name for task in tasks} - {"PARQUET"}:
-        raise SourceSpecError(f"it has files of format {', '.join(other)}; rewrite them as Parquet")
-    if added := [one.name for one in table.schema().fields if one.initial_default is not None]:
-        raise SourceSpecError(
-            f"older records have the value of {', '.join(added)} from its default, which is not read here; rewrite them"
-        )
-    urls = [task.file.file_path for task in tasks]
-    paths = {url: _path(filesystem, copy.url_of(url)) for url in urls}
-    files = [
-        DataFile(path.removeprefix(f"{root}/"), path, filesystem) for path in sorted(paths.values())
-    ]
-    deletes = {one.file_path: one for task in tasks for one in task.delete_files}
-    constants = {paths[task.file.file_path]: _constants(table, task.file) for task in tasks}
-    return LakeTable(
-        files,
-        schema_to_pyarrow(table.schema(), include_field_ids=False),
-        _Names(table).stored,
-        lambda file: constants[file.path],
-        deleted_records(table.io, deletes.values(), paths),
-    )
+    metadata = TableMetadataUtil.parse_raw(metadata_text(filesystem.cat_file(path)))
+    root, _, parent = path.rpartition("/")[0].rpartition("/")
+    copy = Folder(filesystem, root) if parent == ICEBERG_LOG else None
+    return _Table(metadata, copy).current()
 
 
-class _Copy:
-    """A FileIO for a table that may have been copied or moved: its log names every file where it was written.
+def open_in_catalog(identifier: str, properties: Mapping[str, str]) -> LakeTable:
+    """Open the current version of a table. Raises as open_metadata() does."""
+    from pyiceberg.catalog import load_catalog
+    from pyiceberg.exceptions import NoSuchNamespaceError, NoSuchTableError
 
-    A folder of the table is read here if the first file that is asked for in it is here.
+    own = {**_FSSPEC, "init_catalog_tables": "false", **properties}
+    with load_catalog(own.pop("name", None), **own) as catalog:
+        try:
+            metadata = catalog.load_table(identifier).metadata
+        except (NoSuchNamespaceError, NoSuchTableError) as error:
+            raise SourceSpecError(
+                f"catalog {catalog.name} has no such table. Set source.path to NAMESPACE.TABLE, and check the "
+                "catalog's name"
+            ) from error
+    return _Table(metadata, None).current()
+
+
+class _Table:
+    """Translates a table's metadata, and is the FileIO through which the library reads its manifests.
+
+    copy: where the metadata was found. The table may have been copied or moved there, while its metadata still has the
+    original paths. A subfolder is read from the copy if the copy has the first file that is requested in it.
     """
 
-    def __init__(self, table: Any, filesystem: Any, root: str) -> None:
-        self._io = table.io
-        self._filesystem = filesystem
-        self._root = root
-        self._written_at = f"{table.metadata.location.rstrip('/')}/"
+    def __init__(self, metadata: Any, copy: Folder | None) -> None:
+        from pyiceberg.io.pyarrow import schema_to_pyarrow
+
+        self._metadata = metadata
+        self._schema = metadata.schema()
+        self._arrow: Any = partial(schema_to_pyarrow, include_field_ids=False)
+        self._written_at = f"{metadata.location.rstrip('/')}/"
+        # Hadoop writes local paths as file:/path.
+        self._folder = copy or Folder(*located(re.sub("^file:/+", "/", self._written_at[:-1])))
         self._is_here: dict[str, bool] = {}
 
     def new_input(self, location: str) -> Any:
-        return self._io.new_input(self.url_of(location))
+        from pyiceberg.io.fsspec import FsspecInputFile
 
-    def url_of(self, written: str) -> str:
-        """Where a file is that the log names."""
-        name = written.removeprefix(self._written_at)
-        here, folder = f"{self._root}/{name}", name.rpartition("/")[0].partition("/")[0]
-        if name == written or _path(self._filesystem, written) == here:
-            return written
-        if folder not in self._is_here:
-            self._is_here[folder] = self._filesystem.exists(here)
-        return str(self._filesystem.unstrip_protocol(here)) if self._is_here[folder] else written
+        _, path, filesystem = self._locate(location)
+        return FsspecInputFile(path, filesystem)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._io, name)
+    def current(self) -> LakeTable:
+        from pyiceberg.table import DataScan
 
-
-class _Names:
-    """What files call the columns of a table, which are known by numbers."""
-
-    def __init__(self, table: Any) -> None:
-        from pyiceberg.schema import index_name_by_id
-
-        self._schema = table.schema()
-        # Every name that a column had, and every column that had a name.
-        self._names, self._ids = defaultdict(set), defaultdict(set)
-        for schema in table.schemas().values():
-            for number, name in index_name_by_id(schema).items():
-                self._names[number].add(name)
-                self._ids[name].add(number)
-
-    def stored(self, file: DataFile, select: Sequence[str]) -> Sequence[str]:
-        numbers = {name: self._number(name) for name in select}
-        if all(
-            number is None or (len(self._names[number]) == 1 and len(self._ids[name]) == 1)
-            for name, number in numbers.items()
-        ):
-            return select
-        with file.open() as raw:
-            own = _by_number(pq.read_schema(raw))
-        if not own:  # written before the table was one: names are all there is
-            return select
-        return [
-            name if number is None else own.get(number, f"{_NOWHERE}{name}")
-            for name, number in numbers.items()
-        ]
-
-    def _number(self, name: str) -> int | None:
+        io: Any = self
         try:
-            number: int = self._schema.find_field(name).field_id
-        except ValueError:  # a key of a map, say
-            return None
-        return number
+            tasks = list(DataScan(self._metadata, io).plan_files())
+        except ValueError as error:
+            if "equality deletes" not in str(error):
+                raise
+            raise SourceSpecError(
+                "it has equality delete files, which are not supported. Apply them with rewrite_data_files, and "
+                "remove the dangling deletes"
+            ) from error
+        deletes = {one.file_path: one for task in tasks for one in task.delete_files}
+        formats = {
+            one.file_format.name for one in (*(task.file for task in tasks), *deletes.values())
+        }
+        if other := formats - {"PARQUET", "PUFFIN"}:
+            raise SourceSpecError(
+                f"it has files of format {', '.join(other)}; rewrite them as Parquet"
+            )
+        files = {task.file.file_path: self._file(task.file) for task in tasks}
+        names = {url: file.partition for url, file in files.items()}
+        return LakeTable(
+            sorted(files.values(), key=lambda file: file.path),
+            self._columns(),
+            deleted_records(self, deletes.values(), names),
+            self._commits,
+            self._folder.files,
+        )
+
+    def _locate(self, url: str) -> tuple[str, str, Any]:
+        folder, written = self._folder, self._folder.locate(url)
+        name = url.removeprefix(self._written_at)
+        here, subfolder = f"{folder.root}/{name}", name.rpartition("/")[0].partition("/")[0]
+        if name == url or written[1] == here:
+            return written
+        if subfolder not in self._is_here:
+            self._is_here[subfolder] = folder.filesystem.exists(here)
+        return (name, here, folder.filesystem) if self._is_here[subfolder] else written
+
+    def _file(self, file: Any) -> TableFile:
+        return TableFile(
+            *self._locate(file.file_path),
+            file.record_count,
+            self._constants(file),
+            partial(self._bounds, file.lower_bounds, file.upper_bounds),
+            file.spec_id,
+        )
+
+    def _constants(self, file: Any) -> Constants:
+        """Return the values of identity partitions, which imported files need not hold."""
+        from pyiceberg.transforms import IdentityTransform
+
+        found = {}
+        for place, one in enumerate(self._metadata.specs()[file.spec_id].fields):
+            name = self._schema.find_column_name(one.source_id)
+            if name is not None and isinstance(one.transform, IdentityTransform):
+                kind = self._arrow(self._schema.find_type(one.source_id))
+                found[name] = pa.scalar(file.partition[place], kind)
+        return found
+
+    def _bounds(
+        self, lower: Mapping[int, bytes] | None, upper: Mapping[int, bytes] | None
+    ) -> Bounds:
+        from pyiceberg.conversions import from_bytes
+
+        found = {}
+        for one in self._schema.fields:
+            kind = self._arrow(one.field_type)
+            stored = [(side or {}).get(one.field_id) for side in (lower, upper)]
+            if has_bounds(kind):
+                # Bounds of a promoted column keep their earlier width.
+                with suppress(struct.error, ValueError):
+                    low, high = (from_bytes(one.field_type, value) for value in stored if value)
+                    found[one.name] = (pa.scalar(low, kind).as_py(), pa.scalar(high, kind).as_py())
+        return found
+
+    def _columns(self) -> Sequence[Column]:
+        from pyiceberg.schema import index_by_id, index_name_by_id
+
+        mapping = self._metadata.name_mapping()
+        stored: dict[int, Sequence[str]] = {}
+        if mapping is not None:
+            fields = list(mapping.root)
+            for one in fields:
+                stored[one.field_id] = one.names
+                fields += one.fields
+            return [self._column(one, defaultdict(tuple, stored)) for one in self._schema.fields]
+        # Without a name mapping, a name identifies a column only if the two have always belonged together.
+        pairs = {pair for one in self._metadata.schemas for pair in index_name_by_id(one).items()}
+        current = index_name_by_id(self._schema)
+        earlier = pairs - {*current.items()}
+        ids, names = {number for number, _ in earlier}, {name for _, name in earlier}
+        unchanged = {
+            number: None if number in ids or current.get(number) in names else [one.name]
+            for number, one in index_by_id(self._schema).items()
+        }
+        return [self._column(one, unchanged) for one in self._schema.fields]
+
+    def _column(self, field: Any, stored: Mapping[int, Sequence[str] | None]) -> Column:
+        kind, arrow = field.field_type, self._arrow(field.field_type)
+        if pa.types.is_map(arrow):
+            children = [kind.key_field, kind.value_field]
+        elif pa.types.is_struct(arrow):
+            children = kind.fields
+        else:
+            children = [kind.element_field] if child_fields(arrow) else []
+        if children and field.initial_default is not None:
+            raise SourceSpecError(
+                f"the nested column {field.name} has a default value, which is not supported. Rewrite the table "
+                "without it"
+            )
+        return Column(
+            field.name,
+            arrow,
+            stored[field.field_id],
+            field.field_id,
+            [self._column(one, stored) for one in children],
+            field.initial_default,
+        )
+
+    def _commits(self) -> Iterator[Commit]:
+        """Yield commits, newest first. An append and the delete before it are one commit if one transaction made both."""
+        times = [one.timestamp_ms for one in self._metadata.metadata_log]
+        append: Commit | None = None
+        append_ms = 0
+        for snapshot in self._snapshots():
+            try:
+                commit = self._commit(snapshot)
+            except FileNotFoundError:  # it has expired
+                break
+            if append is not None:
+                is_separate = min(times, default=append_ms) > snapshot.timestamp_ms or any(
+                    snapshot.timestamp_ms <= time < append_ms for time in times
+                )
+                if commit.removed and not commit.is_compaction and not is_separate:
+                    commit = Commit([*commit.added, *append.added], commit.removed)
+                else:
+                    yield append
+            append, append_ms = (None if commit.removed else commit), snapshot.timestamp_ms
+            if append is None:
+                yield commit
+        if append is not None:
+            yield append
+
+    def _commit(self, snapshot: Any) -> Commit:
+        entries = [
+            entry
+            for manifest in snapshot.manifests(self)
+            if manifest.added_snapshot_id == snapshot.snapshot_id
+            and manifest.content.name == "DATA"
+            for entry in manifest.fetch_manifest_entry(self, discard_deleted=False)
+            if entry.snapshot_id == snapshot.snapshot_id
+        ]
+        added, removed = (
+            [self._file(one.data_file) for one in entries if one.status.name == status]
+            for status in ("ADDED", "DELETED")
+        )
+        commit = Commit(added, removed)
+        operation = snapshot.summary.operation.value if snapshot.summary else None
+        if operation in ("replace", "delete"):
+            return replace(commit, inserted=0, updated=0, is_compaction=operation == "replace")
+        return commit
+
+    def _snapshots(self) -> Iterator[Any]:
+        """Yield the current snapshot and its ancestors. Expired ones are looked up in earlier metadata files."""
+        from pyiceberg.table.metadata import TableMetadataUtil
+
+        known = {one.snapshot_id: one for one in self._metadata.snapshots}
+        earlier = [one.metadata_file for one in self._metadata.metadata_log]
+        number = self._metadata.current_snapshot_id
+        while number in known:
+            yield known[number]
+            while (
+                known[number].parent_snapshot_id not in known and known[number].sequence_number != 1
+            ):
+                try:
+                    with self.new_input(earlier.pop()).open() as raw:
+                        metadata = TableMetadataUtil.parse_raw(metadata_text(raw.read()))
+                except (IndexError, FileNotFoundError):
+                    return
+                known |= {one.snapshot_id: one for one in metadata.snapshots}
+            number = known[number].parent_snapshot_id
 
 
-def _by_number(fields: Iterable[pa.Field[Any]], prefix: str = "") -> dict[int, str]:
-    """The names of the columns of a file, members of structs among them, by their numbers."""
-    found = {}
-    for one in fields:
-        kind: Any = one.type
-        name = prefix + one.name
-        number = (one.metadata or {}).get(_FIELD_ID)
-        if number is not None:
-            found[int(number)] = name
-        while pa.types.is_list(kind) or pa.types.is_large_list(kind):
-            kind = kind.value_type
-        if pa.types.is_struct(kind):
-            found |= _by_number([kind.field(i) for i in range(kind.num_fields)], f"{name}.")
-    return found
-
-
-def _constants(table: Any, file: Any) -> Constants:
-    """What a file's partition says of all its records: files that others wrote need not hold it."""
-    from pyiceberg.transforms import IdentityTransform
-
-    found = {}
-    for place, one in enumerate(table.specs()[file.spec_id].fields):
-        if not isinstance(one.transform, IdentityTransform):
-            continue
-        name = table.schema().find_column_name(one.source_id)
-        if name is not None:
-            value = file.partition[place]
-            kind = table.schema().find_type(one.source_id)
-            text = None if value is None else one.transform.to_human_string(kind, value)
-            found[name] = pa.scalar(text, pa.string())
-    return found
-
-
-def deleted_records(io: Any, deletes: Iterable[Any], paths: Mapping[str, str]) -> Mapping[str, I64]:
-    """By path, the ordinals of the records that delete files rule out. paths: of files by their URLs."""
+def deleted_records(io: Any, deletes: Iterable[Any], names: Mapping[str, str]) -> Mapping[str, I64]:
+    """Return the positions that delete files rule out, by file name. names: of data files, by URL."""
     from pyiceberg.table.deletion_vector import deletion_vectors_from_puffin_file
     from pyiceberg.table.puffin import PuffinFile
 
@@ -173,14 +287,8 @@ def deleted_records(io: Any, deletes: Iterable[Any], paths: Mapping[str, str]) -
                     found[vector.referenced_data_file].append(vector.to_vector().to_numpy())
                 continue
             table: Any = pq.read_table(raw, columns=["file_path", "pos"])
-        for path in table["file_path"].unique().to_pylist():
-            rows = pa.compute.equal(table["file_path"], path)
-            found[path].append(table["pos"].filter(rows).to_numpy())
+        for url in table["file_path"].unique().to_pylist():
+            found[url].append(table["pos"].filter(pc.equal(table["file_path"], url)).to_numpy())
     return {
-        paths[path]: np.unique(np.concatenate(own)) for path, own in found.items() if path in paths
+        names[url]: np.unique(np.concatenate(own)) for url, own in found.items() if url in names
     }
-
-
-def _path(filesystem: Any, url: str) -> str:
-    path: str = filesystem._strip_protocol(url)  # noqa: SLF001
-    return path

@@ -1,135 +1,134 @@
-"""Tables whose log says which of the files in their folder count, as files with columns."""
+"""A version of a Delta or Iceberg table and its history, independent of the format."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import pyarrow as pa
 
-from trilith.model.numbers import numbers_of
-from trilith.worker.arrow import arrow_array, where
+from trilith.worker.sources.files import DataFile, located
 from trilith.worker.sources.stored_columns import locate
-from trilith.worker.stream.events import close_stream
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 
     from trilith.ps.arrays import I64
     from trilith.worker.sources.constant_columns import Constants
-    from trilith.worker.sources.files import DataFile
-    from trilith.worker.sources.reader import Reader
-    from trilith.worker.stream.events import EventChunk
+
+    # The lowest and the highest value that a top-level column can have in a file.
+    Bounds = Mapping[str, tuple[Any, Any]]
 
 
-# The mark of deleted records: no table has a column of this name.
-_DELETED = "\0deleted"
-# SageMaker's offline store adds these to every table. A row with the first set only says that an entity is gone.
-_IS_DELETED = "is_deleted"
-_OF_SAGEMAKER = frozenset([_IS_DELETED, "write_time", "api_invocation_time"])
+@dataclass(frozen=True, slots=True)
+class Column:
+    """A column of a table, or a nested field.
+
+    stored_names: its names in files without field IDs; None if they cannot be known.
+    field_id: identifies it in files with field IDs; None: only names do.
+    children: the fields of a struct, the element of a list, or the key and value of a map.
+    default: its value in files that lack it.
+    """
+
+    name: str
+    type: Any
+    stored_names: Sequence[str] | None
+    field_id: int | None = None
+    children: Sequence[Column] = ()
+    default: Any = None
+    ignores_case: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TableFile(DataFile):
+    """A data file as the table's log describes it. `partition` is its path relative to the table's folder.
+
+    records: its number of rows, including deleted ones; None if the log omits it.
+    constants: its partition values, by column name.
+    bounds: returns its column statistics.
+    layout: identifies the partitioning that the file was written with.
+    """
+
+    records: int | None = None
+    constants: Constants = field(default_factory=dict, compare=False)
+    bounds: Callable[[], Bounds] = field(default=dict, compare=False)
+    layout: Hashable = None
+
+
+@dataclass(frozen=True, slots=True)
+class Commit:
+    """The data files that one transaction added and removed.
+
+    inserted, updated: how many rows of the added files are new, and how many changed; None if the log omits it.
+    is_compaction: whether the added files hold all rows of the removed files and no others.
+    """
+
+    added: Sequence[TableFile]
+    removed: Sequence[TableFile]
+    inserted: int | None = None
+    updated: int | None = None
+    is_compaction: bool = False
+
+    @property
+    def only_copies(self) -> bool:
+        """Whether every added row is an unchanged row of a removed file."""
+        return self.inserted == 0 and self.updated == 0
+
+    @property
+    def only_updates(self) -> bool:
+        """Whether it changes rows and inserts none."""
+        return self.inserted == 0 and self.updated != 0
 
 
 @dataclass(frozen=True, slots=True)
 class LakeTable:
     """One version of a table.
 
-    files: those that count, named by their place in its folder. schema: its columns. stored: under which names a file
-    has some of them. constants: what the log alone says of a file. deleted: by path, the records that do not count any
-    more, int64, ascending.
+    files: its data files.
+    deleted: by file name, the positions of deleted rows, ascending.
+    commits: yields the commits that led to this version, newest first, as far as the log retains them.
+    stored_files: lists the table's folder, including files that the log no longer mentions.
+    oldest_files: returns the files of the oldest retained version, if commits do not describe removed files in full.
     """
 
-    files: Sequence[DataFile]
-    schema: pa.Schema
-    stored: Callable[[DataFile, Sequence[str]], Sequence[str]]
-    constants: Callable[[DataFile], Constants]
-    deleted: Mapping[str, I64] = field(default_factory=dict)
+    files: Sequence[TableFile]
+    columns: Sequence[Column]
+    deleted: Mapping[str, I64]
+    commits: Callable[[], Iterator[Commit]]
+    stored_files: Callable[[], Sequence[TableFile]]
+    oldest_files: Callable[[], Sequence[TableFile]] = tuple
+
+    @property
+    def schema(self) -> pa.Schema:
+        return pa.schema([(one.name, one.type) for one in self.columns])
 
     def lacking(self, names: Sequence[str]) -> list[str]:
-        """Those of the names that are neither a column nor can lie within one."""
+        """Return the names that are neither a column nor can lie within one."""
         fields: Any = self.schema
         return [name for name in names if locate(fields, name) is None]
 
 
-class LakeTableReader:
-    """The records of a table's files, with columns as the table calls them.
+@dataclass(frozen=True, slots=True)
+class Folder:
+    """The folder of a table in its file system."""
 
-    Those that were deleted are marked, for UndeletedReader: whoever sorts a file gives each record its place, and must
-    give it the same one once others are deleted.
-    """
+    filesystem: Any
+    root: str
 
-    def __init__(
-        self,
-        table: LakeTable,
-        select: Sequence[str],
-        make_reader: Callable[[Sequence[str]], Reader],
-    ) -> None:
-        """make_reader: what reads columns by the names that files have for them."""
-        self._table = table
-        self._select = list(select)
-        # A job that reads the mark learns from such rows, too.
-        is_marked = _OF_SAGEMAKER.issubset(table.schema.names) and _IS_DELETED not in select
-        self._marks = [_IS_DELETED] if is_marked else []
-        self._make_reader = make_reader
-        self._readers: dict[tuple[str, ...], Reader] = {}
+    def locate(self, url: str) -> tuple[str, str, Any]:
+        """Return the name, the path and the file system of a file that a log refers to by URL."""
+        scheme, is_remote, _ = url.replace("file://", "", 1).partition("://")
+        own = self.filesystem.protocol
+        filesystem = self.filesystem
+        if (scheme if is_remote else "file") not in ([own] if isinstance(own, str) else own):
+            filesystem, _ = located(url if is_remote else "/")
+        path: str = filesystem._strip_protocol(url)  # noqa: SLF001
+        return path.removeprefix(f"{self.root}/"), path, filesystem
 
-    def columns(self, file: DataFile) -> Sequence[str]:
-        del file
-        return self._table.schema.names
-
-    def head(self, file: DataFile) -> EventChunk | None:
-        return next(self.read(file, 0), None)
-
-    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        stored = tuple(self._table.stored(file, [*self._select, *self._marks]))
-        if stored not in self._readers:
-            self._readers[stored] = self._make_reader(stored)
-        deleted = self._table.deleted.get(file.path)
-        chunks = self._readers[stored].read(file, begin)
-        try:
-            for chunk in chunks:
-                columns, names = list(chunk.columns.columns), list(self._select)
-                gone = [] if deleted is None else [np.isin(chunk.offsets, deleted)]
-                if self._marks:
-                    gone.append(numbers_of(columns.pop()).values == 1)
-                if gone:
-                    columns.append(arrow_array(np.any(gone, axis=0)))
-                    names.append(_DELETED)
-                yield replace(chunk, columns=pa.RecordBatch.from_arrays(columns, names=names))
-        finally:
-            close_stream(chunks)
-
-
-class UndeletedReader:
-    """The records of a LakeTableReader, or of one that sorts them, without those that were deleted: they are skipped."""
-
-    def __init__(self, reader: Reader) -> None:
-        self._reader = reader
-
-    def columns(self, file: DataFile) -> Sequence[str]:
-        return self._reader.columns(file)
-
-    def head(self, file: DataFile) -> EventChunk | None:
-        chunk = self._reader.head(file)
-        return None if chunk is None else _undeleted(chunk)
-
-    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        chunks = self._reader.read(file, begin)
-        try:
-            yield from map(_undeleted, chunks)
-        finally:
-            close_stream(chunks)
-
-
-def _undeleted(chunk: EventChunk) -> EventChunk:
-    names = chunk.columns.schema.names
-    if _DELETED not in names:
-        return chunk
-    kept = ~chunk.columns[_DELETED].to_numpy(zero_copy_only=False)
-    columns = chunk.columns.select([name for name in names if name != _DELETED])
-    return replace(
-        chunk,
-        offsets=chunk.offsets[kept],
-        columns=where(columns, kept),
-        skipped=chunk.skipped + int(np.count_nonzero(~kept)),
-    )
+    def files(self) -> list[TableFile]:
+        """List all files in the folder."""
+        self.filesystem.invalidate_cache()
+        return [
+            TableFile(path.removeprefix(f"{self.root}/"), path, self.filesystem)
+            for path in self.filesystem.find(self.root)
+        ]
