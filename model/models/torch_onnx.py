@@ -95,7 +95,7 @@ def exported(spec: ModuleSpec) -> bytes:
     with spec.blamed("cannot be run by ONNX Runtime"):
         is_same = _answers_alike(spec, Runtime(graph))
     if not is_same:
-        raise ModelError(f"{spec.path} answers otherwise once it is exported to ONNX")
+        raise ModelError(f"{spec.path} returns other logits once it is exported to ONNX")
     return _graphs.setdefault(spec, graph)
 
 
@@ -115,9 +115,35 @@ def _answers_alike(spec: ModuleSpec, runtime: Runtime) -> bool:
     return True
 
 
+def _patch_for_export(torch: Any) -> None:
+    """Replace the operations that would mean something else in ONNX. Only for the exporter's process."""
+    squeeze, attend = torch.squeeze, torch.nn.functional.scaled_dot_product_attention
+
+    def squeeze_fixed(x: Any, dim: Any = None) -> Any:
+        """Keep the batch dimension, whose size is symbolic, also for a single example."""
+        fixed = [at for at, size in enumerate(x.shape) if isinstance(size, int) and size == 1]
+        if dim is None:
+            return squeeze(x, fixed) if fixed else x
+        return squeeze(x, dim)
+
+    def attend_or_zero(
+        query: Any, key: Any, value: Any, attn_mask: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Return zeros if all keys are masked, as PyTorch does."""
+        found = attend(query, key, value, attn_mask, *args, **kwargs)
+        if attn_mask is None:
+            return found
+        allowed = attn_mask > -torch.inf if attn_mask.is_floating_point() else attn_mask
+        return torch.where(allowed.any(-1, keepdim=True), found, 0.0)
+
+    torch.squeeze = torch.Tensor.squeeze = squeeze_fixed
+    torch.nn.functional.scaled_dot_product_attention = attend_or_zero
+
+
 def _export(spec: ModuleSpec) -> bytes:
     torch, module = import_torch(), spec.make()
     import_extra("onnxscript", "torch", "exporting")
+    _patch_for_export(torch)
     state = {**dict(module.named_parameters()), **saved_buffers(module)}
     given = [*map(torch.from_numpy, spec.made_up(7))]
     base: Any = torch.nn.Module
