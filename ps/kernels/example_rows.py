@@ -129,12 +129,16 @@ def begin_run(
 
 
 @seldom
-def drop_evicted(t: TableArrays, layout: RowLayout, fids: U64, rows: I64) -> None:
-    """Find an example's rows again, for a prediction that creates none. Since the run began, rows may have been evicted."""
+def find_rows(
+    t: TableArrays, layout: RowLayout, policies: SlotPolicies, fids: U64, rows: I64
+) -> None:
+    """Find an example's rows again, for a prediction that creates none. Since the run began, rows may have come and gone."""
+    clock_s = load(t.counters, CLOCK_S)
     for i in range(fids.shape[0]):
         fid = load(fids, i)
-        if load(rows, i) >= 0:
-            store(rows, i, find(t, layout.stride // 2, fid, mix64(fid)))
+        row = find(t, layout.stride // 2, fid, mix64(fid))
+        is_gone = row < 0 or is_overdue(t, layout, policies, row, fid, clock_s)
+        store(rows, i, np.int64(-1) if is_gone else row)
 
 
 @seldom

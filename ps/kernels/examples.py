@@ -13,7 +13,7 @@ import math
 import numpy as np
 
 from trilith.ps.arrays import F32, I64, U64, Int
-from trilith.ps.kernels.example_rows import begin_run, drop_evicted, make_rows
+from trilith.ps.kernels.example_rows import begin_run, find_rows, make_rows
 from trilith.ps.kernels.factors import pool_vectors, step_vectors
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.jit import inlined, kernel
@@ -228,7 +228,7 @@ def learn_examples(
             )
         own, own_fids = rows[begin - run_begin : end - run_begin], fids[begin:end]
         if not are_made and only_predicts:
-            drop_evicted(t, layout, own_fids, own)
+            find_rows(t, layout, policies, own_fids, own)
         elif not are_made:
             make_rows(
                 t,

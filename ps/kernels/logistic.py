@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.ps.arrays import F32, I64, U64, Int
-from trilith.ps.kernels.example_rows import begin_run, drop_evicted, make_rows
+from trilith.ps.kernels.example_rows import begin_run, find_rows, make_rows
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.lanes import LANES, lanes_of, store_lanes
@@ -152,7 +152,7 @@ def learn_logistic(
             )
         own = rows[begin - run_begin : end - run_begin]
         if not are_made and only_predicts:
-            drop_evicted(t, layout, fids[begin:end], own)
+            find_rows(t, layout, policies, fids[begin:end], own)
         is_ready = are_made or only_predicts
         has_evicted = not is_ready and make_rows(
             t,
