@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.dense_slices import join_deltas, name_of, split_deltas
-from trilith.ps.features import NAMES
+from trilith.ps.features import NAME_TABLES, NAMES
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.differences import names_dropped, rows_reset
 from trilith.ps.store.rows import pick
@@ -131,8 +131,8 @@ def filter_for(
     dropped = rows_reset(stored, reset)
     kept = {one.slot for table in specs[0].tables if table.name == NAMES for one in table.slots}
     dropped |= names_dropped(stored, dropped, kept)
-    if not kept and NAMES in stored.tables:
-        dropped |= {NAMES}
+    if not kept:
+        dropped |= stored.tables.keys() & NAME_TABLES
     fit = DenseFit(stored, specs, names)
     before = _sliced_in(stored)
     now = {one.name for spec in specs for one in spec.dense if one.held is not None}
