@@ -150,15 +150,17 @@ class PredictClient(ServiceClient):
         context: Mapping[str, FeatureValue],
         candidate: Mapping[str, FeatureValue],
         *,
+        beside: Sequence[Mapping[str, FeatureValue]] = (),
         label: str = "",
         event_ts_us: int | None = None,
         timeout_s: float | None = None,
     ) -> ExplainedPrediction:
         """What each feature adds to the logit of one candidate. Raises as predict does.
 
-        label: which one, of a model of several; "": the first.
+        beside: the other candidates of its slate, for a model whose statistics compare them. label: which one, of a model
+        of several; "": the first.
         """
-        request = named_request(context, [candidate])
+        request = named_request(context, [candidate, *beside])
         request.label = label
         if event_ts_us is not None:
             request.event_ts_us = event_ts_us

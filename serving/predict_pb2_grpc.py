@@ -61,6 +61,7 @@ class PredictServicer(object):
 
     def Predict(self, request, context):
         """Returns the probability of each candidate, in the order of the request, or what else the job predicts.
+        The candidates are one slate. If the model's statistics compare them, splitting a request changes the predictions.
 
         INVALID_ARGUMENT: the request is wrong. The message names the feature, the candidate and what is
         allowed. Do not retry.
@@ -76,7 +77,8 @@ class PredictServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Returns what each feature adds to the logit of a candidate. The request has a single one. The server
+        """Returns what each feature adds to the logit of the first candidate. If the model's statistics compare the items of a
+        slate, the other candidates are the rest of that slate; other models take a single candidate. The server
         computes a few thousand predictions for it; ask for answers to look at, not for every user. Statuses
         are those of Predict.
         """

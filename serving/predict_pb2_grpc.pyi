@@ -141,6 +141,7 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
 
     Predict: _PredictPredictType
     """Returns the probability of each candidate, in the order of the request, or what else the job predicts.
+    The candidates are one slate. If the model's statistics compare them, splitting a request changes the predictions.
 
     INVALID_ARGUMENT: the request is wrong. The message names the feature, the candidate and what is
       allowed. Do not retry.
@@ -153,7 +154,8 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
     """
 
     Explain: _PredictExplainType
-    """Returns what each feature adds to the logit of a candidate. The request has a single one. The server
+    """Returns what each feature adds to the logit of the first candidate. If the model's statistics compare the items of a
+    slate, the other candidates are the rest of that slate; other models take a single candidate. The server
     computes a few thousand predictions for it; ask for answers to look at, not for every user. Statuses
     are those of Predict.
     """
@@ -193,6 +195,7 @@ class PredictServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[trilith.serving.predict_pb2.PredictResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.PredictResponse]]:
         """Returns the probability of each candidate, in the order of the request, or what else the job predicts.
+        The candidates are one slate. If the model's statistics compare them, splitting a request changes the predictions.
 
         INVALID_ARGUMENT: the request is wrong. The message names the feature, the candidate and what is
           allowed. Do not retry.
@@ -210,7 +213,8 @@ class PredictServicer(metaclass=abc.ABCMeta):
         request: trilith.serving.predict_pb2.PredictRequest,
         context: _ServicerContext,
     ) -> typing.Union[trilith.serving.predict_pb2.ExplainResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.ExplainResponse]]:
-        """Returns what each feature adds to the logit of a candidate. The request has a single one. The server
+        """Returns what each feature adds to the logit of the first candidate. If the model's statistics compare the items of a
+        slate, the other candidates are the rest of that slate; other models take a single candidate. The server
         computes a few thousand predictions for it; ask for answers to look at, not for every user. Statuses
         are those of Predict.
         """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -33,6 +33,25 @@ def explain(
             "-c",
             metavar="K=V,K=V",
             help="The features of one example; may be repeated, as may the pairs in it.",
+            show_default=False,
+        ),
+    ] = None,
+    context: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--context",
+            "-x",
+            metavar="K=V,K=V",
+            help="Features that the example shares with the rest of its slate; may be repeated.",
+            show_default=False,
+        ),
+    ] = None,
+    beside: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--beside",
+            metavar="FILE.jsonl|K=V,K=V",
+            help="The other items of the example's slate, which statistics compare it with; may be repeated.",
             show_default=False,
         ),
     ] = None,
@@ -77,10 +96,13 @@ def explain(
     Examples:
       trilith explain my-job.yaml -c reader=anna,device=phone,recipe=r01
       trilith explain my-job.yaml -c "reader=anna,diets=vegan|low-carb" --target 127.0.0.1:8500
+      trilith explain my-job.yaml -x reader=anna -c recipe=r01 --beside recipe=r02 --beside recipe=r03
       trilith explain my-job.yaml --slot recipe --rows 50 --json
     """
     if (candidate is None) == (slot is None):
         raise typer.BadParameter("give either --candidate, or --slot")
+    if slot is not None and (context or beside):
+        raise typer.BadParameter("--context and --beside go with --candidate, not with --slot")
     if target and (slot is not None or store is not None or epoch is not None):
         raise typer.BadParameter(
             "--target asks a server to explain a prediction; leave out --slot, --store, --epoch and "
@@ -91,9 +113,8 @@ def explain(
             _show_heaviest(_plan(job_file, store), slot, rows, epoch, as_json=as_json)
             return
         plan = _plan(job_file, store)
-        _show_prediction(
-            plan, candidate or [], epoch, target, label, as_json=as_json, access=access
-        )
+        slate = _slate(plan, context or [], candidate or [], beside or [])
+        _show_prediction(plan, slate, epoch, target, label, as_json=as_json, access=access)
 
 
 def _plan(job_file: Path, store: str | None) -> Plan:
@@ -103,9 +124,36 @@ def _plan(job_file: Path, store: str | None) -> Plan:
     return resolve(load_job(job_file), source=NoSource(), store=store)
 
 
+class _Slate(NamedTuple):
+    """The candidate to explain, with the features that its slate shares and the slate's other candidates."""
+
+    context: Mapping[str, FeatureValue]
+    candidate: Mapping[str, FeatureValue]
+    beside: Sequence[Mapping[str, FeatureValue]]
+
+
+def _slate(plan: Plan, context: list[str], candidate: list[str], beside: list[str]) -> _Slate:
+    """Parse the options, and warn if the model needs a slate and none is given."""
+    from trilith.cluster.cli.predict import candidates_in, merged
+    from trilith.serving.inputs import input_fields
+
+    features = plan.examples.features
+    fields = input_fields(features)
+    others = [one for given in beside for one in candidates_in(given, fields)]
+    if features.statistics is None or not features.statistics.depend_on_slate:
+        others = []
+    elif not others:
+        typer.echo(
+            "The example is explained as a slate of one item. This model compares the items of a slate: add the others "
+            "with --beside, and their shared features with --context",
+            err=True,
+        )
+    return _Slate(merged(context, fields), merged(candidate, fields), others)
+
+
 def _show_prediction(
     plan: Plan,
-    given: list[str],
+    slate: _Slate,
     epoch: str | None,
     target: list[str] | None,
     label: str,
@@ -113,16 +161,12 @@ def _show_prediction(
     as_json: bool,
     access: Access,
 ) -> None:
-    from trilith.cluster.cli.predict import freshness, merged
+    from trilith.cluster.cli.predict import freshness
     from trilith.cluster.console import console
-    from trilith.serving.inputs import input_fields
 
-    fields = input_fields(plan.examples.features)
-    example = merged(given, fields)
+    example = {**slate.context, **slate.candidate}
     found = (
-        _asked(example, target, label, access)
-        if target
-        else _from_store(plan, example, epoch, label)
+        _asked(slate, target, label, access) if target else _from_store(plan, slate, epoch, label)
     )
     if as_json:
         typer.echo(json.dumps(_as_object(plan, example, found), indent=2))
@@ -138,18 +182,14 @@ def _show_prediction(
     )
 
 
-def _asked(
-    example: Mapping[str, FeatureValue], target: list[str], label: str, access: Access
-) -> ExplainedPrediction:
+def _asked(slate: _Slate, target: list[str], label: str, access: Access) -> ExplainedPrediction:
     from trilith.serving.client import PredictClient
 
     with PredictClient(target, timeout_s=60.0, token=access.token, tls=access.tls) as client:
-        return client.explain({}, example, label=label)
+        return client.explain(slate.context, slate.candidate, beside=slate.beside, label=label)
 
 
-def _from_store(
-    plan: Plan, example: Mapping[str, FeatureValue], epoch: str | None, label: str
-) -> ExplainedPrediction:
+def _from_store(plan: Plan, slate: _Slate, epoch: str | None, label: str) -> ExplainedPrediction:
     from trilith.cluster.stored_model import load_stored_model
     from trilith.ps.clock import SystemClock
     from trilith.serving.query import QueryRules, read_query
@@ -158,8 +198,9 @@ def _from_store(
     clock = SystemClock()
     model = load_stored_model(plan, epoch, clock, lambda line: typer.echo(line, err=True))
     predictor = model.predictor(clock)
-    rules = QueryRules(predictor.fields, max_candidates=1)
-    query = read_query(named_request({}, [example]), rules, clock.now_us())
+    candidates = [slate.candidate, *slate.beside]
+    rules = QueryRules(predictor.fields, len(candidates))
+    query = read_query(named_request(slate.context, candidates), rules, clock.now_us())
     return predictor.explain(query, label)
 
 

@@ -88,7 +88,7 @@ def _predict(
     with PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client:
         columns = {column.name: column for column in client.get_model().features}
         shared = merged(context, columns)
-        asked = [each for given in candidates for each in _candidates(given, columns)]
+        asked = [each for given in candidates for each in candidates_in(given, columns)]
         answer = client.predict(shared, asked)
     if as_json:
         typer.echo(json.dumps({"context": shared, **answer_json(asked, answer)}, indent=2))
@@ -98,7 +98,7 @@ def _predict(
     screen.print(_footnote(answer), style="dim")
 
 
-def _candidates(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
+def candidates_in(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
     """The candidates of one --candidates: those of a file, or one as name=value pairs."""
     if given == "-":
         return _objects(typer.get_binary_stream("stdin").read(), "standard input")

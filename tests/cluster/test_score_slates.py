@@ -145,3 +145,23 @@ def test_recommended_items_are_scored_as_the_slate_that_they_form(predictor) -> 
     assert expected == sorted(expected, reverse=True)
     np.testing.assert_allclose(best.prediction.probabilities, expected, atol=1e-6)
     assert best.prediction.known.columns()["view count size"].tolist() == [5] * 5
+
+
+def test_an_item_is_explained_within_its_slate(job, predictor, monkeypatch) -> None:
+    monkeypatch.setattr(SystemClock, "now_us", lambda _: FIRST_S * 1_000_000)
+    server = start_server(predictor, SystemClock(), stored(job).plan.serve)
+    asked = ("explain", job, "--json", "-x", "user=1,age=3", "-c", "item=i1")
+    beside = ("--beside", "item=i2", "--beside", "item=i3")
+    try:
+        results = [
+            run(*asked),
+            run(*asked, *beside),
+            run(*asked, *beside, "--target", server.target),
+        ]
+    finally:
+        server.stop()
+    alone, among = predicted(predictor, "i1")[0], predicted(predictor, "i1", "i2", "i3")[0]
+    assert abs(alone - among) > 1e-3
+    found = [json.loads(result.stdout)["probability"] for result in results]
+    assert found == pytest.approx([alone, among, among], abs=1e-5)
+    assert ["slate of one item" in result.stderr for result in results] == [True, False, False]

@@ -248,8 +248,8 @@ def test_every_way_to_predict_gives_the_same_numbers(tmp_path, number, form, cou
                 others = (
                     candidates[:at] + candidates[at + 1 :] if predictor.depends_on_slate else []
                 )
-                explained = predictor.explain(
-                    read_query(named_request(context, [candidates[at], *others]), rules, at_us)
+                explained = client.explain(
+                    context, candidates[at], beside=others, event_ts_us=at_us
                 )
                 assert explained.probability == pytest.approx(
                     named.probabilities[at], abs=TOLERANCE
