@@ -95,7 +95,8 @@ def checked_size(size: int, max_candidates: int) -> int:
     if size > max_candidates:
         raise BadRequestError(
             f"there are {size} candidates; this server takes {max_candidates} at once, "
-            "send the rest in further requests"
+            "send the rest in further requests. If the model has statistics of slates, that changes the predictions: "
+            "raise serve.max_candidates instead"
         )
     return size
 
