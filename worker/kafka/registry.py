@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 import ssl
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -30,6 +31,8 @@ _NOT_ALLOWED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 # References of a schema, theirs included.
 _MOST_REFERENCES = 1_000
 _SHOWN_CHARS = 200
+# A subject outside the default context starts with the context's name: ":.eu:clicks-value".
+_CONTEXT = re.compile(r":\.[^:]*:")
 
 
 class RegistryError(WorkerError):
@@ -69,14 +72,16 @@ class Schema(NamedTuple):
 class RegistryClient:
     """Asks a registry once for each call, and waits for its answer. For any thread."""
 
-    def __init__(self, registry: Registry, kind: SchemaFormat) -> None:
-        """Raises SourceSpecError where the library is not installed, or settings cannot be."""
+    def __init__(self, registry: Registry, kind: SchemaFormat, topic: str) -> None:
+        """Raises SourceSpecError if the library is not installed or rejects the settings."""
         try:
             from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
         except ImportError as error:
             raise SourceSpecError(NOT_INSTALLED) from error
         self._registry = registry
         self._kind = kind
+        # An ID is unique only within a context. The registry finds the context by the subject.
+        self._subject = f"{topic}-value"
         # Compiled, so that nothing here has to read the language of .proto files.
         self._form = "serialized" if kind == "protobuf" else None
         self._refusal = SchemaRegistryError
@@ -91,44 +96,69 @@ class RegistryClient:
 
     def greet(self) -> None:
         """Raises RegistryError where nobody answers, or who asks is not let in."""
-        try:
-            self._answer(self._client.get_schema_types)
-        except RegistryError as error:
-            # Not every registry has this question, or lets everybody ask it.
-            if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
-                raise
+        self._optional(self._client.get_schema_types)
 
     def schema(self, schema_id: SchemaId) -> Schema | None:
-        """None: the registry knows no such. One of another kind has no references. Raises RegistryError."""
+        """Fetch a schema, with its references if it is of the expected kind; None if it is unknown.
+
+        Raises RegistryError.
+        """
         if isinstance(schema_id, UUID):
             found = self._answer(self._client.get_schema_by_guid, str(schema_id), fmt=self._form)
+            subject = None
         else:
-            found = self._answer(self._client.get_schema, schema_id, fmt=self._form)
+            subject = self._subject
+            found = self._optional(self._client.get_schema, schema_id, subject, fmt=self._form)
+            if found is None:
+                # The producer may name its subjects after the record instead of the topic.
+                subject = None
+                found = self._answer(self._client.get_schema, schema_id, fmt=self._form)
         if found is None:
             return None
         kind = str(found.schema_type or "avro").lower()
-        references = self._references(found, schema_id) if kind == self._kind else {}
-        return Schema(kind, self._text(found), references)
+        if kind != self._kind or not found.references:
+            return Schema(kind, self._text(found), {})
+        context = "" if subject is None else self._context(schema_id)
+        return Schema(kind, self._text(found), self._references(found, schema_id, context))
 
-    def _references(self, schema: Any, schema_id: SchemaId) -> dict[str, str]:
+    def _context(self, schema_id: SchemaId) -> str:
+        """Return the prefix of the context in which the topic's subject has this ID; "" for the default."""
+        subjects = self._optional(
+            self._client.get_subjects_by_schema_id, schema_id, self._subject, deleted=True
+        )
+        return _context_of(subjects[0]) if subjects and isinstance(subjects, list) else ""
+
+    def _references(self, schema: Any, schema_id: SchemaId, context: str) -> dict[str, str]:
+        """Fetch all references. One that names no context is in that of the schema that refers to it."""
         texts: dict[str, str] = {}
-        waiting = list(schema.references or ())
-        for one in waiting:
+        waiting = [(one, context) for one in schema.references]
+        for one, parent in waiting:
             if one.name in texts:
                 continue
-            # A version that was deleted is still what messages were written by.
+            subject = one.subject if _context_of(one.subject) else f"{parent}{one.subject}"
+            # Old messages may still need a version that was deleted.
             found = self._answer(
-                self._client.get_version, one.subject, one.version, deleted=True, fmt=self._form
+                self._client.get_version, subject, one.version, deleted=True, fmt=self._form
             )
             if found is None or len(texts) == _MOST_REFERENCES:
                 raise RegistryError(
                     f"{self._registry} does not give all that schema {schema_id} refers to, such as version "
-                    f"{one.version} of {one.subject}; register it again",
+                    f"{one.version} of {subject}; register it again",
                     is_passing=False,
                 )
             texts[one.name] = self._text(found.schema)
-            waiting += found.schema.references or ()
+            own = _context_of(subject) or _context_of(found.subject)
+            waiting += [(inner, own) for inner in found.schema.references or ()]
         return texts
+
+    def _optional(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
+        """Like _answer, but also return None if the registry lacks this request or forbids it."""
+        try:
+            return self._answer(ask, *arguments, **named)
+        except RegistryError as error:
+            if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
+                raise
+        return None
 
     def _text(self, schema: Any) -> str:
         if not isinstance(schema.schema_str, str):
@@ -177,6 +207,11 @@ class RegistryClient:
                 None, [login.partition(":")[2], base64.b64encode(login.encode()).decode()]
             )
         return redacted(str(error) or type(error).__name__, *secrets)[:_SHOWN_CHARS]
+
+
+def _context_of(subject: object) -> str:
+    found = _CONTEXT.match(str(subject))
+    return "" if found is None else found[0]
 
 
 def _is_of_tls(error: BaseException | None) -> bool:

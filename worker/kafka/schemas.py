@@ -65,12 +65,12 @@ class _Question:
 class Schemas:
     """For any thread. fault: what is wrong with the registry, where nothing came of it since."""
 
-    def __init__(self, registry: Registry, kind: SchemaFormat, clock: Clock) -> None:
+    def __init__(self, registry: Registry, kind: SchemaFormat, topic: str, clock: Clock) -> None:
         """Raises SourceSpecError where libraries are not installed, or settings cannot be."""
         self._registry = registry
         self._kind = kind
         self._clock = clock
-        self._client = RegistryClient(registry, kind)
+        self._client = RegistryClient(registry, kind, topic)
         self._make = _maker(kind)
         self._lock = threading.Lock()
         self._known: dict[SchemaId, Schema] = {}

@@ -173,7 +173,7 @@ class KafkaSource:
             return payload_of(view.payload, view.columns)
         if view.registry is None:
             raise SourceSpecError(f"messages of {view.payload} need a registry for their schemas")
-        self._schemas = Schemas(view.registry, view.payload, self._clock)
+        self._schemas = Schemas(view.registry, view.payload, self._topic.topic, self._clock)
         try:
             self._schemas.greet()
         except RegistryError as error:

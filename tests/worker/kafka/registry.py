@@ -73,6 +73,8 @@ class FakeRegistry:
                 number, about = int(name) if by == "ids" else UUID(name).int, {}
                 if number not in self.schemas:
                     return 404, {"error_code": 40403, "message": "Schema not found"}
+            case ["schemas", "ids", name, "subjects"]:
+                return 200, [one for one, ids in self.subjects.items() if int(name) in ids]
             case ["subjects", subject, "versions", version]:
                 if subject not in self.subjects:
                     return 404, {"error_code": 40401, "message": "Subject not found"}
@@ -158,10 +160,12 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def fake_registry(tls: ssl.SSLContext | None = None) -> Iterator[FakeRegistry]:
+def fake_registry(
+    tls: ssl.SSLContext | None = None, kind: type[FakeRegistry] = FakeRegistry
+) -> Iterator[Any]:
     """A new one, until it is left."""
     pytest.importorskip("fastavro", reason="needs trilith[registry]")
-    registry = FakeRegistry()
+    registry = kind()
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as server:
         server.registry = registry  # type: ignore[attr-defined]
         if tls is not None:
