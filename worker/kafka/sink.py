@@ -5,8 +5,8 @@ sequence, and which of how many it is. Whoever begins under the same name ends t
 fences it off: what that one still has on the way is refused. Then the newest messages that are committed tell which
 append was the last.
 
-A broker may know no transactions. Then an append can be cut short, and what is missing of it is sent once more: the same
-sequence holds the same records.
+A broker may not support transactions. An append can then be cut short, and its missing records are sent again: the same
+sequence holds the same records. A sink that has used transactions never falls back to writing without them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from trilith.worker.kafka.connection import client, library, produce
 from trilith.worker.kafka.consumer import TopicConsumer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Collection, Iterator, Mapping
 
     import pyarrow as pa
 
@@ -37,8 +37,8 @@ _PRODUCER, _NUMBER = "trilith.producer", "trilith.number"
 # Sequence, place of the record in its append, and how many that has.
 _Number = struct.Struct("<QII")
 _ANSWER_S = 30.0
-# How far from the end of a partition the newest message of a producer is looked for, if others write to it too.
-_LOOKED_AT = 100_000
+# The newest append is searched backwards from the end of the partition. Each step reads twice as many offsets.
+_FIRST_STEP = 10_000
 
 
 @dataclass
@@ -69,7 +69,9 @@ class KafkaSink:
         self._transactional_id = f"trilith-{topic.topic}-{partition}-{producer}"
         # None: between an error and the next append.
         self._producer: Any = None
-        self._has_transactions = True
+        self._has_transactions = False
+        # A client whose init_transactions timed out. It keeps trying in the background.
+        self._pending: Any = None
         self._is_begun = False
         # Whether each message is sent by itself: the topic refuses batches of the usual size.
         self._is_alone = False
@@ -88,6 +90,8 @@ class KafkaSink:
         """A record that is too large for the topic is left out, and told."""
         if self._producer is None:
             self._begin()
+        elif self._pending is not None:
+            self._poll_pending()
         if sequence <= self.last_sequence:
             return
         values = dict(enumerate(map(msgspec.json.encode, records.to_pylist())))
@@ -172,74 +176,115 @@ class KafkaSink:
         own: dict[str, Any] = {"linger_ms": 1, "compression_type": "zstd"}
         if self._is_alone:
             own["batch_num_messages"] = 1
-        self._is_begun = False
+        self._is_begun, self._pending = False, None
         try:
-            if self._has_transactions:
-                self._has_transactions = self._has_fenced(
-                    self._topic.client_settings(transactional_id=self._transactional_id, **own)
-                )
-            if not self._has_transactions:
-                settings = self._topic.client_settings(enable_idempotence=True, **own)
-                self._producer = client("Producer", settings)
+            reason = self._fence(
+                self._topic.client_settings(transactional_id=self._transactional_id, **own)
+            )
+            if reason is None:
+                self._has_transactions = True
+            else:
+                self._fall_back(reason, self._topic.client_settings(enable_idempotence=True, **own))
             self._newest = self._recovered()
         except WorkerError:
-            self._producer = None
+            self._producer = self._pending = None
             raise
 
-    def _has_fenced(self, settings: Mapping[str, Any]) -> bool:
-        """End the last transaction under this name; False: the broker, or a setting of the user, allows none."""
+    def _fence(self, settings: Mapping[str, Any]) -> str | None:
+        """End the last transaction under this name. Return the reason if transactions are unavailable."""
         codes = self._kafka.KafkaError
         try:
             self._producer = client("Producer", settings)
             self._producer.init_transactions(_ANSWER_S)
         except SourceSpecError as refusal:
-            reason = str(refusal)
+            return str(refusal)
         except self._kafka.KafkaException as failure:
             error = failure.args[0]
-            if error.code() == codes._TIMED_OUT:  # noqa: SLF001
-                # Either no broker answers, or none coordinates transactions: their own topic cannot be made.
-                self._answered(self._producer.list_topics, self._topic.topic)
-            elif error.code() not in {
+            is_timeout = error.code() == codes._TIMED_OUT  # noqa: SLF001
+            is_rejected = error.code() in {
                 codes._UNSUPPORTED_FEATURE,  # noqa: SLF001
                 codes.UNSUPPORTED_VERSION,
                 codes.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
                 codes.CLUSTER_AUTHORIZATION_FAILED,
-            }:
+            }
+            if self._has_transactions or not (is_timeout or is_rejected):
                 raise self._failure(error.str()) from failure
-            reason = error.str()
-        else:
-            return True
+            if is_timeout:
+                self._answered(self._producer.list_topics, self._topic.topic)
+                # The coordinator may be away for a while, or for good: its own topic cannot be created.
+                if self._has_open_transaction():
+                    raise self._failure(f"a transaction is still open ({error.str()})") from failure
+                self._pending = self._producer
+            return str(error.str())
+        return None
+
+    def _has_open_transaction(self) -> bool:
+        """Check for messages that may yet be committed. Sending them again could duplicate them."""
+        written, decided = (
+            self._answered(self._reader(level).bounds, self._partition)[1]
+            for level in ("read_uncommitted", "read_committed")
+        )
+        return bool(decided < written)
+
+    def _fall_back(self, reason: str, settings: Mapping[str, Any]) -> None:
+        self._producer = client("Producer", settings)
         logger.warning(
-            "%s is written without transactions (%s): examples can come twice where a joiner is cut off from the "
-            "broker and starts again; allow it the transactional id %s",
+            "%s is written without transactions (%s). Examples can be duplicated if a joiner loses its connection "
+            "to the broker and restarts; %s",
             self._where,
             reason,
-            self._transactional_id,
+            f"allow the transactional id {self._transactional_id}"
+            if self._pending is None
+            else "transactions will be used as soon as the broker's transaction coordinator responds",
         )
-        return False
+
+    def _poll_pending(self) -> None:
+        """Switch to transactions if the coordinator has responded by now. Does not wait."""
+        try:
+            self._pending.init_transactions(0)
+        except self._kafka.KafkaException as failure:
+            if not failure.args[0].retriable():
+                self._pending = None
+            return
+        self._producer, self._pending, self._has_transactions = self._pending, None, True
+        logger.warning("%s is written with transactions from now on", self._where)
 
     def _recovered(self) -> _Append:
-        """What the topic has of this producer's newest append."""
-        committed = {**self._topic.settings, "isolation.level": "read_committed"}
-        reader = TopicConsumer(replace(self._topic, settings=committed))
+        """Find this producer's newest append, however long it is and however much was written after it."""
+        reader = self._reader("read_committed")
         self.topic_partitions = len(self._answered(reader.partitions))
         if self._partition >= self.topic_partitions:
             raise SinkError(f"there is no partition {self._where}; make the topic first")
         oldest, end = self._answered(reader.bounds, self._partition)
-        at = max(oldest, end - _LOOKED_AT)
+        sequence, count, places = 0, 0, set[int]()
+        step, has_earlier = _FIRST_STEP, False
+        while end > oldest:
+            begin = max(oldest, end - step)
+            for number, place, of in self._numbers(reader, begin, end):
+                has_earlier |= sequence not in (0, number)
+                if number > sequence:
+                    sequence, count, places = number, of, set()
+                if number == sequence:
+                    places.add(place)
+            if has_earlier or (sequence and len(places) == count):
+                return _Append(sequence, count, places)
+            end, step = begin, step * 2
+        if places and self._answered(reader.bounds, self._partition)[0] > 0:
+            # Retention has deleted the start of the append.
+            places.update(range(min(places)))
+        return _Append(sequence, count, places)
+
+    def _numbers(self, reader: TopicConsumer, at: int, end: int) -> Iterator[tuple[int, ...]]:
+        """Yield the _Number of this producer's messages from offset `at` to at least `end`."""
         reader.open(self._partition, at)
-        clock, sequence, count, places = SystemClock(), 0, 0, set[int]()
+        clock, name = SystemClock(), self._name.encode()
         heard_s = clock.monotonic_s()
-        while not reader.is_at_end(self._partition):
+        while at < end and not reader.is_at_end(self._partition):
             for message in reader.take(self._partition):
                 at, heard_s = (message.offset() or 0) + 1, clock.monotonic_s()
                 headers: Any = dict(message.headers() or ())
-                if headers.get(_PRODUCER) == self._name.encode():
-                    number, place, of = _Number.unpack(headers[_NUMBER])
-                    if number > sequence:
-                        sequence, count, places = number, of, set()
-                    if number == sequence:
-                        places.add(place)
+                if headers.get(_PRODUCER) == name:
+                    yield _Number.unpack(headers[_NUMBER])
             if reader.is_gone(self._partition):
                 # Retention deletes messages while they are read.
                 oldest, _ = self._answered(reader.bounds, self._partition)
@@ -248,7 +293,10 @@ class KafkaSink:
             if clock.monotonic_s() > heard_s + _ANSWER_S:
                 raise SinkError(f"{self._where} cannot be read: no answer for {_ANSWER_S:g} s")
         reader.close(self._partition)
-        return _Append(sequence, count, places)
+
+    def _reader(self, isolation: str) -> TopicConsumer:
+        settings = {**self._topic.settings, "isolation.level": isolation}
+        return TopicConsumer(replace(self._topic, settings=settings))
 
     def _answered(self, ask: Callable[..., Any], *about: Any) -> Any:
         """What the broker answers. Raises SinkError where none does."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 import pytest
 
+from tests.conditions import until
 from tests.worker.kafka.broker import ANSWER_S, broker, make_topic, produce
 from tests.worker.kafka.mock_cluster import FETCH, MockCluster, mock_cluster
 from trilith.worker.errors import SinkError
@@ -102,6 +103,92 @@ def test_a_broker_without_transactions_is_told_of_and_written_to(
     sink.append(records(0, 5), 1)
     assert KafkaSink(topic, "joiner").last_sequence == 1
     assert ids(cluster.servers) == list(range(5))
+
+
+class SlowCoordinator:
+    """Times out init_transactions of all sinks while is_away. commits: the number of transactions committed."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.is_away, self.commits = False, 0
+        coordinator = self
+
+        class Producer(confluent_kafka.Producer):
+            def init_transactions(self, timeout_s: float) -> None:
+                if coordinator.is_away:
+                    code = confluent_kafka.KafkaError._TIMED_OUT
+                    error = confluent_kafka.KafkaError(code, "timed out", retriable=True)
+                    raise confluent_kafka.KafkaException(error)
+                super().init_transactions(timeout_s)
+
+            def commit_transaction(self, timeout_s: float) -> None:
+                super().commit_transaction(timeout_s)
+                coordinator.commits += 1
+
+        monkeypatch.setattr(kafka_sink, "client", lambda _, settings: Producer(settings))
+
+
+def test_transactions_start_once_a_slow_coordinator_responds(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    coordinator = SlowCoordinator(monkeypatch)
+    coordinator.is_away = True
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
+    sink.append(records(0, 1), 1)
+    assert coordinator.commits == 0
+    coordinator.is_away = False
+
+    def is_committed() -> bool:
+        sink.append(records(sink.last_sequence, sink.last_sequence + 1), sink.last_sequence + 1)
+        return coordinator.commits > 0
+
+    until(is_committed)
+    assert ids(cluster.servers) == list(range(sink.last_sequence))
+
+
+def test_a_timeout_does_not_turn_transactions_off(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    coordinator = SlowCoordinator(monkeypatch)
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
+    coordinator.is_away = True
+    # The sink opens a new client after this error.
+    cluster.answer(PRODUCE, [TOO_LARGE])
+    with pytest.raises(SinkError, match="timed out"):
+        sink.append(records(0, 1), 1)
+    coordinator.is_away = False
+    sink.append(records(0, 1), 1)
+    assert (coordinator.commits, ids(cluster.servers)) == (1, [0])
+
+
+def test_a_sink_does_not_write_past_an_open_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    coordinator = SlowCoordinator(monkeypatch)
+    with broker() as servers:
+        make_topic(servers, "examples", 1)
+        topic = KafkaTopic(servers, "examples")
+        mortal = MortalSink(topic, "joiner")
+        mortal.append(records(0, 1), 1)
+        mortal.dies_at = 2
+        with pytest.raises(CrashError):
+            mortal.append(records(1, 5), 2)
+        coordinator.is_away = True
+        with pytest.raises(SinkError, match="a transaction is still open"):
+            KafkaSink(topic, "joiner")
+
+
+@pytest.mark.parametrize("situation", ["whole", "followed by others", "partly expired"])
+def test_an_append_far_longer_than_a_search_step_is_not_sent_again(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch, situation: str
+) -> None:
+    monkeypatch.setattr(kafka_sink, "_FIRST_STEP", 8)
+    topic = KafkaTopic(cluster.servers, "examples")
+    sink = KafkaSink(topic, "joiner")
+    sink.append(records(0, 5), 1)
+    sink.append(records(5, 60), 2)
+    if situation == "followed by others":
+        produce(cluster.servers, "examples", [b'{"id": -1}'] * 50)
+    elif situation == "partly expired":
+        cluster.delete_before("examples", 0, 30)
+    assert KafkaSink(topic, "joiner").last_sequence == 2
 
 
 def test_settings_that_rule_transactions_out_are_kept(
