@@ -24,7 +24,7 @@ from trilith.worker.joiner.records import AFTER_ALL, BEFORE_ALL, Acted, JoinCoun
 from trilith.worker.joiner.spec import REQUEST
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
     from trilith.ps.arrays import I64, Bool
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 _VERSION = 3
 # Version 2 lacks some fields, whose defaults describe it.
 _READABLE = (2, _VERSION)
-# Address space, of which a file takes what it needs.
-_LARGEST = 1 << 40
+# LMDB maps its file into memory. The map grows with the data, since address space may be limited.
+_FIRST_MAP_BYTES = 64 << 20
 _PAYLOAD, _KEYS, _ACTIONS, _STATE, _EXAMPLES = b"p", b"k", b"a", b"s", b"x"
 _DATA = "data.mdb"
 _PLACE = struct.Struct(">II")
@@ -170,7 +170,7 @@ class JoinStore:
         # The lock is ours: LMDB needs none of its own.
         try:
             self._environment: Any = lmdb.open(
-                str(folder), map_size=_LARGEST, lock=False, readahead=False
+                str(folder), map_size=_FIRST_MAP_BYTES, lock=False, readahead=False
             )
         except lmdb.Error as error:
             self._lock.close()
@@ -193,7 +193,15 @@ class JoinStore:
         except (lmdb.Error, pa.ArrowInvalid) as error:
             raise self._unreadable(error) from error
 
+    def _unmappable(self) -> JoinStoreError:
+        return JoinStoreError(
+            f"{self._folder} does not fit into the address space of this process; its data is intact. Raise the "
+            "limit (ulimit -v, or LimitAS of systemd), then start the joiner again"
+        )
+
     def _unreadable(self, error: Exception) -> JoinStoreError:
+        if isinstance(error, lmdb.MemoryError):
+            return self._unmappable()
         return JoinStoreError(
             f"{self._folder} cannot be read: {error}. Look at its disk; where the data is lost, join into a new "
             "stream of examples"
@@ -213,8 +221,7 @@ class JoinStore:
 
     def settle(self) -> None:
         """Forget the newest examples: they are in the sink, which may not know their sequence for ever."""
-        with self._writing() as transaction:
-            transaction.delete(_EXAMPLES)
+        self._write(lambda transaction: transaction.delete(_EXAMPLES))
 
     def payload(self, segment: int) -> pa.RecordBatch:
         """The columns of a segment's impressions."""
@@ -269,7 +276,8 @@ class JoinStore:
         oldest_us: keys and actions that are older are needed no more. Raises JoinStoreError.
         """
         self._part += 1
-        with self._writing() as transaction:
+
+        def save(transaction: Any) -> None:
             for shown, _ in changes.shown:
                 keys = np.empty(len(shown.keys), _KEY)
                 keys["low"], keys["high"] = shown.keys.T
@@ -288,19 +296,32 @@ class JoinStore:
                 _delete(transaction, _PAYLOAD, number)
             for kind, number in self._older(oldest_us, newest):
                 _delete(transaction, kind, number)
-                del self._newest_us[kind, number]
             if examples is not None:
                 transaction.put(_EXAMPLES, _encoded(examples))
             else:
                 transaction.delete(_EXAMPLES)
             transaction.put(_STATE, state.encode())
 
-    @contextmanager
-    def _writing(self) -> Iterator[Any]:
-        """A transaction that is durable once it is left, or changes nothing. Raises JoinStoreError."""
+        self._write(save)
+        for place in self._older(oldest_us, newest):
+            del self._newest_us[place]
+
+    def _write(self, change: Callable[[Any], object]) -> None:
+        """Apply a change in one durable transaction, or not at all. Raises JoinStoreError.
+
+        change: takes the transaction. It is called again if the map was too small.
+        """
         try:
-            with self._environment.begin(write=True) as transaction:
-                yield transaction
+            while True:
+                try:
+                    with self._environment.begin(write=True) as transaction:
+                        change(transaction)
+                except lmdb.MapFullError:
+                    self._environment.set_mapsize(2 * self._environment.info()["map_size"])
+                else:
+                    return
+        except lmdb.MemoryError as error:
+            raise self._unmappable() from error
         except lmdb.Error as error:
             raise JoinStoreError(
                 f"{self._folder} cannot be written: {error}; free space on its disk, then start the joiner "
