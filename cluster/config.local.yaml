@@ -25,6 +25,8 @@ auth:
 # Copied by rsync to every machine. REMOTE: LOCAL.
 file_mounts:
     ~/trilith/wheel: dist
+    # Pins the libraries: Ray rejects a machine that was set up later with a newer Ray.
+    ~/trilith/constraints.txt: constraints.txt
     ~/trilith/jobs: examples        # CHANGE: your folder of job files
     ~/trilith/ray.env: cluster/ray.env  # Ray's timeouts, and Redis for the head
     ~/.ray/auth_token: ~/.ray/auth_token
@@ -32,9 +34,11 @@ file_mounts:
 # Run on every machine, at each `ray up`: each does nothing where it has been done.
 setup_commands:
     - test -x ~/trilith/venv/bin/python || python3 -m venv ~/trilith/venv
+    # `ray up` never deletes files, so remove all wheels but the one that was copied last.
+    - ls -tc ~/trilith/wheel/trilith-*.whl | tail -n +2 | xargs -r -d '\n' rm
     # The libraries first, then the wheel once more: a new build may bear the same version.
-    # CHANGE: for a store on S3 or for torch models, add "s3fs" or "torch" to the first line.
-    - ~/trilith/venv/bin/pip install --quiet ~/trilith/wheel/trilith-*.whl
+    # CHANGE: for a store on S3 or for torch models, add "s3fs" or "torch" to the next line.
+    - ~/trilith/venv/bin/pip install --quiet -c ~/trilith/constraints.txt ~/trilith/wheel/trilith-*.whl
     - ~/trilith/venv/bin/pip install --quiet --force-reinstall --no-deps ~/trilith/wheel/trilith-*.whl
     - grep -qs trilith/venv ~/.bashrc || echo 'export PATH=~/trilith/venv/bin:$PATH RAY_AUTH_MODE=token' >> ~/.bashrc
     - grep -qs trilith/ray.env ~/.bashrc || echo '. ~/trilith/ray.env' >> ~/.bashrc

@@ -51,8 +51,9 @@ available_node_types:
             BlockDeviceMappings:
                 - DeviceName: /dev/sda1
                   Ebs: {VolumeSize: 80, VolumeType: gp3}
-            # CHANGE: a profile that may read and write the bucket of the job's store. The head's must
-            # also be allowed what Ray's autoscaler does: EC2, and iam:PassRole for this profile.
+            # CHANGE: a profile that may read and write the bucket of the job's store. The head's profile
+            # and the user of `ray up` start machines, so they also need EC2, iam:GetInstanceProfile and
+            # iam:PassRole for this profile, and ssm:GetParameters for the ImageId above.
             IamInstanceProfile: {Name: trilith-node}
 
     # Memory: rows live here. One shard (or standby) a machine, so that one machine that dies takes one.
@@ -82,6 +83,8 @@ head_node_type: head
 # Copied by rsync to the head, and from there to every other machine. REMOTE: LOCAL.
 file_mounts:
     ~/trilith/wheel: dist
+    # Pins the libraries: Ray rejects a machine that was set up later with a newer Ray.
+    ~/trilith/constraints.txt: constraints.txt
     ~/trilith/jobs: examples                   # CHANGE: your folder of job files
     ~/trilith/ray.env: cluster/ray.env         # Ray's timeouts, and Redis for the head
     ~/.ray/auth_token: ~/.ray/auth_token
@@ -94,8 +97,10 @@ initialization_commands:
 # Run on every machine. To make new machines ready in seconds, bake these into an image of your own.
 setup_commands:
     - test -x ~/trilith/venv/bin/python || python3 -m venv ~/trilith/venv
+    # `ray up` never deletes files, so remove all wheels but the one that was copied last.
+    - ls -tc ~/trilith/wheel/trilith-*.whl | tail -n +2 | xargs -r -d '\n' rm
     # The libraries first, then the wheel once more: a new build may bear the same version.
-    - ~/trilith/venv/bin/pip install --quiet ~/trilith/wheel/trilith-*.whl s3fs
+    - ~/trilith/venv/bin/pip install --quiet -c ~/trilith/constraints.txt ~/trilith/wheel/trilith-*.whl s3fs
     - ~/trilith/venv/bin/pip install --quiet --force-reinstall --no-deps ~/trilith/wheel/trilith-*.whl
     - grep -qs trilith/venv ~/.bashrc || echo 'export PATH=~/trilith/venv/bin:$PATH RAY_AUTH_MODE=token' >> ~/.bashrc
     - grep -qs trilith/ray.env ~/.bashrc || echo '. ~/trilith/ray.env' >> ~/.bashrc
@@ -103,7 +108,7 @@ setup_commands:
 
 # The autoscaler runs on the head.
 head_setup_commands:
-    - ~/trilith/venv/bin/pip install --quiet boto3
+    - ~/trilith/venv/bin/pip install --quiet -c ~/trilith/constraints.txt boto3
 
 # RAY_AUTH_MODE must be the same on every machine and in the shell that you call `ray` from. The
 # security group that Ray makes lets SSH in from anywhere, and everything between the machines: to have

@@ -119,7 +119,8 @@ class Cluster:
         mounts = config["file_mounts"]
         mounts["~/trilith/wheel"] = str(wheel.parent)
         mounts["~/trilith/jobs"] = str(self.jobs)
-        mounts["~/trilith/ray.env"] = str(ROOT / mounts["~/trilith/ray.env"])
+        for name in ("~/trilith/ray.env", "~/trilith/constraints.txt"):
+            mounts[name] = str(ROOT / mounts[name])
         return config
 
 
