@@ -160,6 +160,7 @@ class Site:
         self._image, self._folder, self._stack, self._numbers = image, folder, stack, count(2)
         # As engines fill a new volume: with the image's folder, and its owner.
         output("cp", "--archive", image.root / "var/lib/trilith", folder / "state")
+        output("cp", "--archive", folder / "state", folder / "events")
         (folder / "tokens").mkdir(mode=0o755)
         for name, token in TOKENS.items():
             (folder / "tokens" / name).write_text(token)
@@ -201,8 +202,8 @@ class Site:
         (self._image.root / path.lstrip("/")).parent.mkdir(parents=True, exist_ok=True)
         if what == "tmp":
             return "--perms", "1777", "--tmpfs", path
-        if what == "state":
-            return "--bind", self._folder / "state", path
+        if what in ("state", "events"):
+            return "--bind", self._folder / what, path
         if what == "release":
             return "--ro-bind", self._image.root / "opt/trilith", path
         return "--ro-bind", self._folder / "tokens" / what.removeprefix("tokens"), path

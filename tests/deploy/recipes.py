@@ -21,7 +21,7 @@ TOKENS = {f"{name}.token": f"token-of-{name}" for name in ("predict", "events", 
 class Recipe:
     """A process in the image. Beside its mounts, nothing can be written.
 
-    user: None: the image's. mounts: by path, one of state, tmp, tokens, a token's file, release.
+    user: None: the image's. mounts: by path, one of state, events, tmp, tokens, a token's file, release.
     """
 
     command: list[str]
@@ -43,9 +43,12 @@ def of_image(name: str) -> list[str]:
 
 
 def objects(folder: str) -> dict[str, Any]:
-    """What a folder of kubernetes/ has before it is customised, by kind."""
-    text = (DEPLOY / "kubernetes" / folder / "trilith.yaml").read_text()
-    return {one["kind"]: one for one in yaml.safe_load_all(text)}
+    """Return the last object of each kind in a folder of kubernetes/, before it is customised."""
+    return {one["kind"]: one for one in manifests(folder)}
+
+
+def manifests(folder: str) -> list[dict[str, Any]]:
+    return list(yaml.safe_load_all((DEPLOY / "kubernetes" / folder / "trilith.yaml").read_text()))
 
 
 def ray_groups(cluster: dict[str, Any]) -> list[dict[str, Any]]:
@@ -55,8 +58,12 @@ def ray_groups(cluster: dict[str, Any]) -> list[dict[str, Any]]:
 
 def of_pod(pod: dict[str, Any]) -> Recipe:
     [container], user = pod["containers"], pod["securityContext"]
-    kinds = {"persistentVolumeClaim": "state", "secret": "tokens", "emptyDir": "tmp"}
-    volumes = {one["name"]: kinds[kind] for one in pod["volumes"] for kind in one if kind in kinds}
+    kinds = {"persistentVolumeClaim": None, "secret": "tokens", "emptyDir": "tmp"}
+    volumes = {
+        one["name"]: kinds[kind] or one["name"]
+        for one in pod["volumes"]
+        for kind in kinds.keys() & one
+    }
     return Recipe(
         command=container.get("command", of_image("ENTRYPOINT")) + container.get("args", []),
         mounts={one["mountPath"]: volumes[one["name"]] for one in container["volumeMounts"]},
@@ -97,6 +104,7 @@ def of_unit(instance: str) -> Recipe:
         "/etc/trilith/secrets": "tokens",
         **({"/tmp": "tmp"} if said["PrivateTmp"] == "yes" else {}),  # noqa: S108  # its own
     }
-    environment = dict(one.split("=") for one in shlex.split(said["Environment"]))
+    lines = re.findall(r"^Environment=(.*)", UNIT.read_text().replace("%i", instance), re.MULTILINE)
+    environment = dict(one.split("=") for one in shlex.split(" ".join(lines)))
     grace_s = float(said["TimeoutStopSec"])
     return Recipe(shlex.split(said["ExecStart"]), mounts, grace_s, environment, said["User"])

@@ -14,7 +14,7 @@ import yaml
 from tests.deploy import api_server
 from tests.deploy.image import output
 from tests.deploy.needs import needs
-from tests.deploy.recipes import DEPLOY, ROOT, UNIT, objects, ray_groups
+from tests.deploy.recipes import DEPLOY, ROOT, UNIT, manifests, objects, ray_groups
 
 pytestmark = pytest.mark.more
 
@@ -42,25 +42,24 @@ def pod_of(template: dict) -> dict:
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": template["spec"]}
 
 
-@pytest.mark.parametrize(
-    ("folder", "pods", "access"), [("one", 1, "ReadWriteOnce"), ("beside", 3, "ReadWriteMany")]
-)
-def test_the_api_server_accepts_a_deployment_and_its_pods(kubectl, folder, pods, access) -> None:
+@pytest.mark.parametrize(("folder", "pods"), [("one", 1), ("beside", 3)])
+def test_the_api_server_accepts_a_deployment_and_its_pods(kubectl, folder, pods) -> None:
     found = {kind: accepted(kubectl, one) for kind, one in customised(kubectl, folder).items()}
     spec = found["Deployment"]["spec"]
     pod = accepted(kubectl, pod_of(spec["template"]))["spec"]
     assert pod["containers"][0]["image"] == "registry.example/trilith-shop:1"
-    assert (spec["replicas"], "affinity" in pod) == (pods, access == "ReadWriteOnce")
-    assert found["PersistentVolumeClaim"]["spec"]["accessModes"] == [access]
+    assert (spec["replicas"], "affinity" in pod) == (pods, True)
+    assert found["PersistentVolumeClaim"]["spec"]["accessModes"] == ["ReadWriteOnce"]
 
 
 def test_the_api_server_accepts_the_pods_of_a_ray_cluster(kubectl) -> None:
     found = customised(kubectl, "ray")
-    for group in ray_groups(found.pop("RayCluster")):
+    for group in ray_groups(found["RayCluster"]):
         pod = accepted(kubectl, pod_of(group["template"]))["spec"]
         assert pod["containers"][0]["image"] == "registry.example/trilith-shop:1"
-    for one in found.values():
-        accepted(kubectl, one)
+    for one in manifests("ray"):
+        if one["kind"] != "RayCluster":
+            accepted(kubectl, one)
 
 
 @pytest.mark.parametrize(

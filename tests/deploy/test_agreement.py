@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import typer
+import yaml
 
 from tests.deploy import recipes
 from tests.deploy.recipes import DEPLOY, TOKENS, instructions, objects, of_pod
@@ -47,13 +48,18 @@ def ports_of(plan) -> dict[str, int]:
 
 
 def mounted(recipe, path) -> str | None:
-    return next((what for at, what in recipe.mounts.items() if Path(path).is_relative_to(at)), None)
+    above = [at for at in recipe.mounts if Path(path).is_relative_to(at)]
+    return recipe.mounts[max(above, key=len)] if above else None
 
 
 @pytest.mark.parametrize("name", RECIPES)
 def test_what_the_job_writes_stays_and_its_tokens_are_there(name: str) -> None:
     recipe, plan = RECIPES[name], plan_of(RECIPES[name])
-    assert {mounted(recipe, path) for path in (plan.store.url, plan.streams)} == {"state"}
+    assert mounted(recipe, plan.store.url) == "state"
+    assert mounted(recipe, plan.streams) == {"head": "events", "node": "tmp"}.get(name, "state")
+    of_image = dict(one.split("=") for line in instructions("ENV") for one in line.split())
+    environment = recipe.environment if name == "systemd" else of_image | recipe.environment
+    assert mounted(recipe, environment["HF_HOME"]) == "state"
     assert "tmp" in recipe.mounts.values()
     for token in (*plan.serve.tokens, *plan.events.tokens):
         assert token.file.name in TOKENS
@@ -115,3 +121,32 @@ def test_the_service_of_the_ray_cluster_has_every_replica_in_any_pod() -> None:
     assert {one["name"]: one["port"] for one in service["ports"]} == wanted
     for group in (HEAD, NODES):
         assert service["selector"].items() <= group["template"]["metadata"]["labels"].items()
+
+
+@pytest.mark.parametrize(("folder", "pod"), [("one", POD), ("ray", HEAD["template"])])
+def test_the_streams_are_on_a_volume_of_one_machine(folder: str, pod: dict) -> None:
+    name = mounted(of_pod(pod["spec"]), plan_of().streams)
+    [volume] = [one for one in pod["spec"]["volumes"] if one["name"] == name]
+    modes = {
+        one["metadata"]["name"]: one["spec"]["accessModes"]
+        for one in recipes.manifests(folder)
+        if one["kind"] == "PersistentVolumeClaim"
+    }
+    assert modes[volume["persistentVolumeClaim"]["claimName"]] == ["ReadWriteOnce"]
+
+
+def test_beside_keeps_the_volume_and_the_affinity_of_one() -> None:
+    beside = yaml.safe_load((DEPLOY / "kubernetes/beside/kustomization.yaml").read_text())
+    assert (beside["resources"], beside.get("patches")) == (["../one"], None)
+
+
+def test_rays_metrics_use_no_port_of_the_job() -> None:
+    plan = plan_of(spread=Spread())
+    taken = {port + n for port in ports_of(plan).values() for n in range(len(plan.serve.servers))}
+    port = int(NODES["rayStartParams"]["metrics-export-port"])
+    assert port not in taken
+    assert f"--metrics-export-port={port} " in RECIPES["head"].command[-1]
+    for group in (HEAD, NODES):
+        # Without a port of this name, KubeRay declares 8080.
+        [container] = group["template"]["spec"]["containers"]
+        assert {"name": "metrics", "containerPort": port} in container["ports"]

@@ -86,6 +86,6 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: shop}
 spec:
-  accessModes: [ReadWriteOnce]
+  accessModes: [ReadWriteOnce]    # a block volume: the event log and the joiner's state must not be on NFS
   resources:
     requests: {storage: 20Gi}

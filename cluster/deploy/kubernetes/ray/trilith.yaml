@@ -27,10 +27,11 @@ spec:
             args:
               - >-
                 ray start --head --port=6379 --num-cpus=1 --object-store-memory=100000000
-                --include-dashboard=false --disable-usage-stats
+                --metrics-export-port=8070 --include-dashboard=false --disable-usage-stats
                 && exec trilith serve /etc/trilith/job.yaml --cluster auto --plain
             ports:
               - {name: gcs-server, containerPort: 6379}
+              - &metrics {name: metrics, containerPort: 8070}    # Ray's; KubeRay's default, 8080, is serve.http
             # Who does not know the token is refused by Ray.
             env: &env
               - {name: RAY_AUTH_MODE, value: token}
@@ -57,21 +58,24 @@ spec:
               capabilities: {drop: [ALL]}
             volumeMounts: &mounts
               - {name: state, mountPath: /var/lib/trilith}
+              - {name: events, mountPath: /var/lib/trilith/events, subPath: events}
               - {name: tokens, mountPath: /run/secrets/trilith, readOnly: true}
               - {name: tmp, mountPath: /tmp}
-        volumes: &volumes
-          - name: state
-            persistentVolumeClaim: {claimName: shop}
-          - name: tokens
-            secret: {secretName: shop, defaultMode: 288}    # 0440
-          - name: tmp
-            emptyDir: {}
+        volumes:
+          - &state {name: state, persistentVolumeClaim: {claimName: shop}}
+          - {name: events, persistentVolumeClaim: {claimName: shop-events}}
+          - &tokens {name: tokens, secret: {secretName: shop, defaultMode: 288}}    # 0440
+          - &tmp {name: tmp, emptyDir: {}}
   workerGroupSpecs:
     - groupName: nodes
       replicas: 2    # CHANGE, with num-cpus and resources: room for the job's cluster section
       minReplicas: 2
       maxReplicas: 2
-      rayStartParams: {num-cpus: "3", node-manager-port: "6380", object-store-memory: "100000000"}
+      rayStartParams:
+        num-cpus: "3"
+        node-manager-port: "6380"
+        metrics-export-port: "8070"
+        object-store-memory: "100000000"
       template:
         metadata:
           labels: {app.kubernetes.io/part-of: shop}
@@ -82,6 +86,7 @@ spec:
           containers:
             - name: ray
               image: trilith-shop
+              ports: [*metrics]
               env: *env
               startupProbe: {tcpSocket: {port: 6380}, periodSeconds: 2, failureThreshold: 60}
               readinessProbe: {tcpSocket: {port: 6380}}
@@ -91,7 +96,11 @@ spec:
                 limits: {memory: 4Gi}
               securityContext: *confined
               volumeMounts: *mounts
-          volumes: *volumes
+          volumes:
+            - *state
+            - {name: events, emptyDir: {}}    # stays empty, so the job finds its streams only on the head
+            - *tokens
+            - *tmp
 ---
 # Replica N listens on the job's ports plus N, in whichever pod Ray has put it. So this name stands for the addresses of all
 # pods, and a client takes the one that accepts its connection.
@@ -114,5 +123,13 @@ metadata: {name: shop}
 spec:
   accessModes: [ReadWriteMany]
   storageClassName: shared    # CHANGE: a file system that all machines mount, with locks
+  resources:
+    requests: {storage: 20Gi}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: shop-events}
+spec:
+  accessModes: [ReadWriteOnce]    # a block volume: the event log and the joiner's state must not be on NFS
   resources:
     requests: {storage: 20Gi}
