@@ -12,11 +12,13 @@ from trilith.cluster.plan import source_columns
 from trilith.model.assemble import concatenated
 from trilith.ps.stream import oldest
 from trilith.worker.errors import SourceError
+from trilith.worker.sources.parts import go_on
 from trilith.worker.sources.passes import (
     SourcePass,
     name_in_pass,
     name_in_source,
     pass_of,
+    positions_in_all_passes,
     skips_in_pass,
 )
 from trilith.worker.sources.staged import source_of
@@ -112,6 +114,7 @@ def passes(
     gone = [name for name in partitions if name not in there]
     partitions = [*(name for name in there if name in partitions), *gone]
     at = oldest(standings)
+    go_on(plan.source, positions_in_all_passes(at, plan.train.passes), None)
     for number in range(1 if stage == "live" else plan.train.passes):
         reader = _reader(plan, source, number, plan.train.batch_size, is_over, unread, windows)
         place = sum(offset for name, offset in at.items() if pass_of(name) == number)

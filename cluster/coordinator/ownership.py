@@ -14,7 +14,7 @@ from trilith.worker.errors import SourceError
 from trilith.worker.heartbeat import Assignment
 from trilith.worker.metrics.progressive import what_was_clicked
 from trilith.worker.sources.parts import go_on
-from trilith.worker.sources.passes import name_in_pass, pass_of
+from trilith.worker.sources.passes import pass_of, positions_in_all_passes
 from trilith.worker.sources.staged import staged
 from trilith.worker.stream.events import live, recognise, retained
 
@@ -92,12 +92,7 @@ class Partitions:
         event_ts_us: the largest event time that was learned from. Raises SpecError where it has learned with stages,
         and the job has none, or the other way round.
         """
-        learned = {
-            name: min(positions.get(name_in_pass(name, number), 0) for number in range(passes))
-            for name in positions
-            if pass_of(name) == 0
-        }
-        go_on(self._source, learned, event_ts_us)
+        go_on(self._source, positions_in_all_passes(positions, passes), event_ts_us)
         stages = {None if found is None else found[0] for found in map(stage_of, positions)}
         if not stages:
             self.stage = None if self.staged is None else "history"

@@ -21,6 +21,7 @@ from tests.seeds import seed_of
 from tests.worker.streams import consistent
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.job import load_job, resolve
+from trilith.cluster.stream import passes
 from trilith.model.event_time import EventTimeSpec
 from trilith.ps.clock import ManualClock
 from trilith.worker.sources.ordered import OrderedReader
@@ -314,14 +315,8 @@ def test_row_hashes_depend_on_values_and_not_on_physical_types() -> None:
     assert found.tolist() == [True, False, True, False, True]
 
 
-@pytest.mark.system
-@pytest.mark.parametrize(
-    ("keys", "each"),
-    [({}, 1), *more([({"train": {"passes": 2}}, 2), ({"train": {"workers": 2, "shards": 2}}, 1)])],
-)
-def test_a_job_trains_only_on_the_new_rows(tmp_path: Path, keys: Any, each: int) -> None:
-    lake = Delta(tmp_path, partitioned=True)
-    job = write_job(
+def job_of(tmp_path: Path, lake: Delta, **keys: Any) -> Path:
+    return write_job(
         tmp_path,
         source={"format": "parquet", "path": str(lake.path)},
         event_time={"column": "at"},
@@ -330,6 +325,26 @@ def test_a_job_trains_only_on_the_new_rows(tmp_path: Path, keys: Any, each: int)
         store={"url": "store"},
         **keys,
     )
+
+
+def test_a_worker_learns_from_the_shards_which_rows_are_old(tmp_path: Path) -> None:
+    """On a cluster, a worker has its own source, which the coordinator never calls."""
+    lake = Delta(tmp_path)
+    runs = trained_and_compacted(lake, [30, 31], timed=True)
+    plan = resolve(load_job(job_of(tmp_path, lake)))
+    [(_, batches)] = passes(plan, plan.source.partitions(), [runs.positions], {})
+    times = [at for batch in batches for at in batch.columns["at"].to_pylist()]
+    assert sorted(times) == [BEGIN_S + 30, BEGIN_S + 31]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("keys", "each"),
+    [({}, 1), *more([({"train": {"passes": 2}}, 2), ({"train": {"workers": 2, "shards": 2}}, 1)])],
+)
+def test_a_job_trains_only_on_the_new_rows(tmp_path: Path, keys: Any, each: int) -> None:
+    lake = Delta(tmp_path, partitioned=True)
+    job = job_of(tmp_path, lake, **keys)
 
     def examples() -> int:
         with LocalRun(resolve(load_job(job)), clock=ManualClock(), serve=False) as run:
