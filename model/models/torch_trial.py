@@ -37,6 +37,7 @@ def tried_out(spec: ModuleSpec) -> ModuleSpec:
                 if not one.any():  # a layer that starts at zero would hide the layers below it
                     one.uniform_(0, 0.1)
         trial = _Trial(spec, module)
+        trial.check_zeros()
         trial.check_histories()
         trial.check_independence()
         trial.check_buffers()
@@ -50,6 +51,22 @@ class _Trial:
         self.spec, self._module, self._torch = spec, module, import_torch()
         self._initial = {name: one.clone() for name, one in saved_buffers(module).items()}
 
+    def check_zeros(self) -> None:
+        """Check the zeros that pad a history, and those that stand for an unknown ID or a missing vector."""
+        padded = self.spec.made_up(_EXAMPLES, empty=())
+        if not self._is_finite(padded):
+            filled = [np.where(one == 0, np.ones_like(one), one) for one in padded]
+            if self._is_finite(filled):
+                raise self.spec.error(
+                    "returns NaN or infinity for the zeros that pad a history. Use F.normalize, or add an epsilon to the divisor"
+                )
+        elif not self._is_finite([*map(np.zeros_like, padded[:3]), *padded[3:]]):
+            logger.warning(
+                "%s returns NaN or infinity for inputs of zeros, which stand for unknown IDs and missing vectors. Use F.normalize, "
+                "or add an epsilon to the divisor",
+                self.spec.path,
+            )
+
     def check_histories(self) -> None:
         """Find the histories that must not be empty, and check that one entry of zeros works instead."""
         names = tuple(self.spec.shapes.histories)
@@ -62,7 +79,7 @@ class _Trial:
             if problem := self._problem(empty, expects_finite=is_finite):
                 raise self.spec.error(
                     f"{problem} if the history {' and '.join(empty)} is empty, as it is for every new user. "
-                    f"Build masks from x.lengths[{empty[0]!r}], not from the values, and do not divide by the norm of an entry"
+                    f"Build masks from x.lengths[{empty[0]!r}], not from the values"
                 )
 
     def check_independence(self) -> None:

@@ -46,6 +46,7 @@ def test_the_export_of_a_sequence_model_agrees_with_the_server(tmp_path, how) ->
         ({"how": "masked_by_values"}, r"NaN .* history before is empty.* x\.lengths\['before'\]"),
         ({"how": "sorted_only"}, r"modules\.py:\d+: .*enforce_sorted=False"),
         ({"how": "recurrent", "batch_first": False}, "other examples .* batch_first=True"),
+        ({"how": "unit_entries"}, "NaN or infinity for the zeros that pad a history"),
         ({"how": "centered"}, "depends on the other examples"),
         ({"how": "trimmed"}, "depends on the other examples"),
         ({"how": "always_dropped"}, "different logits for the same batch"),
@@ -54,6 +55,11 @@ def test_the_export_of_a_sequence_model_agrees_with_the_server(tmp_path, how) ->
 def test_a_module_that_cannot_work_is_rejected_with_the_remedy(tmp_path, arguments, says) -> None:
     with pytest.raises(JobFileError, match=says):
         resolve(load_job(module_job(tmp_path, records(1), "Sequence", arguments)))
+
+
+def test_a_module_that_fails_on_an_unknown_id_is_reported(tmp_path, caplog) -> None:
+    resolve(load_job(module_job(tmp_path, records(1), "Sequence", {"how": "unit_item"})))
+    assert "returns NaN or infinity for inputs of zeros" in caplog.text
 
 
 @pytest.mark.system

@@ -87,6 +87,12 @@ class Sequence(nn.Module):
     def nan_in_gradient(self, _item, read, lengths, _padding):
         return (read.sum(1) / lengths[:, None]).nan_to_num()
 
+    def unit_entries(self, _item, read, *_):
+        return (read / read.norm(dim=2, keepdim=True)).sum(1)
+
+    def unit_item(self, item, *_):
+        return item[:, 0] / item.norm(dim=2)
+
     def trimmed(self, _item, read, lengths, _padding):
         return read[:, : lengths.max()].mean(1)
 
