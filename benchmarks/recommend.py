@@ -144,7 +144,7 @@ class Shop:
                 self._rows(len(items)),
             )
             kept = memory.complete(
-                batch, np.array([0, len(items)]), lambda ids: np.zeros((len(ids), 3), np.float32)
+                batch, np.array([0, len(items)]), lambda ids: np.zeros((len(ids), 5), np.float32)
             )
             rows[:, 0] += worth
             self.seen_s[items] = self.now_s + 1

@@ -71,7 +71,8 @@ class TrainSection:
     )
     max_jump_s: Duration | None = key(
         "How far a record's time may be ahead of most records around it; one that is "
-        "further is learned at the time of the record before it, and counted. null: any.",
+        "further is trained on at the time of the record before it, and counted. In an ordered log, a few records "
+        "that are over 15 minutes ahead are treated likewise. null: no event time is checked for plausibility.",
         "7d",
         name="max_jump",
         default=30 * 86_400.0,

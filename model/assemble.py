@@ -163,6 +163,7 @@ def select(batch: Batch, rows: I64) -> Batch:
         ingest_us=batch.ingest_us,
         weights=None if batch.weights is None else batch.weights[rows],
         sampling=batch.sampling,
+        ranks=None if batch.ranks is None else batch.ranks[rows],
         exact=None if batch.exact is None else batch.exact[rows],
     )
 

@@ -89,7 +89,8 @@ class Batch:
     records. ingest_us: when the batch was read. names: the texts of ids whose names are kept; None: none are.
     weights: float32[size], how many examples each counts for; None: one. sampling: how its negatives were chosen
     from more; None: all are there. exact: complex128[size, k], the values of FeatureSpec.filtered_numbers, to be stored
-    (model.features.exact_numbers); None: there are none.
+    (model.features.exact_numbers); None: there are none. ranks: int64[size], of each example's partition (ps.event_order);
+    None: all are 0.
     """
 
     size: int
@@ -103,6 +104,7 @@ class Batch:
     weights: F32 | None = None
     sampling: NegativeSampling | None = None
     exact: npt.NDArray[np.complex128] | None = None
+    ranks: I64 | None = None
 
     def example_counts(self, labels: F32) -> F32 | None:
         """How many examples of the stream each stands for, float32[size]; None: one."""

@@ -69,13 +69,19 @@ def tally_settings(optimizer: str) -> tuple[int, tuple[int, ...], tuple[str, ...
     return int(found[1]), tuple(map(int, found[2].split(", "))), numbers
 
 
+def counts_end(optimizer: str) -> int:
+    """Return the word of a row at which its counts end. optimizer: see tally_settings()."""
+    outcomes, windows_s, numbers = tally_settings(optimizer)
+    return TIMES + outcomes + 2 + 2 * len(windows_s) * (outcomes + PARTS * len(numbers))
+
+
 def counted_ids(rows: F32, optimizer: str, features: Features | None, now_s: int) -> CountedIds:
     """Read rows, float32[n, width], as of a moment. optimizer: see tally_settings(). features: that the store knows."""
     n_outcomes, windows_s, numbers = tally_settings(optimizer)
     words = np.ascontiguousarray(rows, np.float32).view(np.uint32).astype(np.int64)
     at = TIMES + n_outcomes + 2
     pairs = n_outcomes + PARTS * len(numbers)
-    cells = words[:, at:].reshape(len(words), len(windows_s), pairs, 2)
+    cells = words[:, at : counts_end(optimizer)].reshape(len(words), len(windows_s), pairs, 2)
     last = words[:, LAST, np.newaxis]
     panes = np.array(windows_s, np.int64) // TICK_S
     tick = np.maximum(now_s // TICK_S + 1, last)

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
+from trilith.ps.event_order import unordered_width
+
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, FilterDelta, TableDelta
 
@@ -34,8 +36,12 @@ def digest_of(base: Block) -> str:
 def _digest_rows(digest: xxhash.xxh3_128, name: str, rows: TableDelta) -> None:
     order = np.argsort(rows.fids)
     digest.update(name.encode())
-    for array in (rows.fids, rows.last_seen_s, rows.weights, rows.state):
+    weights, orders = np.hsplit(rows.weights, [unordered_width(name, rows.weights.shape[1])])
+    for array in (rows.fids, rows.last_seen_s, weights, rows.state):
         digest.update(array[order].tobytes())
+    # A migration adds only zeros (ps.store.migration), and keeps the digest.
+    if orders.view(np.uint32).any():
+        digest.update(orders[order].tobytes())
 
 
 def _digest_filter(digest: xxhash.xxh3_128, change: FilterDelta) -> None:

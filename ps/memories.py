@@ -1,15 +1,17 @@
 """Memories: the latest of what happened to ids, kept in tables of their own.
 
-A push carries rows with the entries of its batch, and the shard puts them into those it has (ps.kernels.memories). It does not matter
-who comes first, or whether some come again; only of two vectors of one tick, that which comes last stays.
+A push carries rows with the entries of its batch, and the shard merges them into its own (ps.kernels.memories). Each entry has its
+place in event time and in the stream (ps.event_order), so neither the order of pushes nor repeats matter.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
+from trilith.ps.event_order import LATEST
 from trilith.ps.features import ATTRIBUTES, HISTORIES, VECTORS
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.memories import add_memories
@@ -24,10 +26,17 @@ if TYPE_CHECKING:
     from trilith.ps.table.table import Table
 
 
+@dataclass(frozen=True, slots=True)
+class Latest(Sgd):
+    """Marks a table whose rows are merged, not trained. Its name identifies the layout of the rows in a store."""
+
+    name: ClassVar[str] = LATEST
+
+
 def memories_table(name: str, width: int, ttl_s: Mapping[int, int | None]) -> TableSpec:
     """A table that keeps so many words of each id. ttl_s: by slot, how long rows stay; None: for good."""
     policies = tuple(SlotPolicy(slot, ttl) for slot, ttl in sorted(ttl_s.items()))
-    return TableSpec(name, width, Sgd(), Initializer(), policies)
+    return TableSpec(name, width, Latest(), Initializer(), policies)
 
 
 def added(rows: F32, more: F32) -> F32:
@@ -39,9 +48,13 @@ def added(rows: F32, more: F32) -> F32:
 
 
 def latest(rows: F32, more: F32) -> F32:
-    """Of rows that are a tick and a vector, the later one of each two; of one tick, that which came last."""
-    ticks, others = (one[:, :1].view(np.uint32) for one in (rows, more))
-    return np.where(others >= ticks, more, rows)
+    """Return the later of each two rows, which hold a tick, a vector and an order. On a tie, `more` is later."""
+    is_later = np.ones(len(rows), np.bool_)
+    # From the least significant word to the most.
+    for word in (-2, -1, 0):
+        own, other = rows[:, word].view(np.uint32), more[:, word].view(np.uint32)
+        is_later = np.where(own == other, is_later, other > own)
+    return np.where(is_later[:, None], more, rows)
 
 
 # By table, what rows are with more.

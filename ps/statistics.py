@@ -70,7 +70,7 @@ class Tally(Optimizer):
     @property
     def layout(self) -> TallyLayout:
         """Of a row."""
-        return tally_layout(self.outcomes, len(self.windows_s), len(self.numbers))
+        return tally_layout(self.outcomes, len(self.windows_s), len(self.numbers), has_marks=True)
 
     @property
     def panes(self) -> I64:

@@ -10,8 +10,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.model.tiers import TieredModel
-from trilith.ps.features import EVENTS
+from trilith.ps.features import EVENTS, LIVE
 from trilith.ps.net.selection import Selection
+from trilith.ps.store.migration import padded
 from trilith.ps.store.rows import ALL_BUCKETS, in_buckets
 from trilith.serving.evidence import with_evidence
 from trilith.serving.replica import Replica
@@ -75,12 +76,18 @@ def served_blocks(
     model = None if make_model is None else make_model()
     tiers = model if isinstance(model, TieredModel) else None
     uncertain = {one.name: one for spec in specs for one in spec.tables if one.serves_evidence}
+    # A store that is followed may not have been migrated yet.
+    widths = {one.name: one.width for one in specs[0].tables if one.name in LIVE}
 
     def served(block: Block) -> Block:
         if tiers is not None:
             tiers.prepare({name: delta.weights for name, delta in block.dense.items()})
         # What was learned from is no business of those who predict.
-        tables = {name: rows for name, rows in block.tables.items() if name != EVENTS}
+        tables = {
+            name: padded(rows, widths.get(name, 0))
+            for name, rows in block.tables.items()
+            if name != EVENTS
+        }
         if buckets is not None:
             tables = {name: in_buckets(rows, *buckets) for name, rows in tables.items()}
         return replace(block, tables=with_evidence(tables, uncertain))

@@ -10,9 +10,10 @@ from trilith.cluster.job.resolve_examples import has_clock
 from trilith.model.features import Histories, History
 from trilith.model.features.attributes import attributes_of
 from trilith.model.features.vector import KeptVectors
+from trilith.ps.event_order import ENTRY, ordered_width
 from trilith.ps.features import ATTRIBUTES, HISTORIES, VECTORS
-from trilith.ps.kernels.memories import ENTRY
 from trilith.ps.memories import memories_table
+from trilith.ps.store.migration import migrated
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -74,11 +75,12 @@ def with_remembered(
     policies = {policy.slot: policy.ttl_s for table in shards[0].tables for policy in table.slots}
     slot_of = {one.name: one.slot for one in features.with_fids}
     tables = []
-    for name, (ids, width) in wanted.items():
+    for name, (ids, words) in wanted.items():
+        width = ordered_width(name, words) if words else 0
         slots: dict[int, int | None] = {slot_of[one]: policies[slot_of[one]] for one in ids}
         stored = None if learned is None else learned.description.tables.get(name)
         if stored is not None and learned is not None and name not in learned.reset:
-            width = max(width, stored.width)
+            width = max(width, migrated(name, stored).width)
             slots = {**dict.fromkeys(stored.slots, 1), **slots}
         if width:
             tables.append(memories_table(name, width, slots))

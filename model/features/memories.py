@@ -10,6 +10,7 @@ from trilith.model.batch import FidColumn
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.kernels.memories import recall
 from trilith.model.lookup import LookupBuilder
+from trilith.ps.event_order import orders_of
 from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
 
 if TYPE_CHECKING:
@@ -103,6 +104,7 @@ def recalled(
         places,
         pages,
         np.clip(batch.event_ts_us // (1_000_000 * TICK_S) + 1, 1, MOST_TICK),
+        orders_of(batch.event_ts_us, batch.ranks),
         entries.happened,
         entries.bits,
         rows.reshape(-1).view(np.uint32),

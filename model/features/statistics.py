@@ -16,6 +16,7 @@ from trilith.model.features.statistic import VIEW, Counted, Statistic
 from trilith.model.kernels import pages, tallies
 from trilith.model.kernels.fids import cross_fids
 from trilith.model.lookup import LookupBuilder
+from trilith.ps.event_order import orders_of
 from trilith.ps.kernels.jit import BRIEF
 from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
 from trilith.ps.section import Duration, Name, Text, key, section
@@ -103,12 +104,13 @@ class Completed(NamedTuple):
 
 
 class _Seen(NamedTuple):
-    """Examples in the order of the stream. pages: where they begin, and their end, int64[p + 1]. ticks: int64[n]. happened:
+    """Examples in the order of the stream. pages: where they begin, and their end, int64[p + 1]. ticks, orders: int64[n]. happened:
     uint8[1 + labels, n]. parts: uint32, of their numbers.
     """
 
     pages: I64
     ticks: I64
+    orders: I64
     happened: U8
     parts: U32
 
@@ -175,9 +177,11 @@ class Statistics:
         begins, ticks = np.empty(n + 1, np.int64), np.empty(n, np.int64)
         # One kernel: numpy would let another thread have the interpreter at each step, and wait to get it back.
         count = tallies.outline(groups.view(np.uint64), batch.event_ts_us, begins, ticks)
+        has_marks = any(one.after for one in self.counted)
         seen = _Seen(
             begins[:count],
             ticks,
+            orders_of(batch.event_ts_us, batch.ranks) if has_marks else np.zeros(n, np.int64),
             self._happened(batch, views),
             _NO_PARTS if numbers is None else parts_of(numbers).reshape(-1),
         )
@@ -206,7 +210,7 @@ class Statistics:
         def seen() -> _Seen:
             happened = np.zeros((1 + len(self.labels), n), np.uint8)
             slates = np.array([0, n]) if bounds is None else bounds
-            return _Seen(slates, np.full(n, tick), happened, _NO_PARTS)
+            return _Seen(slates, np.full(n, tick), np.zeros(n, np.int64), happened, _NO_PARTS)
 
         known = self._look_up(n, seen, ids, read, lookups)
         if out.size > BRIEF or bounds is not None:
@@ -245,11 +249,12 @@ class Statistics:
         shown[:] = ids(what)
         items = (shown & _IDENTITY).view(np.int64)
         last = np.empty(n, np.int64)
-        marks, times, lasts = np.empty((3, len(known)), np.int64)
+        marks, times, orders, lasts = np.empty((4, len(known)), np.int64)
         tallies.acted_on_last(
             places[1 + plain.index(Counted((who,)))],
             seen.pages,
             seen.ticks,
+            seen.orders,
             seen.happened[1],
             items,
             _words(rows),
@@ -257,6 +262,7 @@ class Statistics:
             self._panes[-1],
             marks,
             times,
+            orders,
             lasts,
             last,
         )
@@ -279,6 +285,7 @@ class Statistics:
             known.places,
             seen.pages,
             seen.ticks,
+            seen.orders,
             seen.happened,
             seen.parts,
             known.items,

@@ -20,8 +20,8 @@ from trilith.model.features.rows import NOT_TEXT
 from trilith.model.numbers import numbers_of
 from trilith.model.text_encoder import DEFAULT_ENCODER, TextEncoder, text_encoder
 from trilith.model.values import texts
+from trilith.ps.event_order import ENTRY, ORDER_WORDS
 from trilith.ps.features import VECTORS
-from trilith.ps.kernels.memories import ENTRY
 from trilith.ps.section import Name, Text, key, section
 
 if TYPE_CHECKING:
@@ -208,8 +208,8 @@ class KeptVectors:
         for vectors, own in zip(self._within(dense), places, strict=True):
             lacks, values = np.isnan(vectors[:, 0]), slice(1, 1 + vectors.shape[1])
             # As a memory of who said it last: the number of the example, from 1; 0: the row.
-            last, said = np.zeros((2, len(fids), ENTRY), np.float32)
-            last[:, 0] = known[:, 0]
+            last, said = np.zeros((2, len(fids), ENTRY + ORDER_WORDS), np.float32)
+            last[:, 0], last[:, ENTRY:] = known[:, 0], known[:, -ORDER_WORDS:]
             says = Entries(~lacks if views is None else ~lacks & views, 1 + np.arange(batch.size))
             found = recalled(batch, pages, own, says, last, said, 1)
             who = np.full(batch.size, -1)
@@ -217,9 +217,9 @@ class KeptVectors:
             vectors[lacks & (who < 0)] = 0
             vectors[lacks & (who == 0)] = known[own[lacks & (who == 0)], values]
             vectors[lacks & (who > 0)] = vectors[who[lacks & (who > 0)] - 1]
-            ticks, low, high = said.view(np.uint32).T
+            ticks, low, high = said.view(np.uint32).T[:ENTRY]
             new = np.flatnonzero(ticks)
-            noted[new, 0] = said[new, 0]
+            noted[new, 0], noted[new, -ORDER_WORDS:] = said[new, 0], said[new, ENTRY:]
             noted[new, values] = vectors[(high[new] << 24 | low[new]) - 1]
         return Recalled(replace(batch, dense=dense), fids, noted, known)
 

@@ -7,7 +7,7 @@ import numpy as np
 from trilith.ps.arrays import I64, U32, U64, Bool, Int
 from trilith.ps.kernels.intrinsics import load
 from trilith.ps.kernels.jit import kernel
-from trilith.ps.kernels.memories import ENTRY, bits_at, remember
+from trilith.ps.kernels.memories import ENTRY, bits_at, remember, sequenced
 
 
 @kernel
@@ -15,6 +15,7 @@ def recall(
     places: I64,
     pages: I64,
     ticks: I64,
+    orders: I64,
     happened: Bool,
     bits: I64,
     rows: U32,
@@ -27,7 +28,7 @@ def recall(
     """Example i gets the bits of the latest entries of its row before its page: out[offsets[i]:offsets[i + 1]], latest first.
 
     places: int64[n], the row of each; -1: none. pages: int64[p + 1], where they begin. happened: bool[n], which of them leave an entry,
-    of ticks and bits, int64[n]. rows: uint32[u * width], which get these; noted: of the same shape, gets them alone. most: entries
+    of ticks, orders (ps.event_order) and bits, int64[n]. rows: uint32[u * width], which get these; noted: of the same shape, gets them alone. most: entries
     for each example. out: uint64[n * most]. offsets: int64[n + 1].
     """
     found = 0
@@ -44,5 +45,7 @@ def recall(
             offsets[i + 1] = found
         for i in range(pages[page], pages[page + 1]):
             if happened[i] and places[i] >= 0:
-                remember(rows, places[i] * width, width, ticks[i], bits[i])
-                remember(noted, places[i] * width, width, ticks[i], bits[i])
+                at = places[i] * width
+                order = sequenced(rows, at, width, ticks[i], orders[i])
+                remember(rows, at, width, ticks[i], order, bits[i])
+                remember(noted, at, width, ticks[i], order, bits[i])

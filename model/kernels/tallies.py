@@ -8,6 +8,7 @@ import numpy as np
 
 from trilith.model.kernels.pages import within_page
 from trilith.ps.arrays import F32, F64, I64, U8, U32, U64, Int
+from trilith.ps.kernels.event_order import order_at
 from trilith.ps.kernels.intrinsics import load
 from trilith.ps.kernels.jit import brief_kernel, inlined, kernel
 from trilith.ps.kernels.tallies import (
@@ -60,6 +61,7 @@ def acted_on_last(
     places: I64,
     pages: I64,
     ticks: I64,
+    orders: I64,
     acted: U8,
     items: I64,
     rows: U32,
@@ -67,17 +69,20 @@ def acted_on_last(
     longest: Int,
     marks: I64,
     times: I64,
+    last_orders: I64,
     lasts: I64,
     out: I64,
 ) -> None:
     """out[i] = what the id of example i had acted on last before its page, int64[n]; 0: nothing.
 
     places: int64[n], the row of that id. pages: int64[p + 1], where they begin. items: int64[n], 48 bits of what is shown.
-    rows: uint32[u * width]. longest: ticks of the longest window. marks, times, lasts: int64[u], scratch.
+    rows: uint32[u * width]. longest: ticks of the longest window. orders: int64[n], see ps.event_order.
+    marks, times, last_orders, lasts: int64[u], scratch.
     """
     for row in range(len(marks)):
         marks[row] = mark_of(rows, row * layout.width, layout)
         times[row] = np.int64(load(rows, row * layout.width + TIMES + 1))
+        last_orders[row] = order_at(rows, row * layout.width + layout.order_at)
         lasts[row] = np.int64(load(rows, row * layout.width + LAST))
     for page in range(len(pages) - 1):
         for i in range(pages[page], pages[page + 1]):
@@ -87,8 +92,8 @@ def acted_on_last(
         for i in range(pages[page], pages[page + 1]):
             row = places[i]
             lasts[row] = max(lasts[row], ticks[i])
-            if acted[i] and is_later(ticks[i], items[i], times[row], marks[row]):
-                marks[row], times[row] = items[i], ticks[i]
+            if acted[i] and is_later(ticks[i], orders[i], times[row], last_orders[row]):
+                marks[row], times[row], last_orders[row] = items[i], ticks[i], orders[i]
 
 
 @inlined
@@ -276,6 +281,7 @@ def measure(
     places: I64,
     pages: I64,
     ticks: I64,
+    orders: I64,
     happened: U8,
     parts: U32,
     items: I64,
@@ -290,7 +296,7 @@ def measure(
     """Measure the ids of each page as they were before it, then count what became of the page.
 
     places: int64[keys, n], the row of each id of each example; -1: it has none. The first of keys is one for all examples.
-    happened: uint8[outcomes, n]. parts: uint32[n * columns * PARTS], the numbers of each example. items: as in acted_on_last().
+    happened: uint8[outcomes, n]. parts: uint32[n * columns * PARTS], the numbers of each example. orders, items: as in acted_on_last().
     rows: uint32[u * width], as known; they are moved on. counted: uint32[u * width], zeros, where what was counted is added; empty:
     nothing is counted. measures: int64[m, 4]: key, kind, outcome, window; see _measured(). usual: float64[outcomes + columns],
     scratch. out: float32[m, n]: the logarithm of one more than a count or the seconds, or of the odds of a rate; or a mean.
@@ -308,8 +314,21 @@ def measure(
             for i in range(begin, end):
                 if places[key, i] >= 0:
                     at = places[key, i] * width
-                    _note(rows, at, ticks[i], happened, parts, items[i], i, layout, panes)
-                    _note(counted, at, ticks[i], happened, parts, items[i], i, layout, panes)
+                    _note(
+                        rows, at, ticks[i], orders[i], happened, parts, items[i], i, layout, panes
+                    )
+                    _note(
+                        counted,
+                        at,
+                        ticks[i],
+                        orders[i],
+                        happened,
+                        parts,
+                        items[i],
+                        i,
+                        layout,
+                        panes,
+                    )
 
 
 @inlined
@@ -317,6 +336,7 @@ def _note(
     rows: U32,
     at: Int,
     tick: Int,
+    order: Int,
     happened: U8,
     parts: U32,
     item: Int,
@@ -327,7 +347,7 @@ def _note(
     """Count one example for one id."""
     reach(rows, at, tick, layout, panes)
     if layout.outcomes > 1 and happened[1, i]:
-        note_mark(rows, at, tick, item, layout, panes)
+        note_mark(rows, at, tick, order, item, layout, panes)
     for outcome in range(layout.outcomes):
         if happened[outcome, i]:
             count(rows, at, tick, outcome, layout, panes)

@@ -1,7 +1,8 @@
-"""Rows of memories: the latest of what happened to an id, each entry a tick of event time and 48 bits.
+"""Rows that hold the latest events of an ID, each as an entry with a time and a value of 48 bits.
 
-An entry is three words of 32 bits: its tick, as ps.kernels.tallies has them, and its bits in halves of 24. The latest is first, and a
-tick of 0 ends the row. A row is the latest of a set of entries: so rows are put together in any order, and again, to the same.
+A row of k entries has 5 k words of 32 bits. It begins with three words for each entry: its tick (ps.kernels.tallies) and its value in
+halves of 24 bits. The orders of the entries follow (ps.event_order). The latest entry is first, and a tick of 0 ends the row.
+A row keeps the latest of a set of entries, so merging rows is commutative and idempotent.
 """
 
 from __future__ import annotations
@@ -9,6 +10,13 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.ps.arrays import U32, Int
+from trilith.ps.kernels.event_order import (
+    LAST_SEQUENCE,
+    ORDER_WORDS,
+    last_preceding,
+    order_at,
+    set_order,
+)
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.jit import inlined, kernel
 
@@ -18,34 +26,75 @@ _HALF = 0xFFFFFF
 
 @inlined
 def bits_at(words: U32, i: Int) -> Int:
-    """The 48 bits of the entry at a word."""
+    """Return the value of the entry at a word."""
     return np.int64(load(words, i + 2)) << 24 | np.int64(load(words, i + 1))
 
 
 @inlined
-def remember(words: U32, at: Int, width: Int, tick: Int, bits: Int) -> None:
-    """Put an entry in its place in the row at a word, unless it is there; what is oldest falls out. Of one tick, more bits are later."""
-    i, end = at, at + width
-    while i < end:
-        before = np.int64(load(words, i))
-        if before < tick or (before == tick and bits_at(words, i) <= bits):
+def _entries(width: Int) -> Int:
+    return np.int64(width // (ENTRY + ORDER_WORDS))
+
+
+@inlined
+def _first_not_after(words: U32, at: Int, entries: Int, tick: Int, order: Int) -> Int:
+    """Return the number of the first entry of a row that is not later than a tick and an order; `entries` if there is none."""
+    n = np.int64(0)
+    while n < entries:
+        own = np.int64(load(words, at + ENTRY * n))
+        if own < tick:
             break
-        i += ENTRY
-    if i == end or (np.int64(load(words, i)) == tick and bits_at(words, i) == bits):
+        if own == tick and order_at(words, at + ENTRY * entries + ORDER_WORDS * n) <= order:
+            break
+        n += 1
+    return n
+
+
+@inlined
+def sequenced(words: U32, at: Int, width: Int, tick: Int, order: Int) -> Int:
+    """Return the order of a new event with its sequence number, so that it follows the row's events of the same time."""
+    entries = _entries(width)
+    n = _first_not_after(words, at, entries, tick, last_preceding(order))
+    before = np.int64(order)
+    if n < entries and np.int64(load(words, at + ENTRY * n)) == tick:
+        known = np.int64(order_at(words, at + ENTRY * entries + ORDER_WORDS * n))
+        before = max(before, known)
+    return before if before & LAST_SEQUENCE == LAST_SEQUENCE else before + 1
+
+
+@inlined
+def remember(words: U32, at: Int, width: Int, tick: Int, order: Int, bits: Int) -> None:
+    """Insert an entry into the row at a word, unless it is there. The oldest entry falls out. On a tie the new one is later."""
+    entries = _entries(width)
+    orders = at + ENTRY * entries
+    place = _first_not_after(words, at, entries, tick, order)
+    if place == entries:
         return
-    for j in range(end - 1, i + ENTRY - 1, -1):
+    for n in range(place, entries):
+        i = at + ENTRY * n
+        if np.int64(load(words, i)) != tick or order_at(words, orders + ORDER_WORDS * n) != order:
+            break
+        if bits_at(words, i) == bits:
+            return
+    i = at + ENTRY * place
+    for j in range(orders - 1, i + ENTRY - 1, -1):
         store(words, j, load(words, j - ENTRY))
     store(words, i, np.uint32(tick))
     store(words, i + 1, np.uint32(bits & _HALF))
     store(words, i + 2, np.uint32(bits >> 24))
+    i = orders + ORDER_WORDS * place
+    for j in range(at + width - 1, i + ORDER_WORDS - 1, -1):
+        store(words, j, load(words, j - ORDER_WORDS))
+    set_order(words, i, order)
 
 
 @kernel
 def add_memories(rows: U32, more: U32, width: Int) -> None:
-    """Put the entries of rows into others in their place; both uint32[n * width]."""
+    """Merge the entries of `more` into `rows`; both uint32[n * width]."""
+    entries = _entries(width)
     for at in range(0, rows.shape[0], width):
-        for i in range(at, at + width, ENTRY):
+        for n in range(entries - 1, -1, -1):
+            i = at + ENTRY * n
             tick = np.int64(load(more, i))
-            if tick == 0:
-                break
-            remember(rows, at, width, tick, bits_at(more, i))
+            if tick > 0:
+                order = order_at(more, at + ENTRY * entries + ORDER_WORDS * n)
+                remember(rows, at, width, tick, order, bits_at(more, i))

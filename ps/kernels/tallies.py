@@ -2,7 +2,7 @@
 
 A row is `width` words of 32 bits: the tick of its last event; of its first, in the pane of the last and in the one before; the last
 tick of each outcome, the first of which is that the id was seen; what it acted on last, in halves of 24 bits; then by window and
-outcome the counts of two panes, of the one that the last event lies in and of the one before. A tick is two seconds of event time,
+outcome the counts of two panes, of the one that the last event lies in and of the one before; last the order of that action within its tick (ps.event_order). A tick is two seconds of event time,
 and 0 stands for never. As a float no word is NaN or too large for a push.
 
 Where columns of numbers are kept as well, each has in every window, after the outcomes, how many numbers there were and their sum:
@@ -20,6 +20,7 @@ from typing import NamedTuple
 import numpy as np
 
 from trilith.ps.arrays import I64, U32, Int
+from trilith.ps.kernels.event_order import ORDER_WORDS, last_preceding, order_at, set_order
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.jit import inlined, kernel
 
@@ -41,7 +42,7 @@ _PART = (1 << PART_BITS) - 1
 
 class TallyLayout(NamedTuple):
     """Word offsets within a row. outcomes: how many there are, that an id was seen among them. numbers: columns of which there are
-    sums. pairs: words for each of two panes that a window has.
+    sums. pairs: words for each of two panes that a window has. order_at: 0 if the rows do not record what an id acted on.
     """
 
     outcomes: int
@@ -50,16 +51,20 @@ class TallyLayout(NamedTuple):
     pairs: int
     mark_at: int
     counts_at: int
+    order_at: int
     width: int
 
 
-def tally_layout(outcomes: int, windows: int, numbers: int = 0) -> TallyLayout:
+def tally_layout(
+    outcomes: int, windows: int, numbers: int = 0, *, has_marks: bool = False
+) -> TallyLayout:
     """The layout for so many outcomes, windows and columns of numbers."""
     mark_at = TIMES + outcomes
     counts_at = mark_at + 2
     pairs = outcomes + PARTS * numbers
-    width = counts_at + 2 * pairs * windows
-    return TallyLayout(outcomes, windows, numbers, pairs, mark_at, counts_at, width)
+    end = counts_at + 2 * pairs * windows
+    order, width = (end, end + ORDER_WORDS) if has_marks else (0, end)
+    return TallyLayout(outcomes, windows, numbers, pairs, mark_at, counts_at, order, width)
 
 
 @inlined
@@ -83,16 +88,18 @@ def mark_of(words: U32, at: Int, layout: TallyLayout) -> Int:
 
 
 @inlined
-def set_mark(words: U32, at: Int, mark: Int, layout: TallyLayout) -> None:
-    """Say what it acted on last."""
-    store(words, at + layout.mark_at, np.uint32(mark & 0xFFFFFF))
-    store(words, at + layout.mark_at + 1, np.uint32(mark >> 24))
+def _set_mark(words: U32, at: Int, mark: Int, order: Int, layout: TallyLayout) -> None:
+    """Record what the id acted on last, and the order of that action."""
+    if layout.order_at > 0:
+        store(words, at + layout.mark_at, np.uint32(mark & 0xFFFFFF))
+        store(words, at + layout.mark_at + 1, np.uint32(mark >> 24))
+        set_order(words, at + layout.order_at, order)
 
 
 @inlined
-def is_later(tick: Int, mark: Int, last_tick: Int, last_mark: Int) -> bool:
-    """Whether an action counts as the later one; of two at a tick, one and the same whoever comes first."""
-    return bool(tick > last_tick or (tick == last_tick and mark > last_mark))
+def is_later(tick: Int, order: Int, last_tick: Int, last_order: Int) -> bool:
+    """Return whether a new action follows the last known one. Pushes arrive in stream order, so on a tie it does."""
+    return bool(tick > last_tick or (tick == last_tick and last_preceding(order) >= last_order))
 
 
 @inlined
@@ -120,7 +127,7 @@ def reach(words: U32, at: Int, tick: Int, layout: TallyLayout, panes: I64) -> No
             if panes_behind(tick, np.int64(load(words, i)), longest) > 1:
                 store(words, i, _NONE)
                 if i == at + TIMES + 1:
-                    set_mark(words, at, 0, layout)
+                    _set_mark(words, at, 0, 0, layout)
 
 
 @inlined
@@ -173,12 +180,14 @@ def _note_first(words: U32, i: Int, tick: Int) -> None:
 
 
 @inlined
-def note_mark(words: U32, at: Int, tick: Int, mark: Int, layout: TallyLayout, panes: I64) -> None:
+def note_mark(
+    words: U32, at: Int, tick: Int, order: Int, mark: Int, layout: TallyLayout, panes: I64
+) -> None:
     """Say what it acted on at a tick, which the row has reached, before that is counted."""
     last, before = np.int64(load(words, at + LAST)), np.int64(load(words, at + TIMES + 1))
     if panes_behind(last, tick, panes[layout.windows - 1]) <= 1:
-        if is_later(tick, mark, before, mark_of(words, at, layout)):
-            set_mark(words, at, mark, layout)
+        if is_later(tick, order, before, order_at(words, at + layout.order_at)):
+            _set_mark(words, at, mark, order, layout)
 
 
 @kernel
@@ -190,10 +199,11 @@ def add_tallies(rows: U32, more: U32, layout: TallyLayout, panes: I64) -> None:
             continue
         reach(rows, at, last, layout, panes)
         reached, longest = np.int64(load(rows, at + LAST)), panes[layout.windows - 1]
-        if layout.outcomes > 1:
+        if layout.outcomes > 1 and layout.order_at > 0:
             acted = np.int64(load(more, at + TIMES + 1))
             if acted > 0:
-                note_mark(rows, at, acted, mark_of(more, at, layout), layout, panes)
+                order = order_at(more, at + layout.order_at)
+                note_mark(rows, at, acted, order, mark_of(more, at, layout), layout, panes)
         for i in range(at + TIMES, at + TIMES + layout.outcomes):
             if panes_behind(reached, np.int64(load(more, i)), longest) <= 1:
                 store(rows, i, max(load(rows, i), load(more, i)))

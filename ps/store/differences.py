@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from trilith.ps.features import NAMES, feature_differences
 from trilith.ps.store.dense_fit import PartNames, can_fit
+from trilith.ps.store.migration import migrated
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -43,7 +44,10 @@ def differences(
         if name not in job.tables:
             found.append(f"table {name} is in the store, not in the job")
             continue
-        found += [f"table {name}: {how}" for how in _table_differences(table, job.tables[name])]
+        found += [
+            f"table {name}: {how}"
+            for how in _table_differences(migrated(name, table), job.tables[name])
+        ]
         found += [
             f"table {name}: slot {slot} is in the store, not in the job (to drop it: {name}.{slot})"
             for slot in sorted(set(table.slots) - set(job.tables[name].slots))

@@ -1,7 +1,8 @@
 """Reset filter: what a job that changed takes over of a checkpoint's blocks.
 
 Tables, slots and dense variables that it resets are removed; dense variables that it has in another form
-are fitted (ps.store.dense_fit) and sliced again (ps.dense_slices). Names are TABLE, TABLE.SLOT, or a dense variable's, as in
+are fitted (ps.store.dense_fit) and sliced again (ps.dense_slices). Tables of earlier releases are migrated (ps.store.migration).
+Names are TABLE, TABLE.SLOT, or a dense variable's, as in
 ps.store.description.
 """
 
@@ -16,10 +17,11 @@ from trilith.ps.dense_slices import join_deltas, name_of, split_deltas
 from trilith.ps.features import NAME_TABLES, NAMES
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.differences import names_dropped, rows_reset
+from trilith.ps.store.migration import migrated, padded
 from trilith.ps.store.rows import pick
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from trilith.ps.block.block import Block, TableDelta
     from trilith.ps.shard_spec import ShardSpec
@@ -39,15 +41,18 @@ class ResetFilter:
         *,
         sliced: Collection[str] | None = None,
         reslices: bool = False,
+        widths: Mapping[str, int] | None = None,
     ) -> None:
         """Create a filter.
 
         sliced: the dense variables that the job slices; None: those that the checkpoint slices.
         reslices: whether weights move between shards even if their number stays. Then a shard's own blocks do not
             contain its dense variables; use headers() for them.
+        widths: the new width of each table that is migrated.
         """
         self._names = frozenset(names)
         self._fit = fit
+        self._widths = widths or {}
         self._sliced = sliced
         self.reslices = reslices
         self._slots: dict[str, list[int]] = {}
@@ -64,15 +69,15 @@ class ResetFilter:
     def changes_anything(self) -> bool:
         """Whether a block may differ from what is taken over of it."""
         is_fitted = self._fit is not None and bool(self._fit.changed)
-        return bool(self._names) or is_fitted or self.reslices
+        return bool(self._names or self._widths) or is_fitted or self.reslices
 
     def shape(self, table: str, width: int, state_width: int) -> tuple[int, int]:
         """Weights and floats of state that a row of a table has in rows()."""
-        del table
-        return width, state_width
+        return self._widths.get(table, width), state_width
 
     def rows(self, table: str, rows: TableDelta) -> TableDelta:
-        """A table's rows and removals without reset slots; `rows` itself if there are none."""
+        """A table's rows and removals without reset slots; `rows` itself if nothing changes."""
+        rows = padded(rows, self._widths.get(table, 0))
         slots = self._slots.get(table)
         if slots is None:
             return rows
@@ -137,7 +142,13 @@ def filter_for(
     before = _sliced_in(stored)
     now = {one.name for spec in specs for one in spec.dense if one.held is not None}
     moved = ((before ^ now) | (before & fit.changed)) & (stored.dense.keys() - dropped)
-    return ResetFilter(dropped, fit, sliced=now, reslices=len(manifest.shards) > 1 and bool(moved))
+    reslices = len(manifest.shards) > 1 and bool(moved)
+    widths = {
+        name: new.width
+        for name, table in stored.tables.items()
+        if (new := migrated(name, table)) is not table
+    }
+    return ResetFilter(dropped, fit, sliced=now, reslices=reslices, widths=widths)
 
 
 def _sliced_in(description: ModelDescription) -> set[str]:

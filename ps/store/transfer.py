@@ -122,7 +122,7 @@ def _with_new_state(
         name: (one.optimizer, of[name].optimizer)
         for before, of in ((stored.tables, job.tables), (stored.dense, job.dense))
         for name, one in before.items()
-        if name in of and name not in reset
+        if name in of and name not in reset and name not in BESIDE_WEIGHTS
     }
     return {
         name: f"it is learned by {now} in the job, by {before} in the store"

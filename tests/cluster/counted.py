@@ -20,5 +20,10 @@ def counted(predictor: Predictor) -> tuple[int, int]:
     everything = np.array([ALL_SLOT << 48 | 1], np.uint64)
     [row] = predictor.weights.read({STATISTICS: everything}).rows[STATISTICS].view(np.uint32)
     layout = statistics.tally.layout
-    views, clicks = row[layout.counts_at :].reshape(-1, layout.outcomes, 2)[-1].sum(axis=1).tolist()
+    views, clicks = (
+        row[layout.counts_at : layout.order_at]
+        .reshape(-1, layout.outcomes, 2)[-1]
+        .sum(axis=1)
+        .tolist()
+    )
     return views, clicks

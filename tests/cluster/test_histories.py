@@ -84,10 +84,10 @@ def written(folder: Path, shown: list[Shown], **changes: Any) -> Plan:
 
 
 class Replay:
-    """What each user acted on, as entries of time and item."""
+    """What each user acted on, in the order of the stream."""
 
     def __init__(self) -> None:
-        self.known: dict[int, set[tuple[int, int]]] = defaultdict(set)
+        self.known: dict[int, list[int]] = defaultdict(list)
 
     def seen(self, shown: list[Shown], *, paged: bool) -> list[list[int]]:
         """The items that each example sees, latest first."""
@@ -97,11 +97,11 @@ class Replay:
             found += [self.of(one.user) for one in examples]
             for one in examples:
                 if one.clicked and one.user and one.item:
-                    self.known[one.user].add((one.ts // 2, one.item))
+                    self.known[one.user].append(one.item)
         return found
 
     def of(self, user: int) -> list[int]:
-        return [item for _, item in sorted(self.known[user], reverse=True)[:LAST]]
+        return self.known[user][::-1][:LAST]
 
 
 def items_of(batch: Batch) -> list[list[int]]:

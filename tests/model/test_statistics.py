@@ -25,7 +25,7 @@ def rate_of_a_new_id(minute: tuple[int, int], hour: tuple[int, int]) -> float:
     layout = statistics.tally.layout
     whole = np.zeros(layout.width, np.uint32)
     whole[LAST] = TICK
-    whole[layout.counts_at :: 2] = [*minute, *hour]
+    whole[layout.counts_at : layout.order_at : 2] = [*minute, *hour]
 
     def read(fids: U64) -> F32:
         rows = np.zeros((len(fids), layout.width), np.float32)

@@ -21,13 +21,14 @@ UNITS = 1 << 40
 @dataclass(frozen=True, slots=True)
 class Event:
     """That an id was seen at a tick, with what came of it. outcomes: bool by label. item: what was shown, as 48 bits. numbers: by
-    column; None: there is none.
+    column; None: there is none. order: see ps.event_order.
     """
 
     tick: int
     outcomes: tuple[bool, ...] = ()
     item: int = 0
     numbers: tuple[float | None, ...] = ()
+    order: int = 0
 
 
 @dataclass
@@ -100,9 +101,12 @@ class Events:
         return _since(tick, max(one.tick for one in known)) if known else NEVER_S
 
     def acted_on(self, tick: int) -> int:
-        """The item that it acted on last, of several at one tick the largest; 0: none."""
+        """The item that it acted on last; 0: none."""
+        return self._last_action(tick).item
+
+    def _last_action(self, tick: int) -> Event:
         known = self.remembered(self.now(tick), 1) if self.tally.outcomes > 1 else []
-        return max(((one.tick, one.item) for one in known), default=(0, 0))[1]
+        return max(reversed(known), key=lambda one: (one.tick, one.order), default=Event(0))
 
     def row(self) -> U32:
         """The words of its row."""
@@ -112,7 +116,7 @@ class Events:
         for one in sorted(self.remembered(last), key=lambda one: one.tick, reverse=True):
             firsts[(last - 1) // longest - (one.tick - 1) // longest] = one.tick
         times = [max((o.tick for o in self.remembered(last, each)), default=0) for each in outcomes]
-        mark = self.acted_on(last)
+        mark, order = self.acted_on(last), self._last_action(last).order
         counts = []
         for window_s in self.tally.windows_s:
             counts += [count for each in outcomes for count in self.panes(last, window_s, each)]
@@ -120,7 +124,17 @@ class Events:
                 newest, before = (_parts(*pane) for pane in self.sums(last, window_s, column))
                 counts += [part for both in zip(newest, before, strict=True) for part in both]
         return np.array(
-            [last, *firsts, *times, mark & 0xFFFFFF, mark >> 24, *counts], dtype=np.uint32
+            [
+                last,
+                *firsts,
+                *times,
+                mark & 0xFFFFFF,
+                mark >> 24,
+                *counts,
+                order & 0x3FFFFFFF,
+                order >> 30,
+            ],
+            dtype=np.uint32,
         )
 
 

@@ -8,28 +8,31 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from trilith.ps import event_order
+from trilith.ps.kernels import event_order as kernels
 from trilith.ps.kernels.memories import ENTRY
-from trilith.ps.memories import added
+from trilith.ps.memories import added, latest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from trilith.ps.arrays import F32
 
-# Tick and 48 bits, few enough to meet again.
+# A tick and an order, from few enough to meet again. They identify an event, and so its value.
 Entry = tuple[int, int]
 MOST = 4
-ENTRIES = st.sets(
-    st.tuples(st.integers(1, 5), st.sampled_from([0, 1, 7, (1 << 24) - 1, 1 << 24, (1 << 48) - 1]))
-)
+VALUES = {0: 7, 1: 1 << 24, 2: 7, 1 << 22: (1 << 48) - 1, 1 << 30: 0, (1 << 60) - 1: 1}
+ENTRY_KEYS = st.tuples(st.integers(1, 3), st.sampled_from(list(VALUES)))
+ENTRIES = st.sets(ENTRY_KEYS)
 
 
-def row(entries: Iterable[Entry]) -> F32:
+def row(entries: Iterable[Entry], most: int = MOST) -> F32:
     """The latest of some entries, as the row that has them."""
-    words = np.zeros((MOST, ENTRY), np.uint32)
-    for at, (tick, bits) in enumerate(sorted(entries, reverse=True)[:MOST]):
-        words[at] = tick, bits & 0xFFFFFF, bits >> 24
-    return words.reshape(1, -1).view(np.float32)
+    words, orders = np.zeros((most, ENTRY), np.uint32), np.zeros((most, 2), np.uint32)
+    for at, (tick, order) in enumerate(sorted(entries, reverse=True)[:most]):
+        words[at] = tick, VALUES[order] & 0xFFFFFF, VALUES[order] >> 24
+        orders[at] = order & 0x3FFFFFFF, order >> 30
+    return np.append(words, orders)[None].view(np.float32)
 
 
 def together(*rows: F32) -> bytes:
@@ -53,3 +56,15 @@ def test_rows_together_are_the_latest_of_all_entries_in_any_order(
 def test_entries_that_come_again_change_nothing(one: set[Entry], other: set[Entry]) -> None:
     a, b = row(one), row(other)
     assert together(a, b, b, a) == together(a, b)
+
+
+@given(ENTRY_KEYS, ENTRY_KEYS)
+def test_the_later_of_two_vectors_stays_in_either_order(one: Entry, other: Entry) -> None:
+    a, b = row([one], 1), row([other], 1)
+    assert latest(a, b).tobytes() == latest(b, a).tobytes() == row([one, other], 1).tobytes()
+
+
+def test_the_layout_is_the_same_with_and_without_kernels() -> None:
+    for name in ("SEQUENCE_BITS", "RANK_BITS", "ORDER_WORDS"):
+        assert getattr(event_order, name) == getattr(kernels, name)
+    assert event_order.ENTRY == ENTRY

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from functools import reduce
 from typing import TYPE_CHECKING
 
@@ -35,7 +36,15 @@ def histories(draw: st.DrawFn, parts: int) -> tuple[Tally, list[list[Event]]]:
     items = st.sampled_from([1, 2, 1 << 24, (1 << 48) - 1])
     columns = st.tuples(*[st.none() | numbers] * len(tally.numbers))
     event = st.builds(Event, ticks, outcomes, items, columns)
-    return tally, draw(st.lists(st.lists(event, max_size=6), min_size=parts, max_size=parts))
+    found = draw(st.lists(st.lists(event, max_size=6), min_size=parts, max_size=parts))
+    # Each part is a partition with a rank of its own.
+    return tally, [
+        [
+            replace(one, order=draw(st.sampled_from([0, 1_999_999])) << 39 | rank << 22)
+            for one in part
+        ]
+        for rank, part in enumerate(found, 1)
+    ]
 
 
 def added(tally: Tally, row: U32, more: U32) -> U32:
@@ -89,7 +98,10 @@ def test_a_number_is_counted_as_a_row_of_it_alone(given: list[float]) -> None:
     tally = Tally(1, (10,), ("rating",))
     for number, parts in zip(given, parts_of(np.array(given)), strict=True):
         event = Event(1, numbers=(None if math.isnan(number) else number,))
-        assert row_of(tally, [event])[tally.layout.counts_at + 2 :: 2].tolist() == parts.tolist()
+        assert (
+            row_of(tally, [event])[tally.layout.counts_at + 2 : tally.layout.order_at : 2].tolist()
+            == parts.tolist()
+        )
 
 
 def test_sums_neither_overflow_nor_leave_what_a_push_takes() -> None:
@@ -98,7 +110,7 @@ def test_sums_neither_overflow_nor_leave_what_a_push_takes() -> None:
         row = row_of(tally, [Event(7, numbers=(number,))])
         for _ in range(32):
             row = added(tally, row, row)
-        parts = [int(part) for part in row[tally.layout.counts_at + 2 :: 2]]
+        parts = [int(part) for part in row[tally.layout.counts_at + 2 : tally.layout.order_at : 2]]
         assert parts[0] + (parts[1] << 30) == 1 << 32
         total = sum(part << 30 * at for at, part in enumerate(parts[2:]))
         assert (total - (total >> 119 << 120)) >> 40 == int(number) << 32

@@ -6,6 +6,7 @@ import json
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -17,7 +18,15 @@ from tests.conditions import until
 from tests.released.archives import records_of, unpacked
 from tests.released.jobs import LEARNED, RECORDED, RELEASES, REPEATED
 from tests.released.loops import ITEMS, USERS, happened, send_traffic
+from trilith.cluster.job import load_job, resolve
+from trilith.cluster.plan import Learned
 from trilith.ps.clock import SystemClock
+from trilith.ps.features import LIVE
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.whole_shard import read_whole_shard
+from trilith.serving.served_blocks import served_blocks
 from trilith.worker.log.streams import LogStreams
 
 if TYPE_CHECKING:
@@ -112,6 +121,26 @@ def test_a_released_snapshot_can_be_read(release: str, tmp_path: Path) -> None:
     unpacked(release, tmp_path)
     found = admin("snapshot", "verify", "launch", "--target", tmp_path / "stores" / "logistic")
     assert (found.exit_code, "1 of 1 checkpoints" in found.output) == (0, True), found.output
+
+
+def test_rows_without_event_orders_are_migrated_whole(tmp_path: Path) -> None:
+    """A restart or a rollback restores the release's checkpoint, and another job's server may follow it."""
+    unpacked("499ec90", tmp_path)
+    location = open_location(str(tmp_path / "stores" / "stateful"))
+    manifest = Catalog(location).newest_whole()
+    assert manifest is not None
+    plan = resolve(load_job(tmp_path / "stateful.yaml")).fitted(Learned(manifest.description))
+    stored = read_whole_shard(location, manifest, manifest.shards[0], with_state=False)
+    [restored] = restore_shards(location, manifest, plan.shard_specs(1))
+    followed = served_blocks(plan.shard_specs(1))(stored)
+    for name in LIVE:
+        old = stored.tables[name]
+        alive = restored.table(name).contains(old.fids)
+        for new in (restored.pull({name: old.fids})[name], followed.tables[name].weights):
+            kept, orders = np.hsplit(new[alive].view(np.uint32), [old.weights.shape[1]])
+            assert kept.tobytes() == old.weights[alive].tobytes()
+            assert orders.size > 0
+            assert not orders.any()
 
 
 def test_released_events_are_joined_and_learned_from_where_the_release_stopped(

@@ -94,6 +94,7 @@ class Replay:
                 tuple(bool(label) for label in example.labels),
                 self._item(example),
                 example.numbers,
+                example.time_s % TICK_S * 1_000_000 << 39 if self._item(example) else 0,
             )
             for one in {ALL, *ids.values()} - {0}:
                 self.known[one].events.append(event)

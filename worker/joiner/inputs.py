@@ -7,10 +7,12 @@ time counts in which it was asked again and again.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
-from trilith.worker.joiner.records import AFTER_ALL, BEFORE_ALL, newest_time, without_times_after
+from trilith.worker.joiner.recent_times import RecentTimes
+from trilith.worker.joiner.records import AFTER_ALL, BEFORE_ALL, event_times, without_times_after
+from trilith.worker.stream.clock_errors import LEAST_NEIGHBOURS
 from trilith.worker.stream.events import recognise
 from trilith.worker.stream.prefetch import IDLE, Prefetcher
 
@@ -80,7 +82,7 @@ class _Pause:
 
 @dataclass(slots=True)
 class _Partition:
-    """newest_us: largest event time taken. answered_s: when its latest answer came.
+    """newest_us: largest believed event time taken. answered_s: when its latest answer came.
 
     listened_s: seconds so far in which it answered, without its pauses; quiet_from_s: of these, since when it has had
     nothing more; None: it has. vouched_us: up to which event time it had nothing more when it was asked last.
@@ -97,6 +99,7 @@ class _Partition:
     quiet_from_s: float | None = None
     vouched_us: int = BEFORE_ALL
     has_ended: bool = False
+    recent: RecentTimes = field(default_factory=RecentTimes)
 
     @property
     def quiet_s(self) -> float:
@@ -169,6 +172,7 @@ class Inputs:
         for stream, source in sources.items():
             recognise(source, self._positions[stream])
         self.newest_us = newest_us
+        self._is_established = newest_us > BEFORE_ALL
         self._looked_at_s = clock.monotonic_s()
         self._look()
 
@@ -273,7 +277,11 @@ class Inputs:
             latest_us = chunk.written_us + self._max_ahead_us
             chunk = replace(chunk, columns=without_times_after(chunk.columns, latest_us))
         self._positions[one.stream][one.name] = chunk.span.end
-        one.newest_us = max(one.newest_us, newest_time(chunk.columns, self.latest_us))
+        times_us, usable = event_times(chunk.columns, self.latest_us)
+        reached_us = self.newest_us if self._is_established else None
+        newest_us = one.recent.newest(times_us[usable], reached_us, self._clock.now_us())
+        self._is_established |= one.recent.records >= LEAST_NEIGHBOURS
+        one.newest_us = max(one.newest_us, newest_us)
         self.newest_us = max(self.newest_us, one.newest_us)
         shared = self._shared.get(one.stream)
         return Taken(one.stream, chunk if shared is None else shared.own(chunk))

@@ -2,6 +2,7 @@
 
 Law: each impression gives exactly one example (and, where the policy corrects, at most one correction a label),
 with the labels that its actions within their windows say, in whatever order and however often records come.
+Only between actions of the same event time does their order decide which is the first or the last.
 It holds for records that come before event time has gone on by JoinSpec.remember_us; what comes later is
 counted and left out. Nothing more is written for an impression once the client has reported it as unused.
 """

@@ -125,12 +125,6 @@ def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[Acted, Bool] | N
     return Acted(keys, labels, np.ones(len(rows)), times_us), has_request & timed
 
 
-def newest_time(records: pa.RecordBatch, latest_us: int) -> int:
-    """The largest event time of usable records; BEFORE_ALL if there is none."""
-    times_us, usable = event_times(records, latest_us)
-    return int(times_us[usable].max(initial=BEFORE_ALL))
-
-
 def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:
     """The records, without the event time of each that is after its latest_us, int64[n]: it cannot be used."""
     times_us, known = event_times(records, AFTER_ALL)

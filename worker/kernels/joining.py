@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.ps.arrays import F64, I32, I64, U8, U64, Int
-from trilith.ps.kernels.jit import kernel
+from trilith.ps.kernels.jit import inlined, kernel
 
 # Entries that share one lower bound of their due times.
 BLOCK_BITS = 12
@@ -113,6 +113,18 @@ def count_actions(entries: I32, heads: I32, following: I32) -> np.int64:
     return n
 
 
+@inlined
+def _is_repeat(action: Int, following: I32, labels: U8, values: F64, times_us: I64) -> bool:
+    """Return whether the same action came before."""
+    older = following[action]
+    while older >= 0:
+        is_same = times_us[older] == times_us[action] and values[older] == values[action]
+        if is_same and labels[older] == labels[action]:
+            return True
+        older = following[older]
+    return False
+
+
 @kernel
 def choose_actions(
     entries: I32,
@@ -128,7 +140,7 @@ def choose_actions(
     out_values: F64,
     out_delays_us: I64,
 ) -> None:
-    """Of each impression and label the action that counts, whatever the order in which actions came.
+    """Choose the action that counts for each impression and label: by event time, then by position in the stream.
 
     entries: int32[n]; shown_us: int64[n], when. labels, values, times_us: of each action. windows_us and
     keeps: of each of k labels, how long after its impression an action counts, and which of several.
@@ -139,21 +151,28 @@ def choose_actions(
         out_delays_us[i, :] = -1
         out_values[i, :] = 0.0
         action = heads[entries[i]]
+        # The list runs from the newest action to the oldest.
         while action >= 0:
             label = np.int64(labels[action])
             delay = times_us[action] - shown_us[i]
             value = values[action]
             if -early_us <= delay <= windows_us[label]:
-                delay = max(delay, np.int64(0))
+                # Shifted until the end, so that early actions keep their order and -1 stays free.
+                delay += early_us
                 had = out_delays_us[i, label]
                 had_value = out_values[i, label]
                 if keeps[label] == FIRST:
-                    better = delay < had or (delay == had and value > had_value)
+                    better = delay <= had
                 elif keeps[label] == LAST:
-                    better = delay > had or (delay == had and value > had_value)
+                    better = delay > had and not _is_repeat(
+                        action, following, labels, values, times_us
+                    )
                 else:
                     better = value > had_value or (value == had_value and delay < had)
-                if had < 0 or better:
+                if better or (had < 0 and keeps[label] != LAST):
                     out_delays_us[i, label] = delay
                     out_values[i, label] = value
             action = following[action]
+        for number in range(out_delays_us.shape[1]):
+            if out_delays_us[i, number] >= 0:
+                out_delays_us[i, number] = max(out_delays_us[i, number] - early_us, np.int64(0))

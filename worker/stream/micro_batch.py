@@ -34,11 +34,12 @@ class MicroBatch:
 
     A place counts the records of the stream that come before. Every place is a row, or a misfit, or
     skipped; once records are exploded, it may be several rows. places: int64[n], the place of each row,
-    ascending. event_ts_us: int64[n], NO_TIME where a record's own is not believed.
+    ascending. event_ts_us: int64[n], negative if a record's own is not believed (worker.stream.events.replaced).
     origins: int32[end - begin], the number in `partitions` of the partition that each record is of;
     None: all are of the first. offsets: by number, where the partition stands before the first.
     skipped: how many records were dropped on purpose (worker.stream.skip_ranges). slates: int64[n], the place at which
     each row's slate begins (worker.stream.slates); None: each record is a slate.
+    ranks: by partition, its place among all of the source, from 1 on; None: this worker reads all partitions.
     """
 
     begin: int
@@ -52,6 +53,16 @@ class MicroBatch:
     misfits: Sequence[Misfit] = ()
     skipped: int = 0
     slates: I64 | None = None
+    ranks: Mapping[str, int] | None = None
+
+    def ranks_at(self, places: I64) -> I64 | None:
+        """Return the rank of each record's partition, int64[n]; None if there are no ranks."""
+        if self.ranks is None:
+            return None
+        ranks = np.array([self.ranks[name] for name in self.partitions], np.int64)
+        if self.origins is None:
+            return np.full(len(places), ranks[0])
+        return ranks[self.origins[places - self.begin]]
 
     @property
     def slate_starts(self) -> I64:

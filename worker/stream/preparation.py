@@ -207,6 +207,8 @@ def _prepared(
             seen = _with_tallies(seen, good, tallies, examples)
         elif seen is not None and not are_adjacent(seen.groups):
             seen = _read_before_counted(seen)
+        if seen is not None and raw.ranks is not None:
+            seen = seen._replace(batch=replace(seen.batch, ranks=raw.ranks_at(seen.places)))
     return Prepared(good, batch, retimed, keys=keys, seen=seen)
 
 

@@ -7,6 +7,8 @@ stream is read in stages: from the oldest positions to those of the next shard, 
 
 from __future__ import annotations
 
+from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
@@ -35,7 +37,7 @@ from trilith.worker.stream.passing_faults import read_on
 from trilith.worker.stream.slates import with_slates
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 
     from trilith.model.event_time import EventTimeSpec
     from trilith.ps.arrays import I64
@@ -126,6 +128,7 @@ class StreamReader:
         worker.errors.SourceError for partitions that cannot be read to their end, after all others.
         """
         failures: list[SourceError] = []
+        ranks = self._ranks(partitions, standings)
         at = oldest(
             [{name: each.get(name, 0) for name in partitions} for each in standings] or [{}]
         )
@@ -135,7 +138,7 @@ class StreamReader:
             for batch in self._stage(at, limits, place, None, failures):
                 reached.update((span.partition, span.end) for span in batch.spans)
                 place = batch.end
-                yield batch
+                yield replace(batch, ranks=ranks)
             for name in partitions:
                 for begin in range(reached[name], limits[name], self._batch_size):
                     lost = self._lost(
@@ -145,9 +148,21 @@ class StreamReader:
                     yield lost
             at = dict(limits)
         if not only_uneven:
-            yield from self._stage(at, None, place, stop, failures)
+            with closing(self._stage(at, None, place, stop, failures)) as rest:
+                yield from rest if ranks is None else (replace(one, ranks=ranks) for one in rest)
         if failures:
             raise failures[0]
+
+    def _ranks(
+        self, partitions: Sequence[str], standings: Sequence[Mapping[str, int]]
+    ) -> dict[str, int] | None:
+        """Return MicroBatch.ranks. Partitions that are gone still count, so deleting old files lowers no rank."""
+        if self._windows is None:
+            return None
+        listed = self._source.partitions()
+        gone = len({name for each in standings for name in each}.difference(listed))
+        ranks = {name: rank for rank, name in enumerate(listed, gone + 1)}
+        return {name: ranks.get(name, 1) for name in partitions}
 
     def _stage(
         self,
@@ -156,7 +171,7 @@ class StreamReader:
         place: int,
         stop: int | None,
         failures: list[SourceError],
-    ) -> Iterator[MicroBatch]:
+    ) -> Generator[MicroBatch]:
         """What lies between some positions and others; limits None: the rest."""
         names = [name for name in begins if limits is None or begins[name] < limits[name]]
         # What has been begun has been reached by the stream; of one alone it does not matter.

@@ -64,7 +64,8 @@ def _note(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
     if not columns.num_rows:
         return None
     values, times = numbers.values[~numbers.missing], _times(spec, columns)
-    if _are_likely(times, len(values)):
+    # A few wrong times are no sign of a wrong setting.
+    if len(times) == len(values) and _are_likely(np.sort(times)[len(times) // 2 :][:1], 1):
         return None
     found = f"{spec.column} holds {shown(columns[spec.column][0])}"
     if np.isnan(values).any():

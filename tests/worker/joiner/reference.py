@@ -1,4 +1,4 @@
-"""What must come of impressions and actions, record by record, whatever the order in which they come."""
+"""What must come of impressions and actions, record by record. Actions are given in stream order."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def expected(
 ) -> Counter[Example]:
     """All examples of these records."""
     found: Counter[Example] = Counter()
-    known = set(actions)
+    known = dict.fromkeys(actions)
     for shown in set(impressions):
         own = [a for a in known if (a.request_id, a.item) == (shown.request_id, shown.item)]
         final = {label: _chosen(shown, own, label, spec.longest_us) for label in spec.labels}
@@ -70,17 +70,17 @@ def _chosen(
     """Value and delay of the action that counts."""
     window_us = min(label.window_us, within_us)
     found = [
-        (a.value, max(0, a.event_ts_us - shown.event_ts_us))
+        (a.value, a.event_ts_us - shown.event_ts_us)
         for a in actions
         if a.action == label.action and a.event_ts_us - shown.event_ts_us <= window_us
     ]
     if not found:
         return None
+    found.sort(key=lambda one: one[1])
+    value, delay_us = found[-1 if label.keep == "last" else 0]
     if label.keep == "largest":
-        return min(found, key=lambda one: (-one[0], one[1]))
-    if label.keep == "last":
-        return max(found, key=lambda one: (one[1], one[0]))
-    return min(found, key=lambda one: (one[1], -one[0]))
+        value, delay_us = max(found, key=lambda one: one[0])
+    return value, max(0, delay_us)
 
 
 def _columns(

@@ -84,6 +84,24 @@ def inputs(clock: ManualClock, *sources: LiveSource) -> Inputs:
     )
 
 
+@pytest.mark.parametrize("error_s", [7_200, 20 * 86_400])
+@pytest.mark.parametrize("wrong", [[0], [50], [99], [0, 50, 51, 98, 99]])
+def test_a_few_times_ahead_do_not_move_the_watermark_but_a_gap_does(
+    error_s: int, wrong: list[int]
+) -> None:
+    times = [at + error_s * (at in wrong) for at in range(100)]
+    source = LiveSource({"a": shown(*times)})
+    one = inputs(ManualClock(10**9 * S), source)
+    try:
+        until(lambda: one.positions["0"]["a"] == 100, lambda: taken(one))
+        assert one.watermark_us() == (max(set(range(100)) - set(wrong)) - 1) * S
+        source.contents["a"] += shown(*range(10**7, 10**7 + 5))
+        until(lambda: one.positions["0"]["a"] == 105, lambda: taken(one))
+        assert one.watermark_us() == (10**7 + 3) * S
+    finally:
+        one.close()
+
+
 def test_the_watermark_is_that_of_the_stream_furthest_behind_until_it_is_idle() -> None:
     clock = ManualClock(1_000 * S)
     first, second = LiveSource({"a": shown(1, 50)}), LiveSource({"b": shown(20)})

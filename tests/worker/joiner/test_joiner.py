@@ -133,6 +133,16 @@ def test_an_impression_that_comes_after_its_end_is_joined_once_while_it_is_remem
     assert joiner.counts.too_late == 1
 
 
+@pytest.mark.parametrize("values", [(5.0, 3.0), (3.0, 5.0)])
+def test_of_actions_at_one_time_the_stream_says_which_is_first_and_last(
+    values: tuple[float, float],
+) -> None:
+    spec = JoinSpec(tuple(LabelSpec(keep, "rate", 30, keep) for keep in ("first", "last")))
+    first, last = (Action("a", 1, 7, "rate", value) for value in values)
+    _, [found] = joined(spec, [[Impression("a", 1, 5), first, last, first]])
+    assert (found["first"][0].as_py(), found["last"][0].as_py()) == values
+
+
 def test_a_chunk_longer_than_all_windows_loses_nothing() -> None:
     spec = JoinSpec((LabelSpec("click", "click", 10),), remember_us=20)
     joiner = Joiner(spec)
