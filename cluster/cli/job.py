@@ -61,6 +61,8 @@ def validate(
     from trilith.cluster.job import load_job, resolve
     from trilith.cluster.job.open_join import awaits_first_events
     from trilith.cluster.job.open_source import NoSource
+    from trilith.cluster.job.resolve_streams import check_feedback_path
+    from trilith.cluster.job_document import ErrorLocations
     from trilith.ps.store.resume import ResumeSpec
 
     with exit_codes(str(job_file), as_json=as_json):
@@ -68,6 +70,7 @@ def validate(
         fitted = check_plan(
             resolve(job, source=NoSource(), store=store), ResumeSpec(None, tuple(reset or ()))
         )
+        check_feedback_path(job, ErrorLocations(job.document))
         screen = console(quiet=as_json)
         _show(screen, fitted.plan, job.settings.model)
         for line in fitted.changes:

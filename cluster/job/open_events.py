@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.cluster.job.resolve_access import access
+from trilith.cluster.job.resolve_streams import stream_rules
 from trilith.ps.addresses import host_of, is_host_port, is_loopback
 from trilith.ps.errors import SpecError
 from trilith.ps.net.certificates import to_own_server
@@ -43,7 +44,8 @@ def events_section(job: Job, errors: ErrorLocations) -> EventsServiceSection | N
     if section.sync_every_s == 0:
         errors.refuse(("events", "sync_every"), "found 0; leave it out to sync every append")
     folder = job.document.path(str(section.folder))
-    return replace(section, folder=folder, **access(job, errors, "events", section))
+    rules = stream_rules(job, errors)
+    return replace(section, folder=folder, rules=rules, **access(job, errors, "events", section))
 
 
 def events_address(section: EventsServiceSection, target: str) -> EventsAddress:
@@ -71,6 +73,7 @@ def open_events(section: EventsServiceSection, clock: Clock) -> EventsServer:
             tls=section.tls,
             log=log,
             clock=clock,
+            rules=section.rules,
         )
 
 

@@ -99,6 +99,11 @@ def streams_folder(job: Job) -> Path:
     return job.document.path(str(path))
 
 
+def has_joiner_state(examples: Path) -> bool:
+    """Check whether a joiner, of any job, has written to a stream of the embedded log."""
+    return (examples.parent / _STATE / examples.name).exists()
+
+
 def awaits_first_events(job: Job) -> bool:
     """Whether the job learns from a stream that it makes itself, and has not begun to make."""
     source = job.settings.source

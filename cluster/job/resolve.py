@@ -46,6 +46,7 @@ from trilith.cluster.job.resolve_statistics import (
     with_counted,
     with_statistics,
 )
+from trilith.cluster.job.resolve_streams import check_feedback_path
 from trilith.cluster.job_document import ErrorLocations
 from trilith.cluster.plan import ModelPlan, Plan, source_columns
 from trilith.model.assemble import ExampleSpec
@@ -87,7 +88,7 @@ def resolve(
     These replace what the job file says: source to read from, number of shards, URL of the block
     store and of that to begin with (or paths from the working directory). spread: given for a run on a cluster, with numbers
     that replace those of the cluster section. follow: whether to go on as records are added to the source,
-    where the job leaves that open. events_at: host:port of the job's events service, by which its streams are read;
+    where the job leaves that open; such a job serves, so its feedback must reach training. events_at: host:port of the job's events service, by which its streams are read;
     None: from their folder. base: the job of the base; None: as its file says here. Raises JobFileError for a job that cannot work,
     worker.errors.SourceError if its source is not there.
     """
@@ -121,6 +122,9 @@ def resolve(
     train = replace(train, grain=model.grain, metrics=replace(train.metrics, shown=shown))
     kept = store_section(job, errors, store)
     serve = serve_section(job, errors, None if spread is None else cluster.replicas)
+
+    if follow:
+        check_feedback_path(job, errors)
 
     workers = train.workers if spread is None else cluster.workers
 

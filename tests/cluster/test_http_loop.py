@@ -98,7 +98,9 @@ def test_the_programs_of_the_page_get_predictions_and_send_feedback(loop, langua
 def test_records_come_as_an_array_or_line_by_line(loop, body: bytes) -> None:
     web, events = loop
     stream = f"of-{len(body)}"
-    assert web.ask(f"/v1/events/{stream}", body).body == {"records": 2, "is_repeated": False}
+    answer = web.ask(f"/v1/events/{stream}", body).body
+    assert f"does not train on stream '{stream}'" in answer.pop("warning")
+    assert answer == {"records": 2, "is_repeated": False}
     assert web.ask(f"/v1/events/{stream}", b'{\n"n": 3\n}').body["records"] == 1
     found = records_of(events / stream)
     assert [one["n"] for one in found] == [1, 2, 3]
@@ -118,7 +120,7 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
     [
         ("/v1/events/a", b'{"n": 1}\n{"n": ', "line 2"),
         ("/v1/events/a", b"", "no request"),
-        ("/v1/events/a", [1], "line 1"),
+        ("/v1/events/a", [1], "got `int` - at `$[0]`"),
         ("/v1/events/.service", {"n": 1}, "stream"),
         ("/v1/events/", {"n": 1}, "stream"),
         ("/v1/events/a?producer=shop", {"n": 1}, "together with sequence"),

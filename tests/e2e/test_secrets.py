@@ -55,6 +55,7 @@ def test_a_token_opens_one_service_and_no_secret_gets_out(tmp_path: Path) -> Non
     at = {service: f"127.0.0.1:{free_port()}" for service in SERVICES}
     sections = {service: job.section(service, at[service]) for service in SERVICES}
     sections["serve"] |= {"sync_interval": "100ms", "impressions": {"item": "item_id"}}
+    sections["events"]["other_streams"] = ["impressions"]
     file = write_job(tmp_path, **sections, store={"url": "kept"})
     with (tmp_path / "said.txt").open("wb") as said:
         output = said.fileno()

@@ -41,6 +41,7 @@ REQUESTS_BY_PATH = {
         "exclude": ["i3"],
     },
     "/v1/feedback": [{"request_id": "r", "item": "i1", "value": 1, "event_ts_us": 1}],
+    "/v1/events/actions": {"request_id": "r", "item": 1, "action": "click", "event_ts_us": 1},
     "/v1/events/other?producer=p&sequence=1": [{"n": 1, "tags": ["a"], "user": {"id": 7}}],
 }
 ODD = [

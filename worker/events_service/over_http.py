@@ -1,5 +1,7 @@
 """Events over HTTP: JSON becomes an append of the events service, which says what it says to gRPC."""
 
+import json
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -11,7 +13,17 @@ from msgspec import Meta, Struct
 from trilith.ps.addresses import is_loopback
 from trilith.ps.clock import SystemClock
 from trilith.ps.errors import SpecError
-from trilith.ps.net.http_calls import Endpoint, HttpCall, HttpError, HttpService, decoded_json
+from trilith.ps.net.http_calls import (
+    Double,
+    Endpoint,
+    HttpCall,
+    HttpError,
+    HttpService,
+    Int64,
+    decoded_json,
+    decoding,
+)
+from trilith.ps.net.json_bodies import check_containers, parse
 from trilith.ps.net.tls import Tls
 from trilith.ps.net.tokens import Tokens
 from trilith.worker import events_pb2 as pb
@@ -26,6 +38,7 @@ _LIMITS = EventsLimits()
 # What an append has beside its records, at most.
 _FRAME_BYTES = 2_048
 _LONGEST_NAME = 200
+_CLICK = "click"
 _ONCE = {
     "producer": "With sequence, makes it safe to send a request again: a name that no other sender has.",
     "sequence": "1 for a producer's first request to a stream, and higher with each. One that is not above the last changes nothing.",
@@ -35,9 +48,9 @@ _ONCE = {
 class Feedback(Struct, forbid_unknown_fields=True):
     """What a user did with an item that an answer showed."""
 
-    request_id: Annotated[str | int, Meta(description="Of the answer.")]
+    request_id: Annotated[str | Int64, Meta(description="Of the answer.")]
     item: Annotated[
-        str | int | None,
+        str | Int64 | None,
         Meta(
             description="As serve.impressions.item identifies it. Required unless action is unused."
         ),
@@ -47,16 +60,23 @@ class Feedback(Struct, forbid_unknown_fields=True):
         Meta(
             description="unused: the response, or this item of it, was not shown, and yields no example."
         ),
-    ] = "click"
-    value: float = 1.0
-    event_ts_us: Annotated[int | None, Meta(description="When it was done; null: now.")] = None
+    ] = _CLICK
+    value: Double = 1.0
+    event_ts_us: Annotated[
+        Int64 | None, Meta(description="Microseconds since the Unix epoch. 0 or null: now.")
+    ] = None
 
 
-class Appended(Struct):
+class Appended(Struct, omit_defaults=True):
     """The records are durable. `is_repeated`: this producer had sent them before."""
 
-    records: int
+    records: Int64
     is_repeated: bool
+    warning: Annotated[str, Meta(description="Why the job will not train on some of them.")] = ""
+
+
+class _AnyObject(Struct, gc=False):
+    """A JSON object whose members are skipped."""
 
 
 _Feedbacks = Feedback | list[Feedback]
@@ -65,8 +85,8 @@ _Records = Annotated[
     Meta(description="One record or several; also one on each line. Without event_ts_us: now."),
 ]
 _FEEDBACKS: "msgspec.json.Decoder[_Feedbacks]" = msgspec.json.Decoder(_Feedbacks)
-_SEVERAL = msgspec.json.Decoder(list[msgspec.Raw])
-_ONE = msgspec.json.Decoder(msgspec.Raw)
+_OBJECTS = msgspec.json.Decoder(list[_AnyObject])
+_ELEMENTS = msgspec.json.Decoder(list[msgspec.Raw])
 
 
 def events_over_http(
@@ -94,6 +114,9 @@ def events_over_http(
         if call.is_of_page and not sources:
             why = "any web page could teach the model anything; add events.tokens to take events from browsers"
             raise HttpError("PERMISSION_DENIED", why)
+        if call.is_forwarded and not sources:
+            why = "a proxy forwarded this call, so other machines could teach the model anything; add events.tokens"
+            raise HttpError("PERMISSION_DENIED", why)
         request = _request(call, stream, lines_of(call.body))
         left_s = call.time_remaining()
         # Without tokens, whatever a caller says is of no account.
@@ -104,7 +127,7 @@ def events_over_http(
             raise HttpError(error.code, str(error), error.retry_after_s) from error
         except SpecError as error:
             raise HttpError("UNAVAILABLE", f"the events service: {error}") from error
-        return Appended(answer.records, answer.is_repeated)
+        return Appended(answer.records, answer.is_repeated, answer.warning)
 
     endpoints = (
         Endpoint(
@@ -172,23 +195,42 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
     said = decoded_json(_FEEDBACKS, body)
     several = said if isinstance(said, list) else [said]
     for one in several:
-        if one.item is None and one.action != UNUSED:
+        # Go, Java and .NET write "" and 0 for fields that are not set.
+        one.action = one.action or _CLICK
+        one.event_ts_us = one.event_ts_us or now_us
+        if one.request_id == "":
+            raise HttpError("INVALID_ARGUMENT", "`request_id` is empty; send that of the response")
+        if not math.isfinite(one.value):
+            raise HttpError("INVALID_ARGUMENT", f"`value` is {one.value}; send a finite number")
+        if one.item in (None, "") and one.action != UNUSED:
             why = f"missing required field `item`; only the action {UNUSED} may omit it"
             raise HttpError("INVALID_ARGUMENT", why)
-        if one.event_ts_us is None:
-            one.event_ts_us = now_us
     return msgspec.json.Encoder().encode_lines(several)
 
 
 def _record_lines(body: bytes) -> bytes:
-    """An array or an object, over any number of lines, as one record a line. What is neither may be such lines already."""
-    body = body.removeprefix(b"\xef\xbb\xbf")
-    if not body or body.lstrip().startswith(b"["):
-        records = decoded_json(_SEVERAL, body)
-    else:
-        try:
-            records = [decoded_json(_ONE, body)]
-        except HttpError:
-            return body  # the events service says which line is wrong
-    # JSON has no line end within a text.
-    return b"\n".join(bytes(one).replace(b"\n", b" ") for one in records)
+    """Convert an array or an object, over any number of lines, to one record a line. Any other body is left as it is."""
+    with decoding(body):
+        check_containers(body)
+        if body.lstrip().startswith(b"["):
+            records = _elements(body)
+        else:
+            try:
+                parse(body)
+            except (msgspec.MsgspecError, ValueError, RecursionError):
+                return body  # JSON lines; the events service reports an invalid one
+            records = [body]
+    # JSON has no line end within a string.
+    return b"\n".join(one.replace(b"\n", b" ") for one in records)
+
+
+def _elements(array: bytes) -> list[bytes]:
+    """Split a JSON array of objects. Raises as ps.net.json_bodies.parse does."""
+    try:
+        _OBJECTS.decode(array)  # stops at the first other value, of which there may be millions
+    except msgspec.ValidationError:
+        raise
+    except msgspec.DecodeError:  # maybe NaN
+        records = msgspec.convert(parse(array), list[dict[str, Any]])
+        return [json.dumps(one).encode() for one in records]
+    return [bytes(one) for one in _ELEMENTS.decode(array)]

@@ -186,7 +186,7 @@ def _of_actions(records: pa.RecordBatch, rules: JoinRules, now_us: int) -> Itera
     missing = _missing(records, ACTION)
     yield Unusable(missing, f"{ACTION} is missing; send one of: {names}")
     reason = (
-        f"no label in join.labels counts the action {_first(records, ACTION, unknown & ~missing)}; send one of: "
+        f"no label in join.labels counts the action {_first(records, ACTION, unknown & ~missing)!r}; send one of: "
         f"{names}, or add it to events.other_actions to store it without training on it"
     )
     yield Unusable(unknown & ~missing, reason)

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from trilith.ps.clock import Clock
     from trilith.ps.net.tls import Tls
     from trilith.ps.net.tokens import TokenSource
+    from trilith.worker.events_service.stream_rules import StreamRules
     from trilith.worker.log.writer import LogSettings
 
 logger = logging.getLogger(__name__)
@@ -69,10 +70,11 @@ class EventsServer:
         log: LogSettings | None = None,
         limits: EventsLimits | None = None,
         clock: Clock | None = None,
+        rules: StreamRules | None = None,
     ) -> None:
         """folder: of the streams. listen: host:port; port 0: any that is free. tokens: every call must
         carry one; needed where other machines reach the service. tls: None: plain text. log: how streams are
-        written, and what is kept.
+        written, and what is kept. rules: what the job reads from the streams; None: the service belongs to no job.
 
         Raises SpecError for settings that cannot work.
         """
@@ -86,6 +88,7 @@ class EventsServer:
             clock,
             most_bytes=limits.max_pending_bytes,
             most_readers=limits.readers,
+            rules=rules,
         )
         host, _, port = listen.rpartition(":")
         self._server = GrpcServer(

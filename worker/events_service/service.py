@@ -193,9 +193,8 @@ class EventsService(pb_grpc.EventsServicer):
         if request.on_unusable == pb.AppendRequest.SKIP:
             response.skipped, response.warning = int(unusable.sum()), shortened(found[0].reason)
             return records.take(arrow_array(np.flatnonzero(~unusable)))
-        fatal = next((one for one in found if not one.is_quarantined), None)
-        if fatal is not None or unusable.all():
-            raise RecordsError(f"{fatal or found[0]}; nothing was appended")
+        if unusable.all() or not all(one.is_quarantined for one in found):
+            raise RecordsError(f"{found[0]}; nothing was appended")
         response.warning = shortened(f"the job will quarantine {found[0]}")
         return records
 

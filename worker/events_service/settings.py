@@ -5,12 +5,16 @@ from typing import Annotated
 
 from trilith.ps.net.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
 from trilith.ps.section import Address, Duration, Text, at_most, key, section, written_as
+from trilith.worker.events_service.stream_rules import StreamRules
 from trilith.worker.log.retention import Retention
 
 
 @section
 class EventsServiceSection:
     """A service that appends events to streams, each a folder. To listen beyond this machine it needs `tokens`."""
+
+    # What the job reads from the streams; cluster.job derives it. None: the service belongs to no job.
+    rules: StreamRules | None = None
 
     folder: Annotated[Path, written_as(Text)] = key(
         "The folder of the streams; relative to the job file.",
@@ -25,6 +29,17 @@ class EventsServiceSection:
     tokens: ServiceTokens = tokens_key()
     keep: Retention = key(
         "Which records stay.", {"age": "30d", "bytes": "50GiB"}, default=Retention()
+    )
+    other_streams: tuple[Text, ...] = key(
+        "Streams that other programs read, such as a joiner in another job or an offline evaluation. This job may then "
+        "write them, and accepts records for them, without training on them.",
+        ["impressions", "actions"],
+        default=(),
+    )
+    other_actions: tuple[Text, ...] = key(
+        "Actions that are stored although no label in `join.labels` counts them. Any other such action is rejected.",
+        ["share"],
+        default=(),
     )
     sync_every_s: Annotated[Duration, at_most("1h")] | None = key(
         "Acknowledge records before they are durable, and sync so often: a crash of the machine loses as much. null: "
