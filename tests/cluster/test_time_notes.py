@@ -57,6 +57,10 @@ def test_a_unit_that_a_job_names_is_believed_unless_another_fits(tmp_path: Path)
     assert "with event_time.unit: s it is 2024-03-14" in told(tmp_path, seconds, unit="ms")
 
 
+def test_one_time_in_the_far_past_is_no_sign_of_a_wrong_unit(tmp_path: Path) -> None:
+    assert not told(tmp_path, [1, *(round(when.timestamp()) for when in MOMENTS)])
+
+
 def test_texts_that_are_not_read_are_told_with_their_format(tmp_path: Path) -> None:
     times = [f"{when:%m/%d/%Y %I:%M:%S %p}" for when in MOMENTS]
     assert 'set event_time.format: "%m/%d/%Y %I:%M:%S %p"' in told(tmp_path, times)
