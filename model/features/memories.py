@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 import numpy as np
 
 from trilith.model.batch import FidColumn
-from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
+from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY, identify_nothing
 from trilith.model.kernels.memories import recall
 from trilith.model.lookup import LookupBuilder
 from trilith.ps.event_order import orders_of
@@ -71,10 +71,10 @@ def served_column(feature: Feature) -> str:
 
 def rows_of(keys: Sequence[U64], ids: Sequence[U64]) -> tuple[U64, list[I64]]:
     """The rows at some keys, uint64[n] each, without repetition; and for each of them the places of its own, int64[n], -1 where an id
-    is missing.
+    is missing or a placeholder.
     """
     fids, places = LookupBuilder({}).unique(np.concatenate(keys))
-    places[is_missing(np.concatenate(ids))] = -1
+    places[identify_nothing(np.concatenate(ids))] = -1
     return fids, np.split(places, len(keys))
 
 
