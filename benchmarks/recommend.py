@@ -30,7 +30,7 @@ from trilith.cluster.job import parse_job, resolve
 from trilith.cluster.job.open_source import NoSource
 from trilith.ps.block.block import TableDelta
 from trilith.ps.clock import SystemClock
-from trilith.ps.features import ATTRIBUTES, NAMES
+from trilith.ps.features import ATTRIBUTES
 from trilith.ps.name_codec import encoded_names
 from trilith.ps.shard import Shard
 from trilith.ps.switching import SWITCH_INTERVAL_S
@@ -148,10 +148,8 @@ class Shop:
             )
             rows[:, 0] += worth
             self.seen_s[items] = self.now_s + 1
-            names = encoded_names(items.astype("S48"))
-            self._apply(
-                {ATTRIBUTES: (kept.fids, kept.noted), NAMES: (fids, names), "default": (fids, rows)}
-            )
+            names = encoded_names(fids, items.astype("S48").astype(object))
+            self._apply({ATTRIBUTES: (kept.fids, kept.noted), **names, "default": (fids, rows)})
 
     def best(self, user: int, k: int, **where: Any) -> I64:
         request = recommend_request({"user": user % USERS}, k, where, None)

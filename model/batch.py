@@ -68,10 +68,10 @@ class FidColumn:
 
 
 class IdTexts(NamedTuple):
-    """fids: uint64[n], unique. texts: S48[n], what each was made of: the beginning of its canonical form."""
+    """fids: uint64[n], unique. texts: object[n], the canonical text of each as UTF-8 bytes."""
 
     fids: U64
-    texts: npt.NDArray[np.bytes_]
+    texts: npt.NDArray[np.object_]
 
     def among(self, fids: U64) -> IdTexts:
         """Those of some fids, uint64[n]."""

@@ -13,7 +13,6 @@ from trilith.model.batch import IdTexts
 from trilith.model.canonical import canonical_text
 from trilith.model.features.rows import Rows
 from trilith.model.fids import missing_fid, slot_prefix
-from trilith.ps.name_codec import NAME_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -38,7 +37,7 @@ def id_texts(
     """
     rows = Rows(columns, np.zeros(columns.num_rows, np.int64), missing)
     fids: list[U64] = []
-    texts: list[npt.NDArray[np.bytes_]] = []
+    texts: list[npt.NDArray[np.object_]] = []
     for feature in features:
         found, values = feature.identified(rows)
         unique, first = np.unique(found, return_index=True)
@@ -52,11 +51,11 @@ def id_texts(
     return IdTexts(unique, np.concatenate(texts)[first])
 
 
-def _written(values: Column) -> npt.NDArray[np.bytes_]:
-    """The canonical texts of values without nulls, as bytes of a fixed length."""
+def _written(values: Column) -> npt.NDArray[np.object_]:
+    """The canonical texts of values without nulls, as bytes."""
     texts: Any = values.cast(pa.string())
     plain: list[bytes] = texts.cast(pa.binary()).to_pylist()
     strange: Any = pc.match_substring_regex(texts, _PERHAPS_ANOTHER)
     for place in np.flatnonzero(strange.to_numpy(zero_copy_only=False)).tolist():
         plain[place] = canonical_text(plain[place].decode()).encode()
-    return np.array(plain, dtype=f"S{NAME_BYTES}")
+    return np.array(plain, dtype=np.object_)

@@ -147,8 +147,10 @@ def _inspected_row(shards: Sequence[Shard], spec: TableSpec, fid: int) -> Inspec
 def _name_of(shard: Shard, fid: int) -> str | None:
     if all(table.name != NAMES for table in shard.spec.tables):
         return None
-    row = shard.table(NAMES).inspect(fid)
-    return None if row is None else decoded_names(row.weights[None, :])[0]
+    [name], _ = decoded_names(
+        np.array([fid], np.uint64), lambda table, fids: shard.table(table).pull(fids)
+    )
+    return name or None
 
 
 def _counted_of(shard: Shard, fid: int) -> str | None:

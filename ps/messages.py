@@ -83,7 +83,7 @@ class ExamplePush:
     where each has one fid. values: float32[m] by which the weights are multiplied, None where all are 1.
     distinct: no example has the same fid twice; what is known of the features, not looked for.
     inputs: float32[n, k] dense inputs of the variable `dense`, float32[1 + k], bias first.
-    names: of ids, see ps.names; None: none are kept. beside: rows of further tables, see Push.
+    names: of ids, by table; see ps.names. beside: rows of further tables, see Push.
     labels: float32[n], as loss (one of ps.kernels.losses) takes them. known: the dense variable of what is known of
     all labels, which is left out where there is none. importance: float32[n], how many examples each stands for; None: one.
     logits: float32[n], what something else adds to each logit, as the layers of a deep model; None: nothing.
@@ -108,7 +108,7 @@ class ExamplePush:
     loss: int = LOGISTIC
     known: str = BASE_RATE
     distinct: bool = False
-    names: RowGradients | None = None
+    names: Mapping[str, RowGradients] = field(default_factory=dict)
     beside: Mapping[str, RowGradients] = field(default_factory=dict)
     fields: int = 0
     field_offsets: I64 | None = None

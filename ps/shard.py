@@ -129,8 +129,8 @@ class Shard:
             created += made
             refused += turned_away
         self._dense.apply(push.dense, push.origin, self._progress.pushes_applied)
-        if self._names is not None and NAMES in push.rows:
-            self._names.note(push.rows[NAMES], now_s)
+        if self._names is not None:
+            self._names.note(push.rows, now_s)
         self._note_beside(push.rows, now_s)
         fids = sum(push.rows[name].fids.size for name in learned)
         self._advance(push, fids)
@@ -173,7 +173,7 @@ class Shard:
             salt=self._salt(),
             version=self._progress.pushes_applied,
         )
-        if self._names is not None and examples.names is not None:
+        if self._names is not None:
             self._names.note(examples.names, now_s)
         self._note_beside(examples.beside, now_s)
         self._advance(examples, examples.fids.size)
@@ -436,8 +436,7 @@ class Shard:
         """
         whole = self._export(sealed_us=0, with_overdue=False)
         if self._names is not None:
-            names = self._names.of_rows(whole.tables[NAMES])
-            whole = replace(whole, tables={**whole.tables, NAMES: names})
+            whole = replace(whole, tables=self._names.of_rows(whole.tables))
         return digest_of(whole)
 
     def _salt(self) -> int:

@@ -13,7 +13,7 @@ from trilith.model.loss import loss_of
 from trilith.model.platt import SCALING, scaling_of
 from trilith.ps.delay import projections
 from trilith.ps.errors import NonFiniteGradientError
-from trilith.ps.features import LIVE, NAMES, STATISTICS
+from trilith.ps.features import LIVE, STATISTICS
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.tallies import LAST, TICK_S
 from trilith.ps.messages import Origin, Push, RowGradients
@@ -231,14 +231,9 @@ def _step(inputs: Inputs, probabilities: F32, gradients: Gradients) -> Step:
             table: RowGradients(lookup.fids, gradients.rows[table], lookup.counts)
             for table, lookup in inputs.lookups.items()
         }
-        | _names_to_push(inputs.batch),
+        | names_of(inputs.batch),
         dense=gradients.dense,
     )
-
-
-def _names_to_push(batch: Batch) -> dict[str, RowGradients]:
-    names = names_of(batch)
-    return {} if names is None else {NAMES: names}
 
 
 def counted_of(beside: Mapping[str, RowGradients]) -> Mapping[str, RowGradients]:
@@ -258,12 +253,13 @@ def counted_until_us(beside: Mapping[str, RowGradients]) -> int:
     return (int(last.max()) - 1) * TICK_S * 1_000_000
 
 
-def names_of(batch: Batch) -> RowGradients | None:
-    """The names of the batch's ids, as shards take them; None: none are kept."""
-    if batch.names is None:
-        return None
-    fids, texts = batch.names
-    return RowGradients(fids, encoded_names(texts), np.ones(len(fids), dtype=np.uint32))
+def names_of(batch: Batch) -> dict[str, RowGradients]:
+    """Return the names of the batch's ids by table, as shards take them."""
+    encoded = {} if batch.names is None else encoded_names(*batch.names)
+    return {
+        table: RowGradients(fids, rows, np.ones(len(fids), dtype=np.uint32))
+        for table, (fids, rows) in encoded.items()
+    }
 
 
 def not_finite(error: NonFiniteGradientError) -> str:

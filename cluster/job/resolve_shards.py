@@ -19,9 +19,9 @@ from trilith.model.features import describe_features
 from trilith.ps.admission import AdmitAfter, AdmitAll, AdmitWithProbability
 from trilith.ps.buckets import specs_by_shard
 from trilith.ps.dense import DenseSpec
-from trilith.ps.features import NAMES, reserved_features
+from trilith.ps.features import NAME_TABLES, reserved_features
 from trilith.ps.initializers import Initializer
-from trilith.ps.names import names_table
+from trilith.ps.names import names_tables
 from trilith.ps.optimizers import GAINS, Kalman, Sgd
 from trilith.ps.shard import ShardSpec
 from trilith.ps.store.description import ttl_in
@@ -78,7 +78,7 @@ def shard_specs(
     named = {feature.slot for feature in named_features(job, features)}
     items = {one.slot for one in features.with_fids if one.name == features.recommended}
     ttl_s = {one.slot: one.ttl_s for table in tables for one in table.slots if one.slot in items}
-    kept = (names_table(named, ttl_s),) if named else ()
+    kept = names_tables(named, ttl_s) if named else ()
     with errors.located_at("dense"):
         dense = [
             DenseSpec(
@@ -146,7 +146,7 @@ def _check_tables(job: Job, features: FeatureSpec, errors: ErrorLocations) -> No
                 f"{', '.join(sorted(known))}",
             )
     for name in job.settings.tables:
-        if name == NAMES:
+        if name in NAME_TABLES:
             errors.refuse(("tables", name), "is the table of kept names; call yours otherwise")
         if name not in features.tables:
             errors.refuse(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.features import NAMES, feature_differences
+from trilith.ps.features import NAME_TABLES, NAMES, feature_differences
 from trilith.ps.store.dense_fit import PartNames, can_fit
 from trilith.ps.store.migration import migrated
 
@@ -38,7 +38,7 @@ def differences(
     dropped = rows_reset(stored, without_changed)
     for name, table in sorted(stored.tables.items()):
         if (
-            name in reset or name == NAMES
+            name in reset or name in NAME_TABLES
         ):  # names that are no longer kept are dropped: names_dropped()
             continue
         if name not in job.tables:
@@ -76,7 +76,7 @@ def rows_reset(stored: ModelDescription, reset: Collection[str]) -> frozenset[st
 def names_dropped(
     stored: ModelDescription, reset: Collection[str], kept: Collection[int]
 ) -> frozenset[str]:
-    """The slots of the table of names (NAMES.SLOT) that a job does not go on with.
+    """The slots of the tables of names (TABLE.SLOT) that a job does not go on with.
 
     reset: as rows_reset() returns it. kept: slots whose names the job keeps.
     """
@@ -86,11 +86,12 @@ def names_dropped(
     rows = {
         slot: {name, f"{name}.{slot}"}
         for name, table in stored.tables.items()
-        if name != NAMES
+        if name not in NAME_TABLES
         for slot in table.slots
     }
     return frozenset(
-        f"{NAMES}.{slot}"
+        f"{table}.{slot}"
+        for table in stored.tables.keys() & NAME_TABLES
         for slot in names.slots
         if slot not in kept or not rows.get(slot, set()).isdisjoint(reset)
     )

@@ -10,8 +10,8 @@ import numpy as np
 
 from trilith.ps.counted_ids import counted_ids
 from trilith.ps.errors import UnknownTableError
-from trilith.ps.features import BESIDE_WEIGHTS, NAMES, STATISTICS, named_settings
-from trilith.ps.name_codec import decoded_names
+from trilith.ps.features import BESIDE_WEIGHTS, NAME_TABLES, STATISTICS, named_settings
+from trilith.ps.name_codec import stored_names
 from trilith.ps.row_order import first_rows, order_key
 from trilith.ps.status import InspectedRow, InspectedSlot
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
@@ -19,6 +19,8 @@ from trilith.ps.store.description import ttl_in
 from trilith.ps.store.rows import buckets_of, mix64
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from trilith.ps.block.block import FilterDelta, TableDelta
     from trilith.ps.row_order import RowOrder
     from trilith.ps.store.description import TableDescription
@@ -78,13 +80,13 @@ def inspect_fid(
     reader = CheckpointReader(location, manifest)
     bucket = int(buckets_of(np.array([fid], dtype=np.uint64))[0])
     names = _tables_of(manifest, fid >> _SLOT_BITS, table)
-    rows = reader.rows(bucket, bucket + 1, (*names, NAMES, STATISTICS))
+    rows = reader.rows(bucket, bucket + 1, (*names, *NAME_TABLES, STATISTICS))
     found = []
     for name in names:
         places = np.flatnonzero(rows[name].fids == fid).tolist() if name in rows else []
         place = places[0] if places else None
         found.append(_row(reader, manifest, name, fid, rows.get(name), place))
-    return _with_counts(manifest, _with_names(found, rows.get(NAMES)), rows.get(STATISTICS))
+    return _with_counts(manifest, _with_names(found, rows), rows.get(STATISTICS))
 
 
 def inspect_slot(
@@ -107,8 +109,9 @@ def inspect_slot(
     seen: dict[str, list[int]] = {name: [] for name in names}
     first: dict[str, list[InspectedRow]] = {name: [] for name in names}
     for window in bucket_windows(3 * reader.size_bytes(), memory_bytes):
-        window_rows = reader.rows(*window, (*names, NAMES, STATISTICS))
-        texts, counts_of = window_rows.pop(NAMES, None), window_rows.pop(STATISTICS, None)
+        window_rows = reader.rows(*window, (*names, *NAME_TABLES, STATISTICS))
+        texts = {name: window_rows.pop(name) for name in NAME_TABLES if name in window_rows}
+        counts_of = window_rows.pop(STATISTICS, None)
         for name, stored in window_rows.items():
             places = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
             alive = places[alive_rows(reader, manifest, name, slot, stored)[places]]
@@ -161,18 +164,10 @@ def count_expired(
     return found
 
 
-def _with_names(rows: list[InspectedRow], names: TableDelta | None) -> list[InspectedRow]:
-    """Rows with the names of their ids. names: of the same buckets, by fid; None: none are kept."""
-    if names is None or not names.fids.size:
-        return rows
-    wanted = np.array([row.fid for row in rows], dtype=np.uint64)
-    places = np.minimum(np.searchsorted(names.fids, wanted), names.fids.size - 1)
-    there = (names.fids[places] == wanted).tolist()
-    texts = decoded_names(names.weights[places])
-    return [
-        replace(row, name=text) if is_there else row
-        for row, text, is_there in zip(rows, texts, there, strict=True)
-    ]
+def _with_names(rows: list[InspectedRow], tables: Mapping[str, TableDelta]) -> list[InspectedRow]:
+    """Return rows with the names of their ids. tables: the rows of the same buckets."""
+    names = stored_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
+    return [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
 
 
 def _with_counts(

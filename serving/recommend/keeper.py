@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.model.errors import MissingExtraError
-from trilith.ps.features import NAMES
-from trilith.ps.name_codec import NAME_BYTES, are_cut
+from trilith.model.fids import identify_nothing
+from trilith.ps.features import NAME_TABLES
+from trilith.ps.name_codec import MOST_NAME_BYTES, have_whole_names
 from trilith.serving.recommend.approximate import Groups
 from trilith.serving.recommend.catalog import Catalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from trilith.ps.arrays import F32, U64, Bool
     from trilith.serving.predictor import Predictor
     from trilith.serving.row_store import RowReader
+    from trilith.serving.weights import WeightSource
 
 logger = logging.getLogger(__name__)
 
@@ -33,10 +36,13 @@ _CHUNK = 1_024
 _MOVES = 8
 
 
-def are_items(names: F32) -> Bool:
-    """Which rows of the table of names can be recommended: one that has expired reads as zeros, and one cut off names nothing."""
-    found: Bool = (names[:, 0] != 0) & ~are_cut(names)
-    return found
+def are_items(fids: U64, weights: WeightSource) -> Bool:
+    """Return which IDs can be recommended. The name of an expired item is gone, and a placeholder or a cut name identifies none."""
+    return have_whole_names(fids, partial(read_rows, weights)) & ~identify_nothing(fids)
+
+
+def read_rows(weights: WeightSource, table: str, fids: U64) -> F32:
+    return weights.read({table: fids}).rows[table]
 
 
 class CatalogKeeper:
@@ -63,7 +69,9 @@ class CatalogKeeper:
     def look(self) -> None:
         """Find out what has changed in the replica."""
         item, catalog = self._factoriser.item, self.catalog
-        readers = [*self._replica.readers(NAMES), *self._replica.readers(item.table)]
+        readers = [
+            one for name in (*NAME_TABLES, item.table) for one in self._replica.readers(name)
+        ]
         self._watched = {
             one: self._watched.get(one) or RowChanges(one, item.slot) for one in readers
         }
@@ -141,14 +149,16 @@ class CatalogKeeper:
     def _refresh(self, fids: U64) -> None:
         places = self.catalog.places(fids)
         self._waits[places[(places >= 0) & (places < len(self._waits))]] = False
-        names = self._replica.read({NAMES: fids}).rows[NAMES]
-        if not self._has_warned and are_cut(names).any():
+        there = are_items(fids, self._replica)
+        if (
+            not self._has_warned
+            and read_rows(self._replica, NAME_TABLES[-1], fids[~there])[:, -1].any()
+        ):
             self._has_warned = True
             logger.warning(
-                "items whose ids have %d bytes or more are never recommended; give them shorter ones",
-                NAME_BYTES,
+                "items whose IDs have more than %d bytes are never recommended; give them shorter ones",
+                MOST_NAME_BYTES,
             )
-        there = are_items(names)
         self.catalog.remove(fids[~there])
         if not there.any():
             return

@@ -6,6 +6,7 @@ import logging
 import threading
 import weakref
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -13,13 +14,12 @@ import pyarrow as pa
 
 from trilith.model.assemble import select
 from trilith.model.fids import slot_prefix
-from trilith.ps.features import NAMES
 from trilith.ps.name_codec import decoded_names
 from trilith.serving.errors import BadRequestError, FeatureValueError, NotReadyError
 from trilith.serving.recommend.catalog import Catalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names, attributes_in
 from trilith.serving.recommend.filters import filters_of, passes, values_of
-from trilith.serving.recommend.keeper import CatalogKeeper, are_items
+from trilith.serving.recommend.keeper import CatalogKeeper, read_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -165,10 +165,11 @@ class Recommender:
             found = self._search(taste, asked, filters)
             # An item that went and came back meanwhile has had two places.
             fids = found[np.sort(np.unique(found, return_index=True)[1])]
-            names = self._predictor.weights.read({NAMES: fids}).rows[NAMES]
-            there = np.flatnonzero(are_items(names) & ~np.isin(fids, excluded))[:wanted]
+            fids = fids[~np.isin(fids, excluded)]
+            names, whole = decoded_names(fids, partial(read_rows, self._predictor.weights))
+            there = np.flatnonzero(whole)[:wanted]
             if len(there) == wanted or len(found) < asked:
-                return fids[there], decoded_names(names[there])
+                return fids[there], [names[at] for at in there.tolist()]
             asked *= 4
 
     def _search(self, taste: F32, k: int, filters: Sequence[Filter]) -> U64:

@@ -11,6 +11,8 @@ from typer.testing import CliRunner
 
 from tests.cluster.jobs import write_job
 from tests.cluster.recipes import run
+from tests.cluster.shop import records, shop_job
+from tests.cluster.test_recommend import SERVE, kept
 from trilith.cluster.admin.cli.app import app
 
 if TYPE_CHECKING:
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.system
 
-LONG = "Å" * 40
+LONG = "Å" * 1_500
 # The first half of the log has old users only; their time is over before the end.
 USERS = [f"old{n}" for n in range(20)] + ["anna", "12.0", LONG]
 LABEL, TIME = {"column": "clicked"}, {"column": "at", "unit": "s"}
@@ -74,8 +76,7 @@ def test_names_come_with_rows_and_go_with_them(tmp_path: Path, changes: dict[str
     write_log(tmp_path / "log", "1.csv", 1_000_000)
     file = job(tmp_path, **changes)
     assert run("train", file, "--quiet").exit_code == 0
-    cut = "Å" * 24 + "…"
-    assert sorted(map(str, heaviest(file, "user"))) == sorted(["12", "anna", cut])
+    assert sorted(map(str, heaviest(file, "user"))) == sorted(["12", "anna", LONG])
     assert set(heaviest(file, "tags")) == {f"t{n}" for n in range(7)}
     store = tmp_path / "store"
     assert "anna" in admin("inspect", "fid", "1:anna", "-t", store)
@@ -83,8 +84,18 @@ def test_names_come_with_rows_and_go_with_them(tmp_path: Path, changes: dict[str
     admin("export", epoch, tmp_path / "out", "--format", "parquet", "-t", store)
     rows = pq.read_table(tmp_path / "out" / "rows-default.parquet").to_pylist()
     names = {(row["feature"], row["name"]) for row in rows}
-    assert {name for feature, name in names if feature == "user"} == {"12", "anna", cut}
+    assert {name for feature, name in names if feature == "user"} == {"12", "anna", LONG}
     assert len(list((tmp_path / "out").iterdir())) == 3
+
+
+def test_items_are_recommended_by_their_long_ids_but_placeholders_are_not(tmp_path: Path) -> None:
+    urls = [f"https://news.example/{'é' * size}/{n}" for size in (12, 13, 300, 4_000) for n in "ab"]
+    items = [*urls, 2**64 - 2, -7, "undefined", "x" * 9_000]
+    shown = [{**one, "item": item} for one, item in zip(records(len(items)), items, strict=True)]
+    file = shop_job(tmp_path, shown, serve=SERVE, train={"batch_size": 5, "shards": 2})
+    _, _, recommend = kept(file)
+    assert sorted(recommend(1, 20)) == sorted([*urls, str(2**64 - 2), "-7"])
+    assert "item has IDs of up to 9,000 bytes" in run("job", "validate", file).stdout
 
 
 def test_a_job_may_begin_to_keep_names_and_stop(tmp_path: Path) -> None:

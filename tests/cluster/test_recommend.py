@@ -130,7 +130,7 @@ def test_a_catalog_that_is_behind_returns_nothing_that_expired_or_changed(
         "i15": "other",
         "i1": "b1",
         "new": "b0",
-        "long" * 12: "b0",
+        "long" * 2_100: "b0",
     }
     later = [
         {**one, "item": item, "brand": left[item], "click": 0}

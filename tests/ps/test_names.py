@@ -9,60 +9,95 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.ps.features import NAMES
+from trilith.ps.features import NAME_TABLES, NAMES
 from trilith.ps.messages import Push, RowGradients
-from trilith.ps.name_codec import NAME_BYTES, decoded_names, encoded_names
-from trilith.ps.names import names_table
+from trilith.ps.name_codec import (
+    MOST_NAME_BYTES,
+    NAME_WIDTHS,
+    decoded_names,
+    encoded_names,
+    have_whole_names,
+)
+from trilith.ps.names import names_tables
 from trilith.ps.optimizers import Sgd
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
-    import numpy.typing as npt
-
+    from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block
 
 PLAIN = TableSpec("rows", 1, Sgd(), slots=(SlotPolicy(1, ttl_s=10), SlotPolicy(2)))
-SPEC = ShardSpec("m", (PLAIN, names_table([1])))
+SPEC = ShardSpec("m", (PLAIN, *names_tables([1])))
 
 
-def fixed(texts: list[str]) -> npt.NDArray[np.bytes_]:
-    return np.array([text.encode() for text in texts], dtype=f"S{NAME_BYTES}")
+def encoded(fids: U64, texts: list[str]) -> dict[str, RowGradients]:
+    found = encoded_names(fids, np.array([text.encode() for text in texts], dtype=object))
+    return {
+        table: RowGradients(own, rows, np.ones(len(own), np.uint32))
+        for table, (own, rows) in found.items()
+    }
+
+
+def name_of(fid: int) -> str:
+    """Return a name that needs one to four tables."""
+    return f"id {fid}" * (1, 4, 30, 100)[fid % 4]
+
+
+def push_of(offset: int, fids: U64, names: dict[str, RowGradients], now_s: int = 0) -> Push:
+    rows = RowGradients(fids, np.ones((len(fids), 1), np.float32), np.ones(len(fids), np.uint32))
+    return Push((Span("p", offset, offset + 1),), now_s * 1_000_000, rows={"rows": rows, **names})
+
+
+def read(shard: Shard, fids: U64) -> tuple[list[str], list[bool]]:
+    def rows(table: str, wanted: U64) -> F32:
+        return shard.table(table).pull(wanted)
+
+    names, whole = decoded_names(fids, rows)
+    assert have_whole_names(fids, rows).tolist() == whole
+    return names, whole
 
 
 def pushed(shard: Shard, offset: int, ids: list[int], now_s: int) -> None:
     """Push ids in slots 1 and 2, each with a name, of which those of slot 1 are kept."""
     fids = np.array([slot << 48 | one for slot in (1, 2) for one in ids], dtype=np.uint64)
-    ones = np.ones(len(fids), dtype=np.uint32)
-    names = encoded_names(fixed([f"id {fid}" for fid in fids.tolist()]))
-    rows = {
-        "rows": RowGradients(fids, np.ones((len(fids), 1), dtype=np.float32), ones),
-        NAMES: RowGradients(fids, names, ones),
-    }
-    spans = (Span("p", offset, offset + 1),)
-    assert shard.push(Push(spans, now_s * 1_000_000, rows=rows)).applied
+    names = encoded(fids, [*map(name_of, fids.tolist())])
+    assert shard.push(push_of(offset, fids, names, now_s)).applied
 
 
 def named(shard: Shard) -> dict[int, str]:
-    kept = shard.table(NAMES).export()
-    return dict(zip(kept.fids.tolist(), decoded_names(kept.weights), strict=True))
+    """Return the name of each fid that has a row in any table of names."""
+    fids = np.unique(np.concatenate([shard.table(name).export().fids for name in NAME_TABLES]))
+    return dict(zip(fids.tolist(), read(shard, fids)[0], strict=True))
 
 
 def rows_of(shard: Shard, slot: int) -> set[int]:
     return {fid for fid in shard.table("rows").export().fids.tolist() if fid >> 48 == slot}
 
 
-@given(st.lists(st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]))))
-def test_texts_survive_as_rows(texts: list[str]) -> None:
-    """Whole, or cut off at a character."""
-    found = decoded_names(encoded_names(fixed(texts))) if texts else []
-    for text, back in zip(texts, found, strict=True):
-        if len(text.encode()) < NAME_BYTES:
-            assert back == text
-        else:
-            assert text.startswith(back.removesuffix("…"))
-            assert len(back.encode()) > NAME_BYTES - 4
+def test_names_of_any_length_survive_as_rows() -> None:
+    edges = np.cumsum([3 * width for width in NAME_WIDTHS.values()]).tolist()
+    texts = [
+        "x" * (edge + more - len(end.encode())) + end
+        for edge in (9, *edges)
+        for more in range(-3, 4)
+        for end in ("y", "é", "\U0001f600", "\0", "…")
+    ]
+    fids, shard = np.arange(len(texts), dtype=np.uint64) | np.uint64(1 << 48), Shard(SPEC)
+    shard.push(push_of(0, fids, encoded(fids, texts)))
+    for text, name, is_whole in zip(texts, *read(shard, fids), strict=True):
+        assert is_whole == (len(text.encode()) <= MOST_NAME_BYTES)
+        assert name == text if is_whole else name[-1] == "…" and text.startswith(name[:-1])
+
+
+def test_a_name_that_an_earlier_release_cut_off_is_completed_when_it_is_seen_again() -> None:
+    fids, texts, shard = np.array([1 << 48], np.uint64), ["abc" * 20], Shard(SPEC)
+    row = np.full((1, 16), int.from_bytes(b"abc", "little"), np.float32)
+    shard.push(push_of(0, fids, {NAMES: RowGradients(fids, row, np.ones(1, np.uint32))}))
+    assert read(shard, fids) == (["abc" * 16 + "…"], [False])
+    shard.push(push_of(1, fids, encoded(fids, texts)))
+    assert read(shard, fids) == (texts, [True])
 
 
 @given(
@@ -87,13 +122,13 @@ def test_a_name_is_there_as_long_as_its_row(steps: list[tuple[list[int], int, bo
             blocks.append(writer.seal(sealed_us=0))
             assert reader.apply(blocks[-1])
             for shard in (writer, reader):
-                assert named(shard) == {fid: f"id {fid}" for fid in rows_of(shard, 1)}
+                assert named(shard) == {fid: name_of(fid) for fid in rows_of(shard, 1)}
             assert reader.digest() == writer.digest()
 
 
 def test_a_row_that_is_evicted_takes_its_name_along() -> None:
     table = replace(PLAIN, capacity_rows=6, on_full="evict")
-    shard = Shard(ShardSpec("m", (table, names_table([1]))))
+    shard = Shard(ShardSpec("m", (table, *names_tables([1]))))
     for offset in range(40):
         pushed(shard, offset, [offset, offset + 100], offset)
     shard.seal(sealed_us=0)
@@ -103,10 +138,6 @@ def test_a_row_that_is_evicted_takes_its_name_along() -> None:
 
 def test_names_of_ids_without_a_row_are_not_kept() -> None:
     shard = Shard(SPEC)
-    names = RowGradients(
-        np.array([1 << 48 | 5], dtype=np.uint64),
-        encoded_names(fixed(["x"])),
-        np.ones(1, dtype=np.uint32),
-    )
-    assert shard.push(Push((Span("p", 0, 1),), 0, rows={NAMES: names})).applied
+    names = encoded(np.array([1 << 48 | 5], dtype=np.uint64), ["x" * 100])
+    assert shard.push(Push((Span("p", 0, 1),), 0, rows=names)).applied
     assert named(shard) == {}

@@ -23,8 +23,8 @@ import pyarrow.parquet as pq
 
 from trilith.ps.counted_ids import counted_ids
 from trilith.ps.errors import SpecError
-from trilith.ps.features import BESIDE_WEIGHTS, NAMES, STATISTICS
-from trilith.ps.name_codec import decoded_names
+from trilith.ps.features import BESIDE_WEIGHTS, NAME_TABLES, STATISTICS
+from trilith.ps.name_codec import stored_names
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
 from trilith.ps.store.inspection import alive_rows
 from trilith.ps.wording import format_duration
@@ -97,7 +97,7 @@ def export_parquet(
         )
     reader = CheckpointReader(source, manifest)
     files = file_names(manifest)
-    read = [*files, NAMES, STATISTICS]
+    read = [*files, *NAME_TABLES, STATISTICS]
     counts = dict.fromkeys(files, 0)
     with ExitStack() as stack:
         writers = {
@@ -113,7 +113,7 @@ def export_parquet(
         windows = list(bucket_windows(3 * reader.size_bytes(), memory_bytes))
         for done, window in enumerate(windows, start=1):
             tables = reader.rows(*window, read)
-            names = tables.pop(NAMES, None)
+            names = {name: tables.pop(name) for name in NAME_TABLES if name in tables}
             counted = tables.pop(STATISTICS, None)
             if counted is not None:
                 counted_file.write(counted, _alive(reader, manifest, STATISTICS, counted), names)
@@ -141,7 +141,7 @@ class _CountedFile:
         self._stack = stack
         self._writer: pq.ParquetWriter | None = None
 
-    def write(self, rows: TableDelta, alive: Bool, names: TableDelta | None) -> None:
+    def write(self, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]) -> None:
         """Add the rows that are alive."""
         described, now_s = self._manifest.description, self._manifest.event_ts_us // 1_000_000
         fids = rows.fids[alive]
@@ -155,7 +155,7 @@ class _CountedFile:
             "slot": pa.array(slots.astype(np.uint16)),
             "feature": pa.array([titles.get(slot) for slot in slots.tolist()], pa.string()),
             "id": pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
-            "name": _names(fids, names),
+            "name": pa.array(stored_names(fids, names), pa.string()),
             "first_seen": _instants(found.first_s),
             **{f"last_{name}": _instants(seconds) for name, seconds in last.items()},
         }
@@ -211,18 +211,8 @@ def _alive(reader: CheckpointReader, manifest: Manifest, table: str, rows: Table
     return alive
 
 
-def _names(fids: U64, names: TableDelta | None) -> Any:
-    """The name of each id, null where none is kept. names: of the same buckets, by fid."""
-    if names is None or not names.fids.size or not fids.size:
-        return pa.nulls(len(fids), pa.string())
-    places = np.minimum(np.searchsorted(names.fids, fids), names.fids.size - 1)
-    there = names.fids[places] == fids
-    texts: Any = pa.array(decoded_names(names.weights[places]), pa.string(), mask=~there)
-    return texts
-
-
 def _rows(
-    manifest: Manifest, table: str, rows: TableDelta, alive: Bool, names: TableDelta | None
+    manifest: Manifest, table: str, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]
 ) -> pa.RecordBatch:
     width = manifest.description.tables[table].width
     fids: U64 = rows.fids[alive]
@@ -238,7 +228,7 @@ def _rows(
         pa.array(slots.astype(np.uint16)),
         pa.DictionaryArray.from_arrays(pa.array(codes.reshape(-1).astype(np.int32)), named),
         pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
-        _names(fids, names),
+        pa.array(stored_names(fids, names), pa.string()),
         seconds.cast(pa.timestamp("s", "UTC")),
         pa.FixedSizeListArray.from_arrays(weights, width),
     ]

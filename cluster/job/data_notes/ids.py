@@ -18,6 +18,7 @@ from trilith.model.features.memories import is_missing
 from trilith.model.features.rows import Rows
 from trilith.model.missing import PLACEHOLDERS, USUAL
 from trilith.model.values import SHOWN_CHARS, texts
+from trilith.ps.name_codec import MOST_NAME_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -90,6 +91,12 @@ class IdSample:
             is_odd = np.asarray(pc.match_substring_regex(values, _ODD, ignore_case=True))
             odd = dict(zip(values.filter(is_odd).to_pylist(), counts[is_odd].tolist(), strict=True))
             yield from _lookalikes(column, odd)
+            longest = int(np.asarray(pc.call_function("binary_length", [values])).max(initial=0))
+            if longest > MOST_NAME_BYTES and self._features[column].name == self._spec.recommended:
+                yield (
+                    f"{column} has IDs of up to {longest:,} bytes; items with more than {MOST_NAME_BYTES:,} are never recommended, "
+                    "so give them shorter IDs"
+                )
             found = {text: count for text, count in odd.items() if _is_placeholder(text)}
             if (at := _outlier(counts)) is not None:
                 text = values[at].as_py()
