@@ -21,6 +21,7 @@ from trilith.serving.query import QueryRules, read_query
 from trilith.serving.requests import named_request, packed_request
 from trilith.worker import events_pb2
 from trilith.worker.arrow import concatenated
+from trilith.worker.events_service.over_http import _feedback_lines
 from trilith.worker.events_service.payload import columns_of, read_records
 from trilith.worker.events_service.python_records import plain_record
 from trilith.worker.joiner.keys import keys_of
@@ -108,6 +109,9 @@ def test_a_click_has_the_key_of_its_impression(seed) -> None:
         ]
         for actions in appended(clicks):
             assert keys_of(actions)[0].tolist() == keys.tolist(), clicks
+        feedback = json.dumps([{"request_id": 5, "item": item} for item in items]).encode()
+        posted = events_pb2.AppendRequest(json_lines=_feedback_lines(feedback, 1))
+        assert keys_of(read_records(posted, 0))[0].tolist() == keys.tolist(), items
 
 
 @pytest.mark.parametrize("seed", SEEDS)

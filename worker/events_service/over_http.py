@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+from trilith.model.canonical import text_of
 from trilith.ps.addresses import is_loopback
 from trilith.ps.clock import SystemClock
 from trilith.ps.errors import SpecError
@@ -50,7 +51,7 @@ class Feedback(Struct, forbid_unknown_fields=True):
 
     request_id: Annotated[str | Int64, Meta(description="Of the answer.")]
     item: Annotated[
-        str | Int64 | None,
+        str | Int64 | Double | bool | None,
         Meta(
             description="As serve.impressions.item identifies it. Required unless action is unused."
         ),
@@ -202,6 +203,8 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
             raise HttpError("INVALID_ARGUMENT", "`request_id` is empty; send that of the response")
         if not math.isfinite(one.value):
             raise HttpError("INVALID_ARGUMENT", f"`value` is {one.value}; send a finite number")
+        if isinstance(one.item, float):
+            one.item = text_of(one.item)
         if one.item in (None, "") and one.action != UNUSED:
             why = f"missing required field `item`; only the action {UNUSED} may omit it"
             raise HttpError("INVALID_ARGUMENT", why)
