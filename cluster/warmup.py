@@ -12,6 +12,7 @@ import pyarrow as pa
 from trilith.model.assemble import select
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import FeatureError
+from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.lookup import LookupBuilder
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.merge import merge_blocks
@@ -70,6 +71,7 @@ def warm_up(
     minute, later ones a second.
     """
     say = on_step or (lambda _: None)
+    plan = _without_encoders(plan)
     is_alone = duty in ("everything", "training")
     specs = [replace(spec, model="warm-up") for spec in plan.shards]
     shards = [Shard(spec) for spec in specs]
@@ -109,6 +111,20 @@ def warm_up(
     if duty in ("everything", "replica"):
         say("compiling predictions")
         _warm_up_predictions(plan, specs)
+
+
+def _without_encoders(plan: Plan) -> Plan:
+    """Replace texts by vectors. Only the store knows which version of an encoder to load."""
+    spec = plan.examples.features
+    features = tuple(
+        Vector(one.name, one.column, one.size, attribute_of=one.attribute_of)
+        if isinstance(one, EncodedText)
+        else one
+        for one in spec.features
+    )
+    if features == spec.features:
+        return plan
+    return replace(plan, examples=replace(plan.examples, features=replace(spec, features=features)))
 
 
 def _warm_up_metrics(spec: MetricsSpec) -> None:

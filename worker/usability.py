@@ -64,9 +64,22 @@ _ADVICE: Sequence[tuple[str, str]] = (
         "an object, or",
         "of an object, name the member that holds the value, as column: user.id; write bytes as text",
     ),
+    (
+        r"no list of \d+ numbers|value that is no number",
+        (
+            "set the feature's size to the length of its vectors, and write each whole, as one list of numbers: NumPy prints only "
+            "a part of a long array, so use tolist(). Of an object, name the member, such as column: picture.values"
+        ),
+    ),
     ("transform|beyond|infinite", "give the feature another transform or scale"),
     ("encoding|UTF-8|NUL byte", "set source.encoding to that of the file"),
-    ("fields$", "set source.delimiter, source.quote or source.columns as the file has them"),
+    (
+        "fields$",
+        (
+            "set source.delimiter, source.quote or source.columns as the file has them, or source.newlines_in_values if quoted "
+            "values span lines"
+        ),
+    ),
     ("quote|carriage return", "set source.quote (null: none), or source.newlines_in_values"),
     ("^not JSON", "write each record as one JSON object, as `jq -c` does"),
     ("source.columns says", "correct source.columns"),

@@ -18,7 +18,7 @@ from trilith.cluster.coordinator.leadership import Leadership
 from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.model_choice import ModelChoice
 from trilith.cluster.coordinator.ownership import Ownership, Partitions
-from trilith.cluster.coordinator.recovery import Recovery, fit_plan, recover
+from trilith.cluster.coordinator.recovery import Recovery, fit_plan, recover, with_pinned_encoders
 from trilith.cluster.coordinator.schedule import Schedule
 from trilith.cluster.coordinator.standbys import Standbys
 from trilith.cluster.coordinator.store import NoStore
@@ -89,6 +89,7 @@ class Coordinator:
         Raises StoreInUseError, IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError.
         """
         store: CheckpointStore | NoStore = NoStore()
+        plan = with_pinned_encoders(plan) if plan.store is None else plan
         recovery = Recovery(plan.shards)
         changes: tuple[str, ...] = ()
         start: WarmStart | None = None
@@ -109,7 +110,11 @@ class Coordinator:
                 wanted = go_on_from or ResumeSpec()
                 with store.reading() as catalog:
                     fitted = fit_plan(plan, catalog, ResumeSpec() if successor else wanted)
-                plan, changes, start = fitted.plan, fitted.changes, fitted.start
+                plan, changes, start = (
+                    with_pinned_encoders(fitted.plan),
+                    fitted.changes,
+                    fitted.start,
+                )
                 recovery = recover(plan, store, wanted, successor=successor, start=start)  # 2
             except BaseException:
                 store.close()

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.warm_start import fit_to_other
 from trilith.cluster.plan import Learned
+from trilith.model.features.vector import EncodedText
 from trilith.ps.features import told_changes
 from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.description import describe
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer, ResumeSpec
 
@@ -79,6 +81,16 @@ def fit_plan(plan: Plan, catalog: Catalog, wanted: ResumeSpec) -> FittedPlan:
         return FittedPlan(fitted, (_BY_PLACE,))
     in_file = [one.name for one in listed]
     return FittedPlan(fitted, tuple(told_changes(before, now, in_file, wanted.reset)))
+
+
+def with_pinned_encoders(plan: Plan) -> Plan:
+    """Return the plan of a new model with the versions of its text encoders fixed, for all processes and later runs.
+
+    Downloads the encoders if necessary. Raises JobFileError.
+    """
+    each = (one for one in plan.examples.features.dense if isinstance(one, EncodedText))
+    texts = tuple(one.name for one in each if not (one.checksum or one.is_legacy))
+    return plan.fitted(Learned(describe(plan.shards), texts)) if texts else plan
 
 
 def check_plan(plan: Plan, wanted: ResumeSpec) -> FittedPlan:

@@ -184,7 +184,7 @@ def _model_plan(
     if learned is None and bases is not None:
         stored = bases.snapshots()[0].manifest.description.features
     slots = feature_slots(job.settings.features, stored)
-    features = feature_spec(job, slots, errors, learned)
+    features = feature_spec(job, slots, errors, learned, stored)
     features = replace(features, slate_columns=slate_columns(job, metrics))
     with errors.located_at("label"):
         label = label_of(job, errors)

@@ -12,6 +12,7 @@ from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.explode import LABEL
 from trilith.model.features import FeatureSpec, ValueFeature
 from trilith.model.features.statistics import believed
+from trilith.model.features.vector import EncodedText
 from trilith.model.heads import Head, HeadLabels
 from trilith.model.labels import LabelSpec
 from trilith.model.loss import LOSSES
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from trilith.cluster.plan import Learned
     from trilith.model.explode import ExplodeSpec
     from trilith.model.features import Feature
+    from trilith.ps.features import Features
     from trilith.ps.shard_spec import ShardSpec
 
 # By source format. A rating has no rule of its own: the job must say what counts as positive.
@@ -54,15 +56,22 @@ _EVENT_TIMES: Mapping[str, tuple[str, str]] = {
 
 
 def feature_spec(
-    job: Job, slots: FeatureSlots, errors: ErrorLocations, learned: Learned | None = None
+    job: Job,
+    slots: FeatureSlots,
+    errors: ErrorLocations,
+    learned: Learned | None = None,
+    stored: Features | None = None,
 ) -> FeatureSpec:
     """The features in the order and with the slots given. Raises JobFileError.
 
-    learned: by the store. A number that it learned on a scale of 1 stays on it.
+    learned: by the store. A number that it learned on a scale of 1 stays on it. stored: the features of the store or of the base
+    model. A text among them keeps the version of its encoder.
     """
     sections = job.settings.features
     names = [section.name for section in sections]
     unscaled = set() if learned is None else _unscaled(learned, names)
+    reset = () if learned is None else learned.reset
+    known = {one.name: dict(one.settings) for one in stored or () if one.name not in reset}
     features: dict[int, Feature] = {}
     for place, section in enumerate(sections):
         path = ("features", place)
@@ -97,7 +106,11 @@ def feature_spec(
                 'say where its values are split, such as separator: "|", or separator: "," for lists as Python, '
                 "JSON and PostgreSQL write them",
             )
-        features[place] = feature.beside(job.code_folder)
+        feature = feature.beside(job.code_folder)
+        if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
+            with errors.located_at(*path):
+                feature = feature.pinned(known.get(feature.name))
+        features[place] = feature
     missing = job.settings.missing
     with errors.located_at("features"):
         return FeatureSpec(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -10,15 +11,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.model.arrow import Lists, dictionary, is_list, lists_of, plain, trimmed
-from trilith.model.errors import FeatureError
+from trilith.model.arrow import Lists, dictionary, is_list, lists_of, plain, take, trimmed
+from trilith.model.encoder.files import DEFAULT_ENCODER, EncoderSpec, encoder_files
+from trilith.model.encoder.recipe import FALLBACK_TOKENS
+from trilith.model.encoder.text_encoder import TextEncoder, text_encoder
+from trilith.model.errors import FeatureError, ModelError
 from trilith.model.features.attributes import pattern_of
 from trilith.model.features.feature import DenseFeature, attribute_key
 from trilith.model.features.memories import Entries, Recalled, recalled, rows_of, served_column
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.rows import NOT_TEXT
 from trilith.model.numbers import numbers_of
-from trilith.model.text_encoder import DEFAULT_ENCODER, TextEncoder, text_encoder
 from trilith.model.values import texts
 from trilith.ps.event_order import ENTRY, ORDER_WORDS
 from trilith.ps.features import VECTORS
@@ -35,7 +38,13 @@ if TYPE_CHECKING:
     from trilith.model.features.rows import Rows
     from trilith.ps.arrays import F32, I64, Bool
 
+logger = logging.getLogger(__name__)
+
 _LARGEST_SIZE = 4_096
+# NumPy and PyTorch print these around a list of numbers, and around each number.
+_REPR = r"\b(?:array|tensor)\(|,\s*(?:dtype|device|shape|grad_fn)=[^\[]*$"
+_SCALAR_REPR = r"\b(?:np\.(?:float|u?int)\d+|tensor)\(([^()\[]*)\)"
+_SPARK_VECTOR = {"type", "size", "indices", "values"}
 # Each takes some milliseconds, in which nobody else is answered.
 _MOST_NEW_TEXTS = 256
 
@@ -86,8 +95,8 @@ class Vector(_VectorFeature):
     attribute_of: Name | None = attribute_key()
 
     def given(self, rows: Rows) -> F32:
-        """Of lists, or of texts such as [0.1, 0.2] and 0.1 0.2. Rejects other sizes, and what is no finite number."""
-        lists = _split(rows.column(self.name, self.column), rows.missing.texts)
+        """Read lists, Spark vectors, and strings such as [0.1, 0.2] or 0.1 0.2. Reject other sizes and non-finite values."""
+        lists = _split(rows.column(self.name, self.column), self.size, rows.missing.texts)
         lengths = np.diff(lists.offsets)
         whole = lengths == self.size
         problem = f"is no list of {self.size} numbers"
@@ -106,17 +115,45 @@ class Vector(_VectorFeature):
         return found
 
 
-def _split(column: Column, missing: tuple[str, ...]) -> Lists:
+def _split(column: Column, size: int, missing: tuple[str, ...]) -> Lists:
     """The values of each row."""
     given: Any = plain(column)
+    if pt.is_struct(given.type) and {one.name for one in given.type} == _SPARK_VECTOR:
+        given = pa.array(
+            [_of_spark(one, size) for one in given.to_pylist()], pa.list_(pa.float64())
+        )
+    if is_list(given.type) and is_list(given.type.value_type):
+        # An encoder returns a batch of one vector. A larger batch becomes [null], which is rejected.
+        batches = lists_of(given)
+        counts, first = np.diff(batches.offsets), batches.offsets[:-1]
+        vectors = lists_of(take(batches.values, np.where(counts == 1, first, -1)))
+        lengths = np.where(counts > 1, 1, np.diff(vectors.offsets))
+        places = np.full(lengths.sum(), -1)
+        places[np.repeat(counts == 1, lengths)] = np.arange(len(vectors.values))
+        return Lists(np.append(0, lengths.cumsum()), take(vectors.values, places))
     if is_list(given.type) and pt.is_string(given.type.value_type):
         given = pc.binary_join(given, " ") if not given.values.null_count else given
     if pt.is_string(given.type):
+        if pc.any(pc.match_substring(given, "(")).as_py():
+            given = pc.replace_substring_regex(given, _SCALAR_REPR, r"\1")
+            given = pc.replace_substring_regex(given, _REPR, "")
         bare = trimmed(pc.utf8_trim(given, "[]{}() \t\r\n"))
         absent = pc.is_in(bare, value_set=pa.array(missing, pa.string()))
         there: Any = pc.if_else(absent, pa.scalar(None, pa.string()), bare)
         given = pc.split_pattern_regex(there, r"\s*[,;|]\s*|\s+")
     return lists_of(given)
+
+
+def _of_spark(vector: Mapping[str, Any] | None, size: int) -> Any:
+    """Return the numbers of a dense or sparse vector of Spark ML, or a NaN if a sparse one does not fit."""
+    if vector is None or vector["indices"] is None:
+        return vector and vector["values"]
+    indices, values = vector["indices"], vector["values"] or []
+    known = dict(zip(indices, values, strict=False))
+    fits = vector["size"] == size and len(known) == len(indices) == len(values)
+    if not fits or not all(at in range(size) for at in known):
+        return [np.nan]
+    return [known.get(at, 0.0) for at in range(size)]
 
 
 @section
@@ -138,21 +175,111 @@ class EncodedText(_VectorFeature):
     attribute_of: Name | None = attribute_key()
     # Where a relative path begins.
     folder: str = ""
+    revision: Text | None = key(
+        "The commit or tag of an encoder on huggingface.co. null: the commit that the store remembers; for a new store, the cached or "
+        "the latest one.",
+        "v1.0",
+        default=None,
+    )
+    prompt: str | None = key(
+        "A string that is put before each text. null: the encoder's default prompt, if it declares one.",
+        "passage: ",
+        default=None,
+    )
+    max_tokens: int | None = key(
+        "How many tokens of a text count. null: as many as the encoder declares, up to 512.",
+        64,
+        ge=2,
+        le=8_192,
+        default=None,
+    )
+    unit_length: bool = key(
+        "Whether each vector is scaled to length 1, even if the encoder does not declare that.",
+        False,
+        default=True,
+    )
+    # Set by pinned(); see EncoderSpec.
+    commit: str | None = None
+    checksum: str | None = None
+    is_legacy: bool = False
 
     @property
     def loads(self) -> tuple[str, ...]:
-        return (self.encoder,)
+        return (self.encoder if self.revision is None else f"{self.encoder}@{self.revision}",)
 
     def beside(self, folder: Path) -> Self:
         return replace(self, folder=str(folder))
 
     def identity(self) -> dict[str, Any]:
-        settings = DenseFeature.identity(self)
-        del settings["folder"]
-        return settings
+        """The checksum stands for the other settings of the encoder. A legacy feature keeps the identity that its store knows."""
+        kept = ["name", "column", "encoder", "size", "attribute_of"]
+        kept += [] if self.is_legacy else ["checksum"]
+        return {name: one for name, one in DenseFeature.identity(self).items() if name in kept}
+
+    def meaning(self) -> dict[str, str]:
+        pin = {"commit": self.commit, "checksum": self.checksum}
+        pin["pooling"] = "mean" if self.is_legacy else "declared"
+        return DenseFeature.meaning(self) | {name: one for name, one in pin.items() if one}
+
+    def pinned(self, stored: Mapping[str, str] | None) -> Self:
+        """Return the feature with the version of its encoder fixed.
+
+        stored: its meaning() in a store; None: it is new or reset, and takes the version that is available now. Raises FeatureError
+        if the encoder differs from the stored one, and ModelError.
+        """
+        if stored is None:
+            files = encoder_files(self.encoder_spec())
+            found = replace(self, commit=files.revision, checksum=files.checksum)
+            found.load()  # a store must not remember an encoder that cannot work
+            return found
+        is_legacy = stored.get("pooling") != "declared"
+        commit, checksum = stored.get("commit"), stored.get("checksum")
+        # The comparison with the store reports another encoder. A plan that was never pinned has no checksum.
+        if stored.get("encoder") != self.encoder or not (is_legacy or checksum):
+            return self
+        found = replace(self, commit=commit, checksum=checksum, is_legacy=is_legacy)
+        if not checksum and (self.prompt, self.max_tokens, self.unit_length) != (None, None, True):
+            raise found.mismatch()
+        if self.revision in (None, commit):
+            try:
+                files = encoder_files(found.encoder_spec(), download=False)
+            except ModelError:
+                return found  # not every process encodes texts, and those that do check the files
+        else:
+            files = encoder_files(replace(found.encoder_spec(), revision=self.revision))
+        if checksum not in (None, files.checksum):
+            raise found.mismatch()
+        if is_legacy and self.encoder != DEFAULT_ENCODER:
+            logger.warning(
+                "feature %s keeps the mean of the first %d tokens, with which its store was trained. To use the pooling that %s "
+                "declares, start once with --reset %s",
+                *(self.name, FALLBACK_TOKENS, self.encoder, self.name),
+            )
+        return replace(found, commit=commit or files.revision, checksum=files.checksum)
+
+    def mismatch(self) -> FeatureError:
+        """Return the error for an encoder that differs from the stored one."""
+        at = "" if self.commit is None else f" (revision {self.commit})"
+        return FeatureError(
+            self.name,
+            f"the files or settings of encoder {self.encoder} differ from those that the store was trained with{at}; restore them, "
+            f"or train the feature again with --reset {self.name}",
+        )
+
+    def encoder_spec(self) -> EncoderSpec:
+        return EncoderSpec(
+            self.encoder,
+            self.folder,
+            self.commit or self.revision,
+            self.prompt,
+            self.max_tokens,
+            self.unit_length,
+            self.is_legacy,
+            self.checksum,
+        )
 
     def check_request(self, rows: Rows) -> None:
-        new = self._encoder().count_new(self._texts(rows)[0])
+        new = self.load().count_new(self._texts(rows)[0])
         if new > _MOST_NEW_TEXTS:
             raise FeatureError(
                 self.name,
@@ -167,7 +294,7 @@ class EncodedText(_VectorFeature):
         found = np.full((len(distinct) + 1, self.size), np.nan, np.float32)
         for at, text in enumerate(distinct):
             if text not in rows.missing.texts:
-                found[at] = self._encoder().vector(text)
+                found[at] = self.load().vector(text)
         return found[codes]
 
     def _texts(self, rows: Rows) -> tuple[list[Any], I64]:
@@ -178,8 +305,9 @@ class EncodedText(_VectorFeature):
         distinct, codes = dictionary(trimmed(column))
         return distinct.to_pylist(), codes
 
-    def _encoder(self) -> TextEncoder:
-        found = text_encoder(self.encoder, self.folder)
+    def load(self) -> TextEncoder:
+        """Return the encoder, which is loaded once. Raises ModelError, FeatureError."""
+        found = text_encoder(self.encoder_spec())
         if found.size != self.size:
             raise FeatureError(
                 self.name, f"{self.encoder} makes {found.size} numbers; set size: {found.size}"

@@ -9,17 +9,27 @@ import pyarrow as pa
 import pytest
 
 from tests.cluster.shop import ITEM, LOOK, USER, query, records, shop_job, stored, train
+from trilith.model.encoder.text_encoder import TextEncoder
 from trilith.model.errors import FeatureError, ModelError
 from trilith.model.features import FeatureSpec
 from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.graph import Graph
-from trilith.model.text_encoder import TextEncoder
 from trilith.ps.clock import SystemClock
 
 
 def extracted(feature, values, **options):
     columns = pa.RecordBatch.from_pydict({"v": values})
     return FeatureSpec((feature,)).extract(columns, np.zeros(len(values), np.int64), **options)
+
+
+def spark(values, indices=None, size=2):
+    is_dense = indices is None
+    return {
+        "type": int(is_dense),
+        "size": None if is_dense else size,
+        "indices": indices,
+        "values": values,
+    }
 
 
 @pytest.mark.parametrize(
@@ -33,6 +43,12 @@ def extracted(feature, values, **options):
         ["[ 3.  \n -4e0]", None, "NULL"],
         ["{3,-4}", " ", "{}"],
         ["3|-4", "nan", "0 0"],
+        ["[np.float32(3.0), np.float64(-4.0)]", "", "array([0, 0])"],
+        ["array([[ 3., -4.]],\n dtype=float32)", "", "[tensor(0.), tensor(0.)]"],
+        ["tensor([3., -4.], device='cuda:0')", "", "[]"],
+        pa.array([[[9, 9]], [[3, -4]], None, []])[1:],
+        [spark([3, -4]), None, spark([], [])],
+        [spark([-4, 3], [1, 0]), None, spark([0], [1])],
     ],
 )
 def test_a_vector_is_the_same_however_it_is_written(values) -> None:
@@ -48,6 +64,22 @@ def test_what_is_no_vector_costs_its_record_alone(bad) -> None:
     found = extracted(Vector("v", "v", 2, unit_length=False), ["1 2", bad, "3 4"])
     assert [*found.rejections] == [1]
     assert found.dense.tolist() == [[1, 2], [0, 0], [3, 4]]
+
+
+@pytest.mark.parametrize(
+    ("good", "bad"),
+    [
+        ([[1, 2]], [[1], [2]]),
+        ([[1, 2]], [[1, 2], [3, 4]]),
+        ("array([1, 2])", "[array([1], dtype=int8), array([2], dtype=int8)]"),
+        (spark([1, 2]), spark([1], [2])),
+        (spark([1, 2]), spark([1], [0], size=3)),
+    ],
+)
+def test_a_matrix_or_a_sparse_vector_of_another_size_is_rejected(good, bad) -> None:
+    found = extracted(Vector("v", "v", 2, unit_length=False), [good, bad, good])
+    assert [*found.rejections] == [1]
+    assert found.dense.tolist() == [[1, 2], [0, 0], [1, 2]]
 
 
 @pytest.mark.system

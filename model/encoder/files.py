@@ -1,0 +1,167 @@
+"""Finds the files of an encoder in a folder or on the Hugging Face Hub, and identifies their version."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from xxhash import xxh3_64
+
+from trilith.model.encoder.recipe import NEEDED_BY, Dense, Recipe, normalized, read_recipe
+from trilith.model.errors import ModelError
+from trilith.model.extras import import_extra
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+logger = logging.getLogger(__name__)
+
+DEFAULT_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+# The same weights, for mirrors of the hub that keep a model's ONNX apart. The copy lacks the files of the recipe.
+_DEFAULT_COPY = "Xenova/all-MiniLM-L6-v2"
+_DEFAULT_RECIPE = Recipe(max_tokens=256, pooling=("mean",), steps=(normalized,))
+MODEL, TOKENIZER = "onnx/model.onnx", "tokenizer.json"
+# The weights of a model of more than 2 GB.
+_EXTERNAL_DATA = f"{MODEL}?data"
+
+
+@dataclass(frozen=True, slots=True)
+class EncoderSpec:
+    """An encoder and the settings of model.features.vector.EncodedText.
+
+    folder: where a relative name begins. is_legacy: ignore the declared recipe, as the release that wrote the store did.
+    checksum: of the expected files and recipe; None: any will do.
+    """
+
+    name: str
+    folder: str = ""
+    revision: str | None = None
+    prompt: str | None = None
+    max_tokens: int | None = None
+    unit_length: bool = True
+    is_legacy: bool = False
+    checksum: str | None = None
+
+    @property
+    def is_folder(self) -> bool:
+        return Path(self.folder, self.name).is_dir()
+
+    @contextmanager
+    def blamed(self) -> Iterator[None]:
+        """Raise any failure to read or run the encoder as ModelError."""
+        try:
+            yield
+        except ModelError:
+            raise
+        except Exception as error:  # the libraries raise plain ones
+            raise ModelError(
+                f"encoder {self.name} cannot be used: {error}; it needs {MODEL} and {TOKENIZER} of a sentence encoder"
+            ) from error
+
+
+@dataclass(frozen=True, slots=True)
+class EncoderFiles:
+    """One version of an encoder on this machine. revision: its commit on the hub; None for a folder."""
+
+    path: Path
+    revision: str | None
+    recipe: Recipe
+    checksum: str
+
+
+def encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
+    """Return the files of an encoder. A complete copy in the cache is used without a request. Raises ModelError."""
+    if spec.is_folder:
+        if spec.revision is not None:
+            raise ModelError(
+                f"encoder {spec.name} is a folder and has no revisions; remove revision"
+            )
+        return _read(spec, Path(spec.folder, spec.name), None)
+    hub = import_extra("huggingface_hub", "text", NEEDED_BY)
+    sources = (spec.name, _DEFAULT_COPY) if spec.name == DEFAULT_ENCODER else (spec.name,)
+    for source in sources:
+        if path := _cached(hub, source, spec.revision):
+            # Earlier releases downloaded only the model and the tokenizer.
+            if _recipe_of(spec) is None and not (path / "config.json").exists():
+                if not download:
+                    break
+                try:
+                    _download(hub, source, path.name)
+                except Exception as error:  # noqa: BLE001  # of any HTTP library
+                    logger.warning("cannot download the configuration of %s: %s", source, error)
+            return _read(spec, path, path.name)
+    failure: object = "it is not in the cache"
+    for source in sources if download else ():
+        logger.warning("downloading the encoder %s, once for this machine", source)
+        try:
+            path = _download(hub, source, spec.revision)
+        except Exception as error:  # noqa: BLE001  # of any HTTP library
+            failure = error
+        else:
+            return _read(spec, path, path.name)
+    at = "" if spec.revision is None else f" at revision {spec.revision}"
+    raise ModelError(
+        f"encoder {spec.name} is not a folder, and cannot be downloaded{at}: {failure}; name a model or a folder with {MODEL} and {TOKENIZER}"
+    )
+
+
+def _cached(hub: Any, source: str, revision: str | None) -> Path | None:
+    """Return the folder of a revision in the hub's cache, which is named by its commit."""
+    try:
+        for file in (MODEL, TOKENIZER):
+            found = hub.hf_hub_download(source, file, revision=revision, local_files_only=True)
+    except (OSError, ValueError):
+        return None
+    return Path(found).parent
+
+
+def _download(hub: Any, source: str, revision: str | None) -> Path:
+    """Download a revision and return its folder. The model comes last, so that an interrupted download is not taken as complete."""
+    found = hub.snapshot_download(
+        source,
+        revision=revision,
+        allow_patterns=["*.json", "*Dense/model.safetensors", _EXTERNAL_DATA],
+    )
+    path = Path(found)
+    hub.hf_hub_download(source, MODEL, revision=path.name)
+    return path
+
+
+def _recipe_of(spec: EncoderSpec) -> Recipe | None:
+    """Return the recipe if it does not depend on the encoder's files."""
+    if spec.is_legacy:
+        return Recipe(pooling=("mean",))
+    is_default = spec.name in (DEFAULT_ENCODER, _DEFAULT_COPY) and not spec.is_folder
+    return _DEFAULT_RECIPE if is_default else None
+
+
+def _read(spec: EncoderSpec, path: Path, revision: str | None) -> EncoderFiles:
+    with spec.blamed():
+        recipe = _recipe_of(spec) or read_recipe(path)
+        needs_norm = spec.unit_length and recipe.steps[-1:] != (normalized,)
+        recipe = replace(
+            recipe,
+            prompt=recipe.prompt if spec.prompt is None else spec.prompt,
+            max_tokens=spec.max_tokens or recipe.max_tokens,
+            steps=(*recipe.steps, normalized) if needs_norm else recipe.steps,
+        )
+        return EncoderFiles(path, revision, recipe, _checksum(path, recipe))
+
+
+def _checksum(path: Path, recipe: Recipe) -> str:
+    """Hash everything that determines the vectors. Stores hold the result, so it must stay the same in later releases."""
+    settings = (recipe.prompt, recipe.lowercase, recipe.max_tokens, recipe.pools_prompt)
+    digest = xxh3_64(repr((*settings, *(recipe.pooling or ("mean",)))).encode())
+    for step in recipe.steps:
+        if isinstance(step, Dense):
+            digest.update(step.weight.tobytes() + step.bias.tobytes() + step.activation.encode())
+        else:
+            digest.update(b"normalize")
+    for file in (path / MODEL, path / TOKENIZER, *sorted(path.glob(_EXTERNAL_DATA))):
+        with file.open("rb") as opened:
+            while chunk := opened.read(1 << 20):
+                digest.update(chunk)
+    return digest.hexdigest()

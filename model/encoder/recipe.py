@@ -1,0 +1,146 @@
+"""Reads how an encoder makes one vector of a text, from the configuration files of sentence-transformers."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.model.extras import import_extra
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from pathlib import Path
+
+    from trilith.ps.arrays import F32
+
+NEEDED_BY = "a feature of kind text"
+# For an encoder that declares no limit, and for the stores of releases that read none.
+FALLBACK_TOKENS = 128
+# Unless the job sets max_tokens. Some encoders declare thousands, and one such text takes seconds.
+_MAX_TOKENS = 512
+
+# Each takes the vectors of the tokens, [tokens, size], and their positions, from 1.
+POOLINGS: Mapping[str, Callable[[Any, Any], Any]] = {
+    "cls": lambda each, _: each[0],
+    "max": lambda each, _: each.max(axis=0),
+    "mean": lambda each, _: each.mean(axis=0),
+    "mean_sqrt_len_tokens": lambda each, _: each.sum(axis=0) / len(each) ** 0.5,
+    "weightedmean": lambda each, positions: positions @ each / positions.sum(),
+    "lasttoken": lambda each, _: each[-1],
+}
+# Most configurations have a flag for each pooling. Several are concatenated in this order.
+_FLAGS = {
+    "pooling_mode_cls_token": "cls",
+    "pooling_mode_max_tokens": "max",
+    "pooling_mode_mean_tokens": "mean",
+    "pooling_mode_mean_sqrt_len_tokens": "mean_sqrt_len_tokens",
+    "pooling_mode_weightedmean_tokens": "weightedmean",
+    "pooling_mode_lasttoken": "lasttoken",
+}
+_ACTIVATIONS: Mapping[str, Callable[[Any], Any]] = {
+    "Identity": lambda x: x,
+    "Tanh": np.tanh,
+    "ReLU": lambda x: np.maximum(x, 0),
+}
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Dense:
+    """A linear layer and its activation. weight: [outputs, inputs]."""
+
+    weight: F32
+    bias: F32
+    activation: str
+
+    def __call__(self, vector: F32) -> F32:
+        found: F32 = _ACTIVATIONS[self.activation](self.weight @ vector + self.bias)
+        return found
+
+
+def normalized(vector: F32) -> F32:
+    """Return the vector at length 1, or zeros for zeros."""
+    return vector / max(np.float32(np.linalg.norm(vector)), np.float32(1e-12))
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """The steps before and after the ONNX model.
+
+    pooling: keys of POOLINGS; empty if the encoder declares none. pools_prompt: whether the prompt's tokens count in the pooling.
+    steps: those after the pooling, each a Dense or normalized().
+    """
+
+    prompt: str = ""
+    lowercase: bool = False
+    max_tokens: int = FALLBACK_TOKENS
+    pooling: tuple[str, ...] = ()
+    pools_prompt: bool = True
+    steps: tuple[Callable[[F32], F32], ...] = ()
+
+
+def read_recipe(folder: Path) -> Recipe:
+    """Read the recipe of the encoder in a folder. Raises ValueError for a step that is not supported, and OSError."""
+    pooling = _config(folder / "1_Pooling/config.json")
+    steps: list[Callable[[F32], F32]] = []
+    for module in _config(folder / "modules.json"):
+        kind, path = module["type"].rpartition(".")[2], folder / module["path"]
+        if kind == "Pooling":
+            pooling = json.loads((path / "config.json").read_bytes())
+        elif kind == "Dense":
+            steps.append(_dense(path))
+        elif kind == "Normalize":
+            steps.append(normalized)
+        elif kind not in ("Transformer", "Dropout"):
+            raise ValueError(f"modules.json lists {module['type']}, which is not supported")
+    modes = pooling.get("pooling_mode") or [m for flag, m in _FLAGS.items() if pooling.get(flag)]
+    modes = [modes] if isinstance(modes, str) else modes
+    if unknown := set(modes) - set(POOLINGS):
+        raise ValueError(f"the pooling {min(unknown)} is not supported")
+    prompts = _config(folder / "config_sentence_transformers.json")
+    default = prompts.get("default_prompt_name")
+    transformer = _config(folder / "sentence_bert_config.json")
+    return Recipe(
+        prompt=prompts["prompts"][default] if default else "",
+        lowercase=bool(transformer.get("do_lower_case")),
+        max_tokens=min(transformer.get("max_seq_length") or _token_limit(folder), _MAX_TOKENS),
+        pooling=tuple(modes),
+        pools_prompt=pooling.get("include_prompt", True),
+        steps=tuple(steps),
+    )
+
+
+def _config(file: Path) -> Any:
+    return json.loads(file.read_bytes()) if file.exists() else {}
+
+
+def _token_limit(folder: Path) -> int:
+    """Return the lower of the limits of the tokenizer and the model."""
+    limits = (
+        _config(folder / "tokenizer_config.json").get("model_max_length"),
+        _config(folder / "config.json").get("max_position_embeddings"),
+    )
+    return min((int(one) for one in limits if one and one > 0), default=FALLBACK_TOKENS)
+
+
+def _dense(folder: Path) -> Dense:
+    config = json.loads((folder / "config.json").read_bytes())
+    activation = config.get("activation_function", "Tanh").rpartition(".")[2]
+    if activation not in _ACTIVATIONS:
+        raise ValueError(f"the activation {activation} of {folder.name} is not supported")
+    if config.get("use_residual") or config.get("module_input_name") not in (
+        None,
+        "sentence_embedding",
+    ):
+        raise ValueError(f"{folder.name} is not a plain layer over the pooled vector")
+    file = folder / "model.safetensors"
+    if not file.exists():
+        raise ValueError(
+            f"{folder.name}/{file.name} is missing (save the encoder with a current sentence-transformers)"
+        )
+    tensors = import_extra("safetensors.numpy", "text", NEEDED_BY).load_file(file)
+    weight = tensors["linear.weight"].astype(np.float32)
+    bias = tensors.get("linear.bias", np.zeros(len(weight))).astype(np.float32)
+    return Dense(weight, bias, activation)

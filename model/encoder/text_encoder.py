@@ -1,0 +1,137 @@
+"""Texts as vectors, by a sentence encoder in ONNX Runtime (Reimers and Gurevych 2019)."""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+from collections import OrderedDict
+from functools import cache
+from typing import TYPE_CHECKING
+
+import numpy as np
+from xxhash import xxh3_128_intdigest
+
+from trilith.model.encoder.files import MODEL, TOKENIZER, encoder_files
+from trilith.model.encoder.recipe import NEEDED_BY, POOLINGS, normalized
+from trilith.model.errors import ModelError
+from trilith.model.extras import import_extra, session_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from trilith.model.encoder.files import EncoderFiles, EncoderSpec
+    from trilith.ps.arrays import F32
+
+logger = logging.getLogger(__name__)
+
+# A text is cut to so many characters for each token that counts, before it is tokenized.
+_CHARACTERS_PER_TOKEN = 16
+# Of the vectors that a process keeps; those used longest ago go.
+_CACHE_BYTES = 256 << 20
+# The output of an export that includes the pooling and the steps after it.
+_POOLED = "sentence_embedding"
+
+
+class TextEncoder:
+    """Encodes texts and caches their vectors. Thread-safe. size: of its vectors."""
+
+    def __init__(self, spec: EncoderSpec, files: EncoderFiles) -> None:
+        self._spec, self._recipe = spec, files.recipe
+        self._max_characters = _CHARACTERS_PER_TOKEN * files.recipe.max_tokens
+        config = json.loads((files.path / TOKENIZER).read_bytes())
+        if not spec.is_legacy:  # the file has the settings of its last use, not the model's limit
+            config |= {"truncation": None, "padding": None}
+        read = import_extra("tokenizers", "text", NEEDED_BY).Tokenizer.from_str(json.dumps(config))
+        self._tokenizer = read.compile() if hasattr(read, "compile") else read  # from version 1 on
+        # The token that ends every text, if there is one.
+        end = self._tokens("")[-1:]
+        self._end = end if self._tokens("a")[-1:] == end else []
+        self._prompt_tokens = 0
+        if files.recipe.prompt and not files.recipe.pools_prompt:
+            self._prompt_tokens = len(self._tokens(files.recipe.prompt)) - len(self._end)
+        self._session = session_of(str(files.path / MODEL), "text")
+        self._inputs = {
+            one.name: np.int32 if one.type == "tensor(int32)" else np.int64
+            for one in self._session.get_inputs()
+        }
+        outputs = [one.name for one in self._session.get_outputs()]
+        self._is_pooled = _POOLED in outputs and not spec.is_legacy and not self._prompt_tokens
+        self._output = _POOLED if self._is_pooled else outputs[0]
+        if not (self._is_pooled or files.recipe.pooling):
+            logger.warning(
+                "encoder %s declares no pooling, so the mean of its tokens is used. If it needs another, add 1_Pooling/config.json",
+                spec.name,
+            )
+        self._lock = threading.Lock()
+        self._known: OrderedDict[int, F32] = OrderedDict()
+        self.size = len(self._encoded("a"))
+        if spec.max_tokens is not None:
+            try:
+                self._encoded("a " * spec.max_tokens)
+            except Exception as error:  # ONNX Runtime raises plain ones
+                raise ModelError(
+                    f"encoder {spec.name} fails on a text of {spec.max_tokens} tokens; lower max_tokens"
+                ) from error
+
+    def count_new(self, texts: Iterable[str]) -> int:
+        """Count the texts that are not in the cache."""
+        return sum(self._key(text) not in self._known for text in texts)
+
+    def vector(self, text: str) -> F32:
+        """Return the vector of a text: float32[size], to be read only."""
+        key = self._key(text)
+        found = self._known.get(key)
+        if found is None:
+            found = self._encoded(text)
+        with self._lock:
+            self._known[key] = found
+            self._known.move_to_end(key)
+            if len(self._known) * found.nbytes > _CACHE_BYTES:
+                self._known.popitem(last=False)
+        return found
+
+    def _key(self, text: str) -> int:
+        return xxh3_128_intdigest(text[: self._max_characters].encode())
+
+    def _tokens(self, text: str) -> list[int]:
+        found = self._tokenizer.encode(text.lower() if self._recipe.lowercase else text)
+        each = zip(found.ids, found.attention_mask, strict=True)
+        return [one for one, is_real in each if is_real]
+
+    def _encoded(self, text: str) -> F32:
+        """Encode one text without padding. In a batch, its last bits would depend on the other texts."""
+        recipe = self._recipe
+        tokens = self._tokens(recipe.prompt + text[: self._max_characters]) or [0]
+        if len(tokens) > recipe.max_tokens:
+            end = tokens[-1:] if self._spec.is_legacy else self._end
+            tokens = tokens[: recipe.max_tokens - len(end)] + end
+        ids = np.array([tokens])
+        given = {"input_ids": ids, "attention_mask": ids * 0 + 1, "token_type_ids": ids * 0}
+        given["position_ids"] = np.arange(len(tokens))[None]
+        inputs = {name: given[name].astype(kind) for name, kind in self._inputs.items()}
+        output = self._session.run([self._output], inputs)[0]
+        each = output.reshape(-1, output.shape[-1]).astype(np.float32)
+        if self._is_pooled:
+            vector: F32 = each[0]
+            return normalized(vector) if recipe.steps[-1:] == (normalized,) else vector
+        first = min(self._prompt_tokens, len(each) - 1)
+        positions = np.arange(first + 1, len(each) + 1, dtype=np.float32)
+        modes = recipe.pooling or ("mean",)
+        vector = np.concatenate([POOLINGS[mode](each[first:], positions) for mode in modes])
+        for step in recipe.steps:
+            vector = step(vector)
+        return vector
+
+
+@cache
+def text_encoder(spec: EncoderSpec) -> TextEncoder:
+    """Load an encoder, once in each process. Raises ModelError, also if its files differ from the pinned ones."""
+    files = encoder_files(spec)
+    if spec.checksum not in (None, files.checksum):
+        raise ModelError(
+            f"encoder {spec.name} in {files.path} differs from the one that the model was trained with; restore its files, "
+            "or reset the feature"
+        )
+    with spec.blamed():
+        return TextEncoder(spec, files)
