@@ -23,8 +23,8 @@ def _column_key() -> Any:
 
 def _keep_names_key() -> Any:
     return key(
-        "Keep the text of each id as long as its row, up to 48 bytes, so that explain, inspect and "
-        "export can name it. It takes about 80 bytes an id, in replicas as well.",
+        "Keep the text of each id as long as its row, up to 8,303 bytes, so that explain, inspect and "
+        "export can name it. A short one takes about 80 bytes, in replicas as well.",
         True,
         default=False,
     )
