@@ -361,6 +361,7 @@ def test_validate_takes_a_closed_loop_that_nobody_has_visited(tmp_path: Path) ->
     assert "none yet" in result.output
     assert not (tmp_path / "events").exists()
     loop["source"] = {"format": "log", "path": "other/examples"}
+    loop["events"] = {"path": "events", "other_streams": ["examples"]}
     result = trilith("job", "validate", write_job(tmp_path, **loop))
     assert result.exit_code == 3
     assert "holds no log" in result.output
