@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # Hidden, so that no stream has this name.
-_STATE = ".joined"
+JOINER_STATE = ".joined"
 
 
 def join_spec(job: Job, errors: ErrorLocations) -> JoinSpec | None:
@@ -97,11 +97,6 @@ def streams_folder(job: Job) -> Path:
     events, join = job.settings.events, job.settings.join
     path = (None if join is None else join.path) or ("events" if events is None else events.folder)
     return job.document.path(str(path))
-
-
-def has_joiner_state(examples: Path) -> bool:
-    """Check whether a joiner, of any job, has written to a stream of the embedded log."""
-    return (examples.parent / _STATE / examples.name).exists()
 
 
 def awaits_first_events(job: Job) -> bool:
@@ -169,7 +164,7 @@ def open_join(
     if section is None or spec is None:
         errors.refuse(("join",), "is missing; say what to join, as in join: {labels: {click: …}}")
     folder, consumer = streams_folder(job), consumer_of(part, parts)
-    state = folder / _STATE / section.examples
+    state = folder / JOINER_STATE / section.examples
     others = [one.name for one in state.glob("*")]
     if any(name not in {consumer_of(n, parts) for n in range(parts)} for name in others):
         raise JoinStoreError(

@@ -8,15 +8,18 @@ from typing import TYPE_CHECKING
 
 from trilith.cluster.job.job_columns import named_columns
 from trilith.cluster.job.live_sources import EmbeddedLogSource
-from trilith.cluster.job.open_join import has_joiner_state, streams_folder
+from trilith.cluster.job.open_join import JOINER_STATE, streams_folder
 from trilith.cluster.job.resolve_examples import draws_negatives, event_time_of
 from trilith.model.event_time import OffsetClock
-from trilith.worker.events_service.stream_rules import JoinRules, SourceRules, StreamRules
+from trilith.worker.events_service.stream_rules import JoinRules, SourceRules, StreamRules, Unjoined
 
 if TYPE_CHECKING:
     from trilith.cluster.job.job_file import Job
     from trilith.cluster.job.join import JoinSection
     from trilith.cluster.job_document import ErrorLocations
+
+# The stream of feedback in a job without `join`.
+_ACTIONS = "actions"
 
 
 def check_feedback_path(job: Job, errors: ErrorLocations) -> None:
@@ -24,8 +27,8 @@ def check_feedback_path(job: Job, errors: ErrorLocations) -> None:
     settings = job.settings
     events, join, impressions = settings.events, settings.join, settings.serve.impressions
     others = () if events is None else events.other_streams
-    if impressions is not None and impressions.stream not in others:
-        _check_impressions_are_joined(job, impressions.stream, errors)
+    if join is not None and impressions is not None and impressions.stream not in others:
+        _check_impressions_are_joined(job, join, impressions.stream, errors)
     # Without an events service, the job has no key to declare other readers, and takes no feedback itself.
     if join is None or events is None or join.examples in others:
         return
@@ -47,18 +50,28 @@ def check_feedback_path(job: Job, errors: ErrorLocations) -> None:
         )
 
 
-def _check_impressions_are_joined(job: Job, stream: str, errors: ErrorLocations) -> None:
-    join, key = job.settings.join, ("serve", "impressions")
+def missing_join(job: Job) -> str | None:
+    """Return the reason to reject feedback if the job logs impressions that it does not join, and declares no other reader."""
+    settings, impressions = job.settings, job.settings.serve.impressions
+    others = () if settings.events is None else settings.events.other_streams
+    if (
+        impressions is None
+        or settings.join is not None
+        or {impressions.stream, _ACTIONS} & {*others}
+    ):
+        return None
+    return (
+        "the job has serve.impressions but no join, so feedback would never be trained on; add join: {labels: {click: "
+        "{window: 10m}}}, and read its stream of examples as the source"
+    )
+
+
+def _check_impressions_are_joined(
+    job: Job, join: JoinSection, stream: str, errors: ErrorLocations
+) -> None:
+    key = "serve", "impressions"
     otherwise = f"If another job joins the impressions, or you only log them, add {stream} to events.other_streams"
-    if join is None:
-        source = _source_folder(job)
-        if source is None or not has_joiner_state(source):
-            errors.refuse(
-                key,
-                "nothing joins the impressions with feedback, so they would never be trained on; add join: {labels: "
-                f"{{click: {{window: 10m}}}}}}, and read its stream of examples as the source. {otherwise}",
-            )
-    elif stream != join.impressions:
+    if stream != join.impressions:
         errors.refuse(
             (*key, "stream"),
             f"found {stream}, but the joiner reads {join.impressions}; set join.impressions to the same. {otherwise}",
@@ -91,7 +104,15 @@ def stream_rules(job: Job, errors: ErrorLocations) -> StreamRules:
                 else f"the joiner reads {name!r} from Kafka (join.kafka); produce these records to that topic"
             )
     others = frozenset(() if events is None else events.other_streams)
-    return StreamRules(source_rules, join_rules, others, misplaced)
+    unjoined, impressions = None, job.settings.serve.impressions
+    if impressions is not None and join is None:
+        # The job's own replicas write this stream.
+        others |= {impressions.stream}
+        if (reason := missing_join(job)) is None:
+            others |= {_ACTIONS}
+        else:
+            unjoined = Unjoined(_ACTIONS, reason, JOINER_STATE)
+    return StreamRules(source_rules, join_rules, others, misplaced, unjoined)
 
 
 def _source_rules(job: Job, stream: str, errors: ErrorLocations) -> SourceRules:

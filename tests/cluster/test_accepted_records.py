@@ -55,7 +55,6 @@ def screened(folder: Path, sections: dict[str, Any], stream: str, *objects: dict
 @pytest.mark.parametrize(
     ("sections", "message", "declared"),
     [
-        ({"join": None}, "serve.impressions: nothing joins", "impressions"),
         ({"serve": {"impressions": {"stream": "shown"}}}, "the joiner reads impressions", "shown"),
         (
             {
@@ -83,13 +82,17 @@ def test_a_job_whose_feedback_reaches_no_training_does_not_serve(
     plan_of(tmp_path, **sections, **declaring(other_streams=[declared]))
 
 
-def test_validate_reports_a_missing_joiner_until_another_job_has_joined(tmp_path: Path) -> None:
-    validate = ["job", "validate", "--no-data", str(tmp_path / "job.yaml")]
+def test_feedback_without_a_join_fails_until_another_job_has_joined(tmp_path: Path) -> None:
     write_job(tmp_path, **{**LOOP, "join": None})
-    result = CliRunner().invoke(app, validate)
-    assert (result.exit_code != 0, "nothing joins" in result.output) == (True, True)
+    result = CliRunner().invoke(app, ["job", "validate", str(tmp_path / "job.yaml")])
+    assert (result.exit_code, "feedback is rejected" in result.output) == (0, True)
+    with pytest.raises(RecordsError, match="but no join"):
+        screened(tmp_path, {"join": None}, "actions", CLICK)
+    assert screened(tmp_path, {"join": None}, "impressions", CLICK | EVENT) == ("", [])
+    declared = {"join": None, **declaring(other_streams=["impressions"])}
+    assert screened(tmp_path, declared, "actions", CLICK) == ("", [])
     (tmp_path / "events" / ".joined" / "examples").mkdir(parents=True)
-    assert CliRunner().invoke(app, validate).exit_code == 0
+    assert screened(tmp_path, {"join": None}, "actions", CLICK) == ("", [])
 
 
 @pytest.mark.parametrize(

@@ -59,6 +59,10 @@ def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folde
     """
     if stream in rules.read or stream in rules.other_streams:
         return ""
+    if rules.unjoined is not None and stream == rules.unjoined.stream:
+        if (folder / rules.unjoined.joiner_state).exists():
+            return ""
+        raise RecordsError(f"{rules.unjoined.reason}; {_IF_INTENDED}")
     if stream in rules.misplaced:
         raise RecordsError(f"{rules.misplaced[stream]}; {_IF_INTENDED}")
     # An existing stream may have readers that the job file does not list.

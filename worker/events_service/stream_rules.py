@@ -47,6 +47,18 @@ class JoinRules:
 
 
 @dataclass(frozen=True, slots=True)
+class Unjoined:
+    """A stream of feedback that the job does not join. It is rejected until another job's joiner has run on the same folder.
+
+    joiner_state: the name of the subfolder that such a joiner creates.
+    """
+
+    stream: str
+    reason: str
+    joiner_state: str
+
+
+@dataclass(frozen=True, slots=True)
 class StreamRules:
     """The rules of all streams of one job.
 
@@ -58,6 +70,7 @@ class StreamRules:
     join: JoinRules | None = None
     other_streams: frozenset[str] = frozenset()
     misplaced: Mapping[str, str] = field(default_factory=dict)
+    unjoined: Unjoined | None = None
 
     @property
     def read(self) -> list[str]:

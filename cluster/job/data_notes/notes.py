@@ -15,6 +15,7 @@ from trilith.cluster.job.data_notes import (
 )
 from trilith.cluster.job.data_notes.glance import Glance, first_records
 from trilith.cluster.job.join import JoinSection
+from trilith.cluster.job.resolve_streams import missing_join
 from trilith.worker.sources.log_files import note_of
 
 if TYPE_CHECKING:
@@ -43,6 +44,11 @@ def _short_pauses(glance: Glance) -> Iterator[str]:
         )
 
 
+def _missing_join(glance: Glance) -> Iterator[str]:
+    if (reason := missing_join(glance.job)) is not None:
+        yield f"feedback is rejected unless another job joins it: {reason}"
+
+
 # Each gives what is noteworthy, in words that name the setting that mends it.
 _CHECKS: Sequence[Callable[[Glance], Iterable[str]]] = (
     _renamed_columns,  # first: what it says is not logged as well by whoever reads on
@@ -55,6 +61,7 @@ _CHECKS: Sequence[Callable[[Glance], Iterable[str]]] = (
     slates.check_undeclared,
     slates.check_shared_ids,
     _short_pauses,
+    _missing_join,
 )
 
 
