@@ -77,7 +77,7 @@ def served_blocks(
     tiers = model if isinstance(model, TieredModel) else None
     uncertain = {one.name: one for spec in specs for one in spec.tables if one.serves_evidence}
     # A store that is followed may not have been migrated yet.
-    widths = {one.name: one.width for one in specs[0].tables if one.name in LIVE}
+    widths = {one.name: one.width for spec in specs for one in spec.tables if one.name in LIVE}
 
     def served(block: Block) -> Block:
         if tiers is not None:

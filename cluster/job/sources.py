@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, Literal
 
-from pydantic import Discriminator
+from pydantic import Discriminator, Field
 
 from trilith.cluster.job.event_source import EventSource, FilesSource, order_by_key, path_key
 from trilith.cluster.job.live_sources import EmbeddedLogSource, KafkaSource
@@ -101,7 +101,7 @@ class ParquetSource(FilesSource):
     """Parquet files, or a Delta or Iceberg table."""
 
     format: Literal["parquet"]
-    catalog: Text | dict[str, str | bool | int] | None = key(
+    catalog: Text | dict[str, str | bool | Annotated[int, Field(le=2**63 - 1)]] | None = key(
         "Iceberg catalog: its name in PyIceberg's configuration, or its properties. `path` is then the "
         "table's identifier, such as shop.clicks. null: `path` is a location.",
         "production",
