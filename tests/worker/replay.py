@@ -88,13 +88,14 @@ class Replay:
     def count(self, page: Sequence[Example]) -> None:
         """Count what was shown at once."""
         own = [self._ids(one, page[0].tick) for one in page]
+        has_marks = any(one.after for one in self.statistics.counted)
         for example, ids in zip(page, own, strict=True):
             event = Event(
                 example.tick,
                 tuple(bool(label) for label in example.labels),
                 self._item(example),
                 example.numbers,
-                example.time_s % TICK_S * 1_000_000 << 39 if self._item(example) else 0,
+                example.time_s % TICK_S * 1_000_000 << 39 if has_marks else 0,
             )
             for one in {ALL, *ids.values()} - {0}:
                 self.known[one].events.append(event)
