@@ -128,8 +128,9 @@ class _Known(NamedTuple):
 
 @dataclass(frozen=True)
 class Statistics:
-    """What is counted, and which inputs are made of it. labels: what can become of an example.
-    numbers: the columns whose means are taken.
+    """The IDs that a job counts, and the model inputs that it derives from the counts.
+
+    labels: the names of the counted labels. numbers: the columns whose means are taken.
     """
 
     counted: tuple[Counted, ...]

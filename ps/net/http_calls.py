@@ -111,7 +111,7 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class HttpService:
-    """Endpoints that share callers and limits, which are those of GrpcSettings. close: called once no call is under way.
+    """Endpoints that share their callers and the limits of GrpcSettings. close: called once no call is in flight.
 
     idle_s: the timeout between two requests of a connection. A server uses that of its first service.
     """

@@ -84,7 +84,7 @@ def written(folder: Path, shown: list[Shown], **changes: Any) -> Plan:
 
 
 class Replay:
-    """What each user acted on, in the order of the stream."""
+    """Return the items that each user acted on, in stream order."""
 
     def __init__(self) -> None:
         self.known: dict[int, list[int]] = defaultdict(list)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.worker.counted import (
@@ -70,6 +70,8 @@ def streams(draw: st.DrawFn, *, most_labels: int = 2, apart: bool = False) -> St
 
 
 @given(streams(), st.integers(1, 20), st.integers(1, 3), st.integers(0, 2))
+# A slate that is longer than a batch stays whole.
+@example(Stream({"a": [Page(0, 1, (1, 2, 3), ((1,), (0,), (1,)))]}, "impression"), 2, 1, 0)
 @settings(max_examples=60)
 def test_examples_see_and_shards_know_what_a_plain_replay_does(
     stream: Stream, batch_size: int, shards: int, staleness: int
@@ -79,8 +81,7 @@ def test_examples_see_and_shards_know_what_a_plain_replay_does(
     held = new_shards(plan, shards)
     seen = learn(plan, held, staleness=staleness)
     replay, examples = replay_of(plan), stream.examples(plan)
-    most = batch_size if stream.paging == "impression" else None
-    assert_same_inputs(seen, replay.learn(examples, most))
+    assert_same_inputs(seen, replay.learn(examples))
     assert_same_rows(held, replay.rows(max(one.time_s for one in examples)))
 
 

@@ -56,14 +56,9 @@ class Replay:
     def __post_init__(self) -> None:
         self.known = defaultdict(lambda: Events(self.statistics.tally))
 
-    def learn(self, examples: Iterable[Example], most: int | None = None) -> F32:
-        """What each example of a stream sees, float32[n, inputs], while all are counted. most: longer pages are parted."""
-        pages = [list(page) for _, page in groupby(examples, key=lambda one: one.page)]
-        seen = [
-            self._page(page[at : at + (most or len(page))])
-            for page in pages
-            for at in range(0, len(page), most or len(page))
-        ]
+    def learn(self, examples: Iterable[Example]) -> F32:
+        """Count all examples of a stream, and return the inputs that each sees: float32[n, inputs]."""
+        seen = [self._page(list(page)) for _, page in groupby(examples, key=lambda one: one.page)]
         return np.concatenate([np.empty((0, len(self.statistics.inputs)), np.float32), *seen])
 
     def rows(self, now_s: int) -> dict[int, U32]:

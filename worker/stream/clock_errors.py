@@ -1,7 +1,7 @@
 """Find the few records of an ordered log whose clock is ahead (ADR 0078).
 
 A clock error is a short run of records that begins with a jump forward, after which the log resumes where it was.
-If the log goes on from the new time, the jump is a real gap.
+If the log continues from the new time, the jump is a real gap.
 """
 
 from __future__ import annotations

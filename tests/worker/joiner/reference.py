@@ -1,4 +1,4 @@
-"""What must come of impressions and actions, record by record. Actions are given in stream order."""
+"""A reference joiner that handles one record at a time. Actions are given in stream order."""
 
 from __future__ import annotations
 
