@@ -23,19 +23,19 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from benchmarks.harness import finish, parse_options, say
+from trilith.base.clock import SystemClock
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.models import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.clock import SystemClock
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import TableSpec
-from trilith.serving.answering_processes import AnsweringProcesses
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ServingConfig
-from trilith.serving.early_fork import fork_early
-from trilith.serving.predictor import Predictor
-from trilith.serving.replica import Replica
-from trilith.serving.row_store import ServingTable, TableStores
+from trilith.serving.multiprocess.answering_processes import AnsweringProcesses
+from trilith.serving.multiprocess.early_fork import fork_early
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import ServingTable, TableStores
 from trilith.serving.starting import start_server
 
 if TYPE_CHECKING:

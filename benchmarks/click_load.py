@@ -10,10 +10,12 @@ import numpy as np
 import pyarrow as pa
 
 from benchmarks.harness import say
+from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.fleet.local.local_fleet import LocalFleet
-from trilith.cluster.learning import TrainSection
-from trilith.cluster.plan import Plan
+from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+from trilith.job.plan import Plan
+from trilith.job.train_section import TrainSection
 from trilith.model.assemble import ExampleSpec
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.event_time import OffsetClock
@@ -22,7 +24,6 @@ from trilith.model.labels import LabelSpec
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import SystemClock
 from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.messages import Push, RowGradients
@@ -34,7 +35,6 @@ from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
 from trilith.worker.learners import Ready
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import Prepared
 
@@ -42,10 +42,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+    from trilith.base.arrays import U64
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.checkpoints import Checkpoints
     from trilith.model.model import Model
-    from trilith.ps.arrays import U64
 
 DIM = 16
 FIELDS = 26

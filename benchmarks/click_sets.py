@@ -15,13 +15,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv
 
-from trilith.worker.sources.movielens import open_movielens, open_movietweetings
-from trilith.worker.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
+from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.worker.stream.events import Source
+    from trilith.ingest.stream.events import Source
 
 DATA = Path(os.environ.get("TRILITH_DATA", Path(__file__).resolve().parents[2] / "shared/data"))
 TIME = "event_ts_s"

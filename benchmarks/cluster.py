@@ -33,15 +33,15 @@ from rich.table import Table
 
 from benchmarks.harness import finish, median, parse_options, say
 from tests.home import use_temporary_home
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.job.resolve_runtime import Spread
-from trilith.cluster.warmup import warm_up
-from trilith.ps.clock import SystemClock
+from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+from trilith.job import load_job, resolve
+from trilith.job.resolve_runtime import Spread
+from trilith.job.warmup import warm_up
 from trilith.ps.store.resume import ResumeSpec
-from trilith.worker.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

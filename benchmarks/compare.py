@@ -25,11 +25,11 @@ import numpy as np
 import pyarrow.parquet as pq
 
 from benchmarks.harness import Options, finish, say
-from trilith.worker.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 # Of the log, and how many of them a model learns from: some seconds each.
 RECORDS, QUICK_RECORDS = 500_000, 10_000

@@ -37,15 +37,15 @@ import ray
 from benchmarks.harness import Options, finish, say
 from benchmarks.simulated_members import Crowd, MeasuredCoordinator, run_workers
 from tests.home import use_temporary_home
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.actors import make_coordinator
 from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 from trilith.cluster.fleet.ray.names import NAMESPACE
 from trilith.cluster.fleet.ray.placement import coordinator_room, reserve
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
 from trilith.cluster.status_page.history import EVERY_S
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.block.block import Cursor
-from trilith.ps.clock import SystemClock
 from trilith.ps.net.access import DataAccess
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.description import ModelDescription

@@ -29,16 +29,16 @@ import yaml
 
 from benchmarks.click_sets import LABEL, STREAMS, TIME
 from benchmarks.harness import Options, check_installed, finish, say
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.warmup import warm_up
-from trilith.ps.clock import SystemClock
+from trilith.job import load_job, resolve
+from trilith.job.warmup import warm_up
 
 if TYPE_CHECKING:
     from benchmarks.click_sets import Stream
     from benchmarks.harness import Figures
+    from trilith.base.arrays import F32
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import F32
     from trilith.worker.stream.micro_batch import MicroBatch
 
 MODELS = ("logistic", "fm", "deepfm")

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from benchmarks.harness import finish, median, parse_options
+from trilith.base.clock import SystemClock
 from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import SystemClock
 from trilith.ps.dense import DenseSpec
 from trilith.ps.messages import Push
 from trilith.ps.net.data_server import ShardDataServer
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
 
     from benchmarks.harness import Figures
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
     from trilith.ps.messages import Pulled, PushReceipt
     from trilith.ps.net.data import ShardData
 

@@ -21,19 +21,19 @@ import numpy as np
 
 from benchmarks.harness import finish, parse_options, say
 from benchmarks.quality import plan_of
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.stored_model import load_stored_model
-from trilith.ps.clock import SystemClock
 from trilith.ps.store.settings import StoreSection
 from trilith.ps.table.spec import ServedAs
-from trilith.serving.row_store import ServingTable
+from trilith.serving.replica.row_store import ServingTable
+from trilith.tools.stored_model import load_stored_model
 from trilith.worker.metrics.auc import exact_auc
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from benchmarks.harness import Figures
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.model.batch import Batch
 
 MODELS = ("lr", "fm", "deepfm")

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from benchmarks.harness import finish, median, parse_options, say
+from trilith.base.clock import SystemClock
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import encode_block
-from trilith.ps.clock import SystemClock
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
@@ -31,8 +31,8 @@ from trilith.ps.optimizers import AdaGrad, Kalman
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
-from trilith.serving.part import Part
-from trilith.serving.served_blocks import served_blocks, served_selection
+from trilith.serving.replica.served_blocks import served_blocks, served_selection
+from trilith.serving.sharded.part import Part
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures

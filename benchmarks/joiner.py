@@ -16,12 +16,12 @@ import numpy as np
 import pyarrow as pa
 
 from benchmarks.harness import median, rss_bytes, say, seconds
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
+from trilith.ingest.joiner.joiner import Joiner
+from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
+from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+from trilith.ingest.stream.events import EventChunk
 from trilith.ps.stream import Span
-from trilith.worker.joiner.joiner import Joiner
-from trilith.worker.joiner.process import JoinerProcess, JoinPlan
-from trilith.worker.joiner.spec import JoinSpec, LabelSpec
-from trilith.worker.stream.events import EventChunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

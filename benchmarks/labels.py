@@ -28,16 +28,16 @@ import yaml
 
 from benchmarks.click_sets import DATA
 from benchmarks.harness import finish, parse_options, say
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.warmup import warm_up
-from trilith.ps.clock import SystemClock
+from trilith.ingest.sources.movielens import open_movielens
+from trilith.job import load_job, resolve
+from trilith.job.warmup import warm_up
 from trilith.worker.metrics.number_sums import NumberSums
-from trilith.worker.sources.movielens import open_movielens
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
     from trilith.worker.metrics.summary import MetricSummary
 
 RECORDS, QUICK_RECORDS = 100_000, 5_000

@@ -172,7 +172,7 @@ def write_log(folder: Path, records: int) -> None:
     """The click log. In a process of its own: this one has to stay small (Child.finish)."""
     import pyarrow as pa
 
-    from trilith.worker.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+    from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 
     spec = WideStreamSpec(records=records, partitions=PARTITIONS)
     source = WideSyntheticClicks(spec)
@@ -214,7 +214,7 @@ def serve(tree: Tree, folder: Path, text: str, positions: int) -> Run:
     text += SERVED.format(store=store, port=port)
     text = text.replace("train: {", f"train: {{max_examples: {positions}, ")
     job = tree.write_job(folder / "job.yaml", text)
-    errors = "ps.errors" if tree.flat else "trilith.ps.errors"
+    errors = "ps.errors" if tree.flat else "trilith.base.errors"
     watch = [
         "-c",
         WATCH.format(admin=tree.admin, errors=errors),

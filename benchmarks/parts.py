@@ -22,22 +22,22 @@ from typing import TYPE_CHECKING
 from benchmarks.harness import finish, median, parse_options, say
 from benchmarks.predict import CALLERS, Server, closed_loop, make_requests
 from benchmarks.predict_server import TABLE, features, first_block, model_of
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.tokens import OwnToken
 from trilith.ps.initializers import Initializer
-from trilith.ps.net.tokens import OwnToken
 from trilith.ps.optimizers import AdaGrad
 from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
-from trilith.serving.other_parts import OtherParts
-from trilith.serving.part import Part
-from trilith.serving.part_client import PartClient
-from trilith.serving.predictor import Predictor
-from trilith.serving.replica import Replica
-from trilith.serving.row_store import TableStore
-from trilith.serving.rows_service import RowsServer
-from trilith.serving.served_blocks import served_blocks
-from trilith.serving.server import PredictServer
-from trilith.serving.version_rules import OneVersion
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import TableStore
+from trilith.serving.replica.served_blocks import served_blocks
+from trilith.serving.server.server import PredictServer
+from trilith.serving.sharded.other_parts import OtherParts
+from trilith.serving.sharded.part import Part
+from trilith.serving.sharded.part_client import PartClient
+from trilith.serving.sharded.rows_service import RowsServer
+from trilith.serving.sharded.version_rules import OneVersion
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

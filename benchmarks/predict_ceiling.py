@@ -18,7 +18,7 @@ from trilith.model.lookup import LookupBuilder
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 _PASSES = 200
 

@@ -23,6 +23,7 @@ import numpy as np
 import pyarrow as pa
 
 from benchmarks.harness import say
+from trilith.base.clock import SystemClock
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.features.statistic import VIEW, Counted, Statistic
 from trilith.model.features.statistics import EVERY_ID, Statistics
@@ -30,7 +31,6 @@ from trilith.model.fids import column_fids, slot_prefix
 from trilith.model.models import build_model
 from trilith.model.normalised import QUANTILES, normalised
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.clock import SystemClock
 from trilith.ps.features import STATISTICS
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.tallies import LAST, TICK_S
@@ -38,15 +38,15 @@ from trilith.ps.optimizers import BASE_RATE, AdaGrad
 from trilith.ps.statistics import statistics_table
 from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
-from trilith.serving.predictor import Predictor
-from trilith.serving.replica import Replica
-from trilith.serving.row_store import TableStore
-from trilith.serving.server import PredictServer
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import TableStore
+from trilith.serving.server.server import PredictServer
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import U64
     from trilith.model.model import Model
-    from trilith.ps.arrays import U64
-    from trilith.serving.row_store import StoreFactory
+    from trilith.serving.replica.row_store import StoreFactory
 
 TABLE = "embedding"
 # By feature, how many ids it has. Those that begin with "text_" are sent as text.

@@ -28,19 +28,19 @@ import numpy as np
 
 from benchmarks.harness import finish, parse_options, say
 from benchmarks.served_job import admin_address, serving
+from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
-from trilith.cluster.load.open_loop import OK, LoadSettings, OpenLoop, due_times
-from trilith.cluster.load.synthetic import SyntheticRequests
-from trilith.ps.clock import SystemClock
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
+from trilith.tools.load.open_loop import OK, LoadSettings, OpenLoop, due_times
+from trilith.tools.load.synthetic import SyntheticRequests
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.load.open_loop import Recording
+    from trilith.tools.load.open_loop import Recording
 
 CANDIDATES = 20
 CALLERS = 32

@@ -26,19 +26,19 @@ import pyarrow as pa
 from benchmarks.harness import finish, median, parse_options, say, seconds
 from benchmarks.torch_deepfm import TorchDeepFm
 from benchmarks.train import CATEGORIES, DIM, HIDDEN, NUMBERS, write_log
+from trilith.base.clock import SystemClock
+from trilith.base.machine import processors
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import parse_job, resolve
-from trilith.cluster.warmup import warm_up
+from trilith.job import parse_job, resolve
+from trilith.job.warmup import warm_up
 from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
 from trilith.model.model import prepare_to_serve
-from trilith.ps.clock import SystemClock
-from trilith.ps.machine import processors
 from trilith.ps.shard import Shard
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 BUILT_IN = {"kind": "deepfm", "dim": DIM, "hidden": HIDDEN}

@@ -25,17 +25,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from benchmarks.harness import finish, parse_options, say
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.warmup import warm_up
-from trilith.ps.clock import SystemClock
+from trilith.job import load_job, resolve
+from trilith.job.warmup import warm_up
 from trilith.worker.metrics.auc import exact_auc
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures
-    from trilith.cluster.plan import Plan
-    from trilith.ps.arrays import F32
-    from trilith.worker.stream.events import Source
+    from trilith.base.arrays import F32
+    from trilith.ingest.stream.events import Source
+    from trilith.job.plan import Plan
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 MODELS = ("lr", "fm", "deepfm", "dcn")

@@ -26,28 +26,28 @@ import numpy as np
 import pyarrow as pa
 
 from benchmarks.harness import finish, median, parse_options, say, seconds
-from trilith.cluster.job import parse_job, resolve
-from trilith.cluster.job.open_source import NoSource
+from trilith.base.clock import SystemClock
+from trilith.base.switching import SWITCH_INTERVAL_S
+from trilith.job import parse_job, resolve
+from trilith.job.open_source import NoSource
 from trilith.ps.block.block import TableDelta
-from trilith.ps.clock import SystemClock
 from trilith.ps.features import ATTRIBUTES
 from trilith.ps.name_codec import encoded_names
 from trilith.ps.shard import Shard
-from trilith.ps.switching import SWITCH_INTERVAL_S
-from trilith.serving.answers import ModelAnswers
-from trilith.serving.metrics import ServingMetrics
-from trilith.serving.predictor import Predictor
+from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.approximate import Groups
 from trilith.serving.recommend.catalog import Catalog
 from trilith.serving.recommend.factors import ItemFactors
 from trilith.serving.recommend.messages import recommend_request
-from trilith.serving.served_blocks import replica_of
+from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.server.answers import ModelAnswers
+from trilith.serving.server.metrics import ServingMetrics
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from benchmarks.harness import Figures
-    from trilith.ps.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64
 
 DIM, K, USERS, BRANDS = 16, 100, 1_000, 10
 CHANGES_PER_S, SYNC_S = 10_000, 0.25

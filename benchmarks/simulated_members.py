@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 
+from trilith.base.clock import SystemClock
+from trilith.base.errors import JobBusyError, PsError
+from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
 from trilith.cluster.coordinator.stream_state import state_in
 from trilith.cluster.fleet.ray import ray_fleet
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import JobBusyError, PsError
-from trilith.ps.fingerprint import code_fingerprint
 from trilith.ps.messages import Push
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.status import ReplicaStatus
@@ -43,7 +43,7 @@ from trilith.worker.state import WorkerState
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
 
 # For each partition; 256 of them make 2 M events/s.
 EVENTS_PER_S = 8_000

@@ -29,14 +29,14 @@ import numpy as np
 
 from benchmarks.click_load import BATCH, Stream, deepfm, fill, plan_of, running, shard_spec
 from benchmarks.harness import finish, median, parse_options, say, seconds
-from trilith.cluster.warmup import warm_up
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
+from trilith.base.switching import SWITCH_INTERVAL_S
+from trilith.job.warmup import warm_up
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.names import BLOCKS, base_name, block_name, cursor_of
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
-from trilith.ps.switching import SWITCH_INTERVAL_S
 from trilith.worker.learners import BatchLearner
 from trilith.worker.stages import Stages
 

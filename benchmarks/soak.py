@@ -44,27 +44,27 @@ import pyarrow as pa
 from benchmarks.harness import Options, finish, median, say
 from tests.home import use_temporary_home
 from tests.ports import free_port
+from trilith.base.clock import SystemClock
+from trilith.base.units import parse_duration
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.names import NAMESPACE, member_name
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
-from trilith.cluster.load.open_loop import OK, LoadSettings, load_servers
-from trilith.cluster.load.ramp import best, ramp
-from trilith.cluster.load.summary import summarise
-from trilith.cluster.load.synthetic import SyntheticRequests
-from trilith.ps.clock import SystemClock
+from trilith.ingest.events_service.client import EventsClient
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.store.resume import ResumeSpec
-from trilith.ps.wording import parse_duration
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.worker.events_service.client import EventsClient
+from trilith.tools.load.open_loop import OK, LoadSettings, load_servers
+from trilith.tools.load.ramp import best, ramp
+from trilith.tools.load.summary import summarise
+from trilith.tools.load.synthetic import SyntheticRequests
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from benchmarks.harness import Figures
-    from trilith.cluster.load.open_loop import Recording
     from trilith.serving import predict_pb2 as pb
+    from trilith.tools.load.open_loop import Recording
 
 JOB = "soak"
 MEMBERS = ("coordinator", "events", "shard-0.0", "worker-0", "replica-0", "replica-1")

@@ -31,16 +31,16 @@ import pyarrow.json as pj
 import pyarrow.parquet as pq
 
 from benchmarks.harness import finish, median, parse_options, say, seconds
-from trilith.worker.sources.columnar import ParquetReader
-from trilith.worker.sources.delimited import DelimitedReader
-from trilith.worker.sources.files import find_files
-from trilith.worker.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.columnar import ParquetReader
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from benchmarks.harness import Figures
-    from trilith.worker.sources.reader import Reader
+    from trilith.ingest.sources.reader import Reader
 
 KINDS: Mapping[str, pa.DataType] = {
     "ts": pa.int64(),

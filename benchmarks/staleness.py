@@ -33,11 +33,11 @@ import numpy as np
 import pyarrow as pa
 
 from benchmarks.harness import finish, median, medians, parse_options, say
+from tests.ingest.kafka.broker import broker, make_topic
 from tests.ports import free_port
-from tests.worker.kafka.broker import broker, make_topic
+from trilith.ingest.events_service.client import EventsClient
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.worker.events_service.client import EventsClient
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

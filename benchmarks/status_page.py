@@ -12,10 +12,10 @@ from pathlib import Path
 
 import psutil
 
-from trilith.cluster.cli.running import planned
+from trilith.base.clock import SystemClock
+from trilith.cli.running import planned
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.warmup import warm_up
-from trilith.ps.clock import SystemClock
+from trilith.job.warmup import warm_up
 
 JOB = Path(__file__).parents[1] / "examples" / "synthetic.yaml"
 # What the page's own threads are called.

@@ -34,27 +34,27 @@ import pyarrow.ipc
 from benchmarks.harness import finish, median, parse_options, say, seconds
 from benchmarks.joiner import joining
 from benchmarks.sources import SCHEMA, clicks, plain_csv, plain_json, write
-from tests.worker.kafka.broker import broker, make_topic, produce
-from trilith.ps.clock import SystemClock
-from trilith.worker import events_pb2 as pb
-from trilith.worker import events_pb2_grpc as pb_grpc
-from trilith.worker.events_service.client import EventsClient
-from trilith.worker.events_service.server import EventsServer
-from trilith.worker.kafka.connection import KafkaTopic
-from trilith.worker.kafka.source import KafkaSource, KafkaView
-from trilith.worker.log.writer import LogWriter
-from trilith.worker.sources.delimited import DelimitedReader
-from trilith.worker.sources.files import find_files
-from trilith.worker.sources.followed_files import FollowedFiles
-from trilith.worker.sources.jsonl import JsonLinesReader
-from trilith.worker.sources.log_source import LogSource
+from tests.ingest.kafka.broker import broker, make_topic, produce
+from trilith.base.clock import SystemClock
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest import events_pb2_grpc as pb_grpc
+from trilith.ingest.events_service.client import EventsClient
+from trilith.ingest.events_service.server import EventsServer
+from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.log.writer import LogWriter
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.followed_files import FollowedFiles
+from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.log_source import LogSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from benchmarks.harness import Figures
-    from trilith.worker.sources.reader import Reader
-    from trilith.worker.stream.events import Source
+    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.stream.events import Source
 
 _BATCH = 8_192
 _PRODUCERS = 16

@@ -24,7 +24,7 @@ from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures
-    from trilith.ps.arrays import F32, I64, U32, U64
+    from trilith.base.arrays import F32, I64, U32, U64
 
 DIM = 16
 SLOT = 1

@@ -30,7 +30,12 @@ import pyarrow as pa
 from benchmarks import torch_deepfm
 from benchmarks.commands import Train, VowpalWabbit, write_for_vw
 from benchmarks.harness import finish, median, medians, parse_options, say
-from trilith.cluster.warmup import warm_up_learner
+from trilith.base.clock import SystemClock
+from trilith.ingest.sources.columnar import ArrowReader
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+from trilith.job.warmup import warm_up_learner
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, Numeric
@@ -38,7 +43,6 @@ from trilith.model.labels import LabelSpec
 from trilith.model.loss import LOGISTIC
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import SystemClock
 from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import BASE_RATE, GAINS, AdaGrad, Adam, FtrlProximal, Kalman, Sgd
@@ -50,10 +54,6 @@ from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.quarantine import Quarantine
-from trilith.worker.sources.columnar import ArrowReader
-from trilith.worker.sources.file_source import FileSource
-from trilith.worker.sources.files import find_files
-from trilith.worker.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.worker.stages import Stages
 from trilith.worker.stream.batching import batches_at_once
 from trilith.worker.stream.preparation import prepare

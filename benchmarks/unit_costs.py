@@ -22,12 +22,12 @@ import numpy as np
 from benchmarks import dense, joiner
 from benchmarks.cluster import BATCH, JOB, write_log
 from benchmarks.harness import say
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.job_processes import make_worker
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import encode_block
-from trilith.ps.clock import SystemClock
 from trilith.ps.kernels import index
 from trilith.ps.kernels.layout import row_layout
 from trilith.ps.net import messages
@@ -38,13 +38,13 @@ from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.opening import open_location
-from trilith.serving.served_blocks import replica_of, served_selection
+from trilith.serving.replica.served_blocks import replica_of, served_selection
 from trilith.worker.heartbeat import Assignment, DesiredWorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.worker.heartbeat import WorkerHeartbeat
 
 _TOKEN = "benchmark"  # noqa: S105  # the servers listen on loopback

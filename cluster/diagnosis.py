@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.cluster import figures
+from trilith.base import formatting as figures
 from trilith.worker.metrics.summary import together
 
 if TYPE_CHECKING:
-    from trilith.cluster.plan import Plan
     from trilith.cluster.worker_skew import WorkerSkew
+    from trilith.job.plan import Plan
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.summary import MetricSummary
 

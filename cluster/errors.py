@@ -6,37 +6,11 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import PortableError
+from trilith._moved import forward
+from trilith.job.errors import ClusterError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-
-class ClusterError(PortableError):
-    """An error of the cluster layer."""
-
-
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """One problem of a job file. key: its dotted path; line: counted from 1, or None."""
-
-    file: str
-    line: int | None
-    key: str
-    message: str
-
-    def __str__(self) -> str:
-        """FILE:LINE: KEY: MESSAGE, as compilers print it."""
-        where = self.file if self.line is None else f"{self.file}:{self.line}"
-        return f"{where}: {self.key}: {self.message}" if self.key else f"{where}: {self.message}"
-
-
-class JobFileError(ClusterError):
-    """A job file that cannot be read, or cannot work; its message has one line for each problem."""
-
-    def __init__(self, problems: Sequence[Problem]) -> None:
-        self.problems = tuple(problems)
-        super().__init__("\n".join(map(str, self.problems)))
 
 
 class RunError(ClusterError):
@@ -157,3 +131,7 @@ class JobNotRunningError(ClusterError):
     def __init__(self, job: str) -> None:
         self.job = job
         super().__init__(f"no job {job} runs on this cluster; check the name and the address")
+
+
+if not TYPE_CHECKING:
+    __getattr__ = forward(__name__, "trilith.job.errors")

@@ -8,8 +8,8 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from trilith.cluster import figures
-from trilith.ps.wording import format_duration
+from trilith.base import formatting as figures
+from trilith.base.units import format_duration
 from trilith.worker.metrics.heads import metrics_by_label
 from trilith.worker.metrics.summary import together
 

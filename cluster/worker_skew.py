@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.cluster import figures
+from trilith.base import formatting as figures
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -1,6 +1,6 @@
 """Exploration: the regret of each policy on made-up sites, and estimates from logs.
 
-Visitors come one after another, and the server chooses what they see. What they like is known (cluster.demo.site), so the
+Visitors come one after another, and the server chooses what they see. What they like is known (tools.demo.site), so the
 regret is too: clicks that the best choice would have brought, less those of what was chosen. New items come all the time, and
 whoever always shows what looks best never finds out about some of them.
 """
@@ -19,13 +19,13 @@ from experiments.finding import Effort, Finding, Table, each, gain, mean
 from experiments.online_model import OnlineModel
 from experiments.plots import curve, panels
 from experiments.streams import data_file
-from trilith.cluster.demo.site import Taste
-from trilith.cluster.evaluation.estimates import Estimates, LoggedChoices, estimate
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Policy, Thompson, Ucb
-from trilith.serving.query import Query
+from trilith.serving.predict.query import Query
+from trilith.tools.demo.site import Taste
+from trilith.tools.evaluation.estimates import Estimates, LoggedChoices, estimate
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64, I64
+    from trilith.base.arrays import F64, I64
 
 POLICIES: dict[str, Policy] = {
     "greedy": EpsilonGreedy(0.0),

@@ -19,15 +19,15 @@ from matplotlib.figure import Figure
 
 from experiments.online_model import OnlineModel
 from experiments.report import mean_of, parse_options, save, show
-from trilith.ps.clock import SystemClock
-from trilith.ps.machine import processors
+from trilith.base.clock import SystemClock
+from trilith.base.machine import processors
+from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 from trilith.serving.client import PredictClient
 from trilith.serving.requests import packed_request
-from trilith.serving.server import PredictServer
-from trilith.worker.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
+from trilith.serving.server.server import PredictServer
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 FEATURES = ("user_id", "item_id", "user_segment", "device", "item_category", "position")
 DEVICES = 4

@@ -23,9 +23,9 @@ import pyarrow.parquet as pq
 
 from benchmarks.other_tree import data_folder
 from experiments.report import parse_options, report_gains
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import parse_job, resolve
-from trilith.ps.clock import SystemClock
+from trilith.job import parse_job, resolve
 
 # Ratings, films, and what separates their fields.
 SETS = {

@@ -15,10 +15,10 @@ from experiments.finding import Effort, Finding, Table, each, mean
 from experiments.online_model import OnlineModel
 from experiments.plots import curve, panels
 from experiments.streams import synthetic
+from trilith.ingest.sources.synthetic import ClickStreamSpec
 from trilith.model.platt import log_odds
 from trilith.serving.exploration.policies import Explore, Ucb
-from trilith.serving.query import Query
-from trilith.worker.sources.synthetic import ClickStreamSpec
+from trilith.serving.predict.query import Query
 
 IDS = ("user_id", "item_id", "user_segment", "device", "item_category", "position")
 ASKED, MODELS = 10_000, 32

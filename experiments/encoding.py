@@ -13,7 +13,7 @@ from experiments.online_model import OnlineModel
 from experiments.plots import dots, panels
 from experiments.streams import auc, job_of, loaded, movielens
 from trilith.ps.table.spec import ServedAs
-from trilith.serving.row_store import TableStore
+from trilith.serving.replica.row_store import TableStore
 
 KINDS = ("logistic", "fm", "deepfm")
 ENCODINGS = get_args(ServedAs)

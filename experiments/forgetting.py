@@ -17,10 +17,10 @@ from experiments.finding import Effort, Finding, Table, each, mean
 from experiments.online_model import OnlineModel
 from experiments.plots import curve, panels
 from experiments.streams import synthetic
-from trilith.worker.sources.synthetic import ClickEffects, ClickStreamSpec
+from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 SHARES = (0.0, 0.05, 0.1, 0.2, 0.35, 0.5)
 STEP = 2_000

@@ -26,7 +26,7 @@ from experiments.observed_stream import (
     season_of,
 )
 from experiments.report import show
-from trilith.ps.machine import processors
+from trilith.base.machine import processors
 from trilith.worker.guard.guard import Guard
 from trilith.worker.guard.observation import Observation
 from trilith.worker.guard.settings import GuardSection

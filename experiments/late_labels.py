@@ -17,15 +17,15 @@ from matplotlib.figure import Figure
 
 from experiments.online_model import TIME, OnlineModel
 from experiments.report import mean_of, parse_options, save, show
-from trilith.ps.machine import processors
-from trilith.worker.arrow import arrow_array
-from trilith.worker.joiner.joiner import Joiner
-from trilith.worker.joiner.spec import WEIGHT, JoinSpec, LabelSpec
-from trilith.worker.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
+from trilith.base.machine import processors
+from trilith.ingest.arrow import arrow_array
+from trilith.ingest.joiner.joiner import Joiner
+from trilith.ingest.joiner.spec import WEIGHT, JoinSpec, LabelSpec
+from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I64
-    from trilith.worker.joiner.spec import Policy
+    from trilith.base.arrays import I64
+    from trilith.ingest.joiner.spec import Policy
 
 S = 1_000_000
 RECORDS, RECORDS_PER_S, STEP = 200_000, 100, 500

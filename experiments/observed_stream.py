@@ -12,7 +12,7 @@ from trilith.worker.guard.observation import BUCKETS, MISSING, Observation, Obse
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 COLUMNS = ObservedColumns(("user", "item", "device", "country"), ("price", "age"))
 IDS = len(COLUMNS.ids)

@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.cluster.job import parse_job, resolve
-from trilith.cluster.job.open_source import NoSource
+from trilith.base.clock import SystemClock
+from trilith.job import parse_job, resolve
+from trilith.job.open_source import NoSource
 from trilith.model.assemble import concatenated
 from trilith.model.batch import Batch, Inputs
 from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import loss_of
 from trilith.model.tiers import BASE, TieredModel
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import SystemClock
 from trilith.ps.dense import DenseSpec
 from trilith.ps.shard import Shard
-from trilith.serving.predictor import Predictor
-from trilith.serving.served_blocks import replica_of
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.served_blocks import replica_of
 from trilith.worker.example_learners import ExampleLearner, example_learner
 from trilith.worker.learners import BatchLearner, Outcome, Ready
 from trilith.worker.stages import Stages
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from trilith.base.arrays import F32, I64
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.model.tiers import Bases
-    from trilith.ps.arrays import F32, I64
     from trilith.ps.stream import Span
 
 TIME = "event_ts_us"

@@ -24,9 +24,9 @@ from experiments.streams import DAY_S, LABEL, STREAMS, TIME, auc, loaded, log_lo
 if TYPE_CHECKING:
     import pyarrow as pa
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
-    from trilith.ps.arrays import F32
 
 NAMES = ("Globo", "made up")
 # Records that are handed over at once, where each is learned from alone; and of a mini-batch.

@@ -16,15 +16,15 @@ from pyarrow import csv
 from benchmarks import click_sets
 from benchmarks.click_sets import DATA, LABEL
 from experiments.online_model import TIME
+from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 from trilith.worker.metrics.auc import exact_auc
-from trilith.worker.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from pathlib import Path
 
     from experiments.finding import Effort
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
 
 __all__ = ["DAY_S", "LABEL", "TIME"]
 

@@ -20,10 +20,10 @@ import pyarrow.parquet as pq
 from experiments.finding import Effort, Finding, Table, change, each, mean
 from experiments.plots import curve, panels
 from experiments.streams import DAY_S, TIME, job_of, news, times_s
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job.job_file import load_job
-from trilith.cluster.job.resolve import resolve
-from trilith.ps.clock import SystemClock
+from trilith.job.job_file import load_job
+from trilith.job.resolve import resolve
 
 MODELS: dict[str, dict[str, Any]] = {
     "logistic": {"model": {"kind": "logistic"}},

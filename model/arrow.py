@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64, I32, I64, U8, Bool
+    from trilith.base.arrays import F64, I32, I64, U8, Bool
 
     Column = pa.Array[Any]
 

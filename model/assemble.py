@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from trilith.base.arrays import F32, F64, I64
     from trilith.model.calibration import NegativeSampling
     from trilith.model.checks import ColumnCheckSection
     from trilith.model.event_time import EventTimeSpec
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from trilith.model.heads import HeadLabels
     from trilith.model.labels import LabelSpec
     from trilith.model.sample_weights import WeightSpec
-    from trilith.ps.arrays import F32, F64, I64
     from trilith.ps.stream import Spans
 
 

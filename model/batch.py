@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
+    from trilith.base.arrays import F32, I64, U32, U64
     from trilith.model.calibration import NegativeSampling
-    from trilith.ps.arrays import F32, I64, U32, U64
     from trilith.ps.stream import Spans
 
 

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.model.errors import ModelError
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,9 @@ from trilith.model.batch import Batch, FidColumn, Inputs, Lookup
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, I64, U64
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32, I64, U64
 
 
 class Candidates(NamedTuple):

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.section import key, section
 from trilith.model.features.rows import MISSING
-from trilith.ps.section import key, section
 
 if TYPE_CHECKING:
     from trilith.model.features.rows import Rows

@@ -24,9 +24,9 @@ from trilith.model.values import unified
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from trilith.base.arrays import Bool
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import Bool
 
 # Of rows that a function is asked twice for.
 _ASKED_TWICE = 256

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trilith.ps.errors import PortableError
+from trilith.base.errors import PortableError
 
 
 class ModelError(PortableError):

@@ -13,8 +13,8 @@ from trilith.model.times import AUTO, EXCEL, ISO, LIMIT_US, UNITS, times_by_patt
 from trilith.model.zones import zone_named
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import I64
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import I64
 
 _FEATURE = "event_time"
 # Patterns that are a number.

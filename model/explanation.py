@@ -26,8 +26,8 @@ from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.base.arrays import F32, F64, Bool
     from trilith.model.features import FeatureLayout
-    from trilith.ps.arrays import F32, F64, Bool
 
 _ORDERS = 64
 # Of one forward pass: with more features than that there are fewer orders, and smaller passes.

@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.base.section import Text, bounded, key, section, written_as
 from trilith.model.arrow import (
     is_list,
     lists_of,
@@ -30,13 +31,12 @@ from trilith.model.listed_texts import NO_LIST, lists_in
 from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.model.numbers import numbers_of
 from trilith.model.values import identifiers, texts
-from trilith.ps.section import Text, bounded, key, section, written_as
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import I64, U64, Bool
     from trilith.model.arrow import Column
-    from trilith.ps.arrays import I64, U64, Bool
 
 LABEL = "label"
 _SUBJECT = "explode"

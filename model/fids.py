@@ -30,9 +30,9 @@ from trilith.model.kernels.fids import ALIAS_SLOTS, fids_of_texts, fids_of_words
 from trilith.model.missing import PLACEHOLDERS, USUAL_MISSING
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import I64, U64, Bool
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import I64, U64, Bool
 
 IDENTITY_BITS = 48
 IDENTITY_MASK = (1 << IDENTITY_BITS) - 1

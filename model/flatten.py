@@ -12,9 +12,9 @@ from trilith.model.kernels.interleave import interleave
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
     from trilith.model.features import FidField
-    from trilith.ps.arrays import F32, I64, U64
 
 
 class Flat(NamedTuple):

@@ -16,8 +16,8 @@ from trilith.model.extras import import_extra
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32
     from trilith.model.features import FeatureLayout
-    from trilith.ps.arrays import F32
 
 OPSET = 20
 _IR_VERSION = 10

@@ -19,12 +19,12 @@ from trilith.ps.optimizers import RunningMean
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.base.arrays import F32, Bool
     from trilith.model.batch import Inputs
     from trilith.model.features.rows import Rows
     from trilith.model.graph import Value
     from trilith.model.labels import LabelSpec
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32, Bool
 
 _HORIZON = 1e6
 # How many floats are known of the labels of each head: what the loss that wants most does.

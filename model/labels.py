@@ -21,9 +21,9 @@ from trilith.model.loss import LOGISTIC
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from trilith.base.arrays import F32, Bool
     from trilith.model.features.rows import Rows
     from trilith.model.loss import Loss
-    from trilith.ps.arrays import F32, Bool
 
 # Squares of larger labels leave float32 too little room.
 LARGEST_LABEL = 1e9

@@ -23,8 +23,8 @@ from trilith.model.canonical import text_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.base.arrays import Bool
     from trilith.model.arrow import Column
-    from trilith.ps.arrays import Bool
 
 NO_LIST = "is a list that was cut short, or an object"
 

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.jit.decorators import BRIEF
 from trilith.model.batch import Lookup
 from trilith.model.kernels.unique import unique_fids, unique_of_few
-from trilith.ps.kernels.jit import BRIEF
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from trilith.base.arrays import I32, I64, U32, U64
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import I32, I64, U32, U64
 
 
 class LookupBuilder:

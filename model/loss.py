@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.jit.decorators import BRIEF
 from trilith.model.kernels.sigmoid import sigmoids, sigmoids_of_few
 from trilith.model.model import DenseShape
 from trilith.ps.kernels import losses
-from trilith.ps.kernels.jit import BRIEF
 from trilith.ps.optimizers import BASE_RATE, RunningMean
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, F64
     from trilith.model.graph import Value
-    from trilith.ps.arrays import F32, F64
 
 _ONE = np.float32(1)
 # Labels after which the past fades: a mean wants precision.

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Gradients, Inputs
-    from trilith.ps.arrays import F32
     from trilith.ps.dense import Parts
     from trilith.ps.optimizers import Optimizer
 

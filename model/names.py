@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
+    from trilith.base.arrays import U64
     from trilith.model.arrow import Column
     from trilith.model.features import ValueFeature
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import U64
 
 # Most texts are their own canonical form, and need not be looked at one by one.
 _PERHAPS_ANOTHER = "^(-?[0-9].*[.eE]|-0|True|TRUE|False|FALSE)"

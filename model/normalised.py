@@ -16,25 +16,25 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.jit.decorators import BRIEF
 from trilith.model.batch import Gradients
 from trilith.model.candidates import forward_candidates
 from trilith.model.kernels.scores import normal_scores, normal_scores_of_few
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape, LayeredModel
 from trilith.model.scratch import Pending
-from trilith.ps.kernels.jit import BRIEF
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.loss import Loss
     from trilith.model.model import Layered, Model
-    from trilith.ps.arrays import F32
 
 QUANTILES = "quantiles"
 # Denser in the middle, where most numbers are; beyond the last, one in 120, differences are noise.

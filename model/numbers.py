@@ -28,9 +28,9 @@ from trilith.model.values import texts
 from trilith.model.written_numbers import numbers_written
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F64, Bool
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import F64, Bool
 
 # What Arrow reads as a float64, including NaN and infinity.
 _NUMBER = r"(?i)^[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|nan|inf|infinity)$"

@@ -17,9 +17,9 @@ from trilith.model.times import ISO, LIMIT_US, times_of
 from trilith.model.values import texts
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F64
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import F64
 
 _US = 1e6
 _SECONDS_OF_DAY = 86_400

@@ -24,11 +24,11 @@ from trilith.ps.optimizers import RunningMean
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import Batch, Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import Layered, Model
-    from trilith.ps.arrays import F32, F64, I64, U64
 
 SCALING = "platt_scaling"
 # What is known of a segment: how much, in expected p (1 - p), which for small rates is in positives; the offset; the

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.section import Text, key, section
+from trilith.base.section import Text, key, section
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import F32
 
 # One example must not outweigh all others for good; metrics sum losses in integers up to here.
 LARGEST_WEIGHT = 1e6

@@ -9,8 +9,8 @@ import numpy as np
 from trilith.model.errors import BackwardBeforeForwardError
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
-    from trilith.ps.arrays import F32
 
 T = TypeVar("T")
 

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from trilith.base.arrays import I64, U64, Bool
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import I64, U64, Bool
 
 # A record that comes this many records after the previous one with its key begins a new slate.
 SLATE_REACH = 4_096

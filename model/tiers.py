@@ -19,10 +19,10 @@ from trilith.ps.optimizers import RunningMean
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32
 
 BASE = "base"
 # float32 counts exactly up to 2^24; a number of a base has 60 bits.
@@ -50,7 +50,7 @@ class Bases(Protocol):
     """The bases that a model may have; for any thread."""
 
     def base(self, number: int) -> Base:
-        """The base of a number, which is read if need be; 0: the newest. Raises ps.errors.PsError where it is gone."""
+        """The base of a number, which is read if need be; 0: the newest. Raises base.errors.PsError where it is gone."""
         ...
 
     def newest(self) -> int:

@@ -18,9 +18,9 @@ from trilith.model.zone_names import ZONE_NAME, zone_in_text
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
+    from trilith.base.arrays import I64, Bool
     from trilith.model.arrow import Column
     from trilith.model.zones import Zone
-    from trilith.ps.arrays import I64, Bool
 
 # What is no time, and what names a time zone of which nobody can tell the offset.
 UNREADABLE, UNKNOWN_ZONE = -1, -2

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 from trilith.model.times import LIMIT_US
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I64, Bool
+    from trilith.base.arrays import I64, Bool
 
 _Times = TypeVar("_Times", int, "I64")
 

@@ -23,10 +23,10 @@ from trilith.model.zone_names import ZONE_NAME, zone_in_text
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from trilith.base.arrays import F64, I64, Bool
     from trilith.model.arrow import Column
     from trilith.model.time_patterns import TimePattern
     from trilith.model.zones import Zone
-    from trilith.ps.arrays import F64, I64, Bool
 
 # Table rows keep the second they were last seen in 32 bits: 1970 to 2106.
 LIMIT_US = (1 << 32) * 1_000_000

@@ -16,9 +16,9 @@ from trilith.model.scratch import Pending, Scratch
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
-    from trilith.ps.arrays import F32
 
 
 class TorchModel:

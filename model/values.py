@@ -19,8 +19,8 @@ from trilith.model.canonical import text_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from trilith.base.arrays import Bool
     from trilith.model.arrow import Column
-    from trilith.ps.arrays import Bool
 
 # A float64 holds every whole number up to here.
 _EXACT = 1 << 53

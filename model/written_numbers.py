@@ -14,8 +14,8 @@ import numpy as np
 from trilith.model.values import python_value
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F64, Bool
     from trilith.model.arrow import Column
-    from trilith.ps.arrays import F64, Bool
 
 # Minus, and the Arabic signs for decimals and between thousands.
 _SIGNS = str.maketrans({"\u2212": "-", "\u066b": ".", "\u066c": ","})

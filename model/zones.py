@@ -14,7 +14,7 @@ import numpy as np
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.arrays import I64
+    from trilith.base.arrays import I64
 
 _SECOND_US = 1_000_000
 # Clocks change at most once in so long, and event times end in 2106.

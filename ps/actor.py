@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.tracing import start_tracing
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
-from trilith.ps.net.tracing import start_tracing
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.server.unattended import UnattendedEpochs
@@ -20,9 +20,9 @@ from trilith.ps.store.opening import open_location
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.rpc.tracing import TracingSection
     from trilith.ps.block.block import Cursor
     from trilith.ps.net.access import DataAccess
-    from trilith.ps.net.tracing import TracingSection
     from trilith.ps.row_order import RowOrder
     from trilith.ps.server.port import RolledBack, SavedBlock, ShardServerStatus
     from trilith.ps.shard import ShardSpec

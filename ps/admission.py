@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
+from trilith.base.errors import CorruptBlockError, ShapeError, SpecError
 from trilith.ps.block.block import FilterDelta
-from trilith.ps.errors import CorruptBlockError, ShapeError, SpecError
 from trilith.ps.kernels import admit, sketch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F64, I64, U8, U16, U32, U64
+    from trilith.base.arrays import F64, I64, U8, U16, U32, U64
 
 _SLOTS = 1 << 16
 _SLOT_BITS = 48

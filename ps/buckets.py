@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
+from trilith.base.errors import SpecError
 from trilith.ps.dense_slices import Slice, is_sliced, slice_of
-from trilith.ps.errors import SpecError
 from trilith.ps.kernels.routing import BUCKETS, fill_buckets
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.ps.arrays import U16, U64
+    from trilith.base.arrays import U16, U64
     from trilith.ps.dense import DenseSpec
     from trilith.ps.shard_spec import ShardSpec
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
+from trilith.base.errors import PsError, ShapeError
 from trilith.ps.buckets import dense_owner, even_shard_map
 from trilith.ps.dense_slices import Slice, is_large, join_weights, slice_of
-from trilith.ps.errors import PsError, ShapeError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.routing import group_by_shard
 from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients
@@ -18,7 +18,7 @@ from trilith.ps.stream import oldest
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.ps.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64
     from trilith.ps.handle import Pending, ShardHandle
     from trilith.ps.stream import Positions
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.wording import format_duration
+from trilith.base.units import format_duration
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, F64, I64
+    from trilith.base.arrays import F32, F64, I64
     from trilith.ps.features import Features
 
 # The same as in ps.kernels.tallies; a test compares the two.

@@ -14,7 +14,7 @@ import numpy as np
 from trilith.ps.messages import RowGradients
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 # The curvature of the logistic loss is at most this for each example.
 _MOST_CURVATURE = np.float32(0.25)

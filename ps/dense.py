@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
+from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.block.block import DenseDelta
 from trilith.ps.dense_slices import slice_of
-from trilith.ps.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import apply_variable, init_variable
@@ -22,7 +22,7 @@ from trilith.ps.table.arrays import for_kernel
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
     from trilith.ps.dense_slices import Slice
     from trilith.ps.messages import Origin
     from trilith.ps.optimizers import Optimizer

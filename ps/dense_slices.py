@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import numpy as np
 
-from trilith.ps.arrays import F32
+from trilith.base.arrays import F32
 from trilith.ps.block.block import DenseDelta
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from trilith.ps.counted_ids import TICK_S
 from trilith.ps.features import ATTRIBUTES, HISTORIES, LIVE
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I64
+    from trilith.base.arrays import I64
 
 # The same as in ps.kernels.event_order and ps.kernels.memories; a test compares them.
 SEQUENCE_BITS, RANK_BITS, ORDER_WORDS, ENTRY = 22, 17, 2, 3

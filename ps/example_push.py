@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import ShapeError, SpecError
+from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.losses import WEIGHTED_LOGISTIC
 from trilith.ps.optimizers import GAINS, Kalman
 from trilith.ps.table.examples import NOTHING_BESIDE, Beside
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
     from trilith.ps.dense import DenseStore
     from trilith.ps.messages import ExamplePush
     from trilith.ps.table import Table

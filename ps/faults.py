@@ -1,7 +1,7 @@
 """Errors of ps across gRPC: a status code and the facts one way, the same error the other way.
 
 A refusal carries in its trailing metadata the error's class (trilith-error) and, as a JSON object,
-its whole message and its attributes (trilith-facts-bin). Only errors of ps.errors are made of them.
+its whole message and its attributes (trilith-facts-bin). Only errors of base.errors are made of them.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-import trilith.ps.errors
-from trilith.ps.errors import (
+import trilith.base.errors
+from trilith.base.errors import (
     CorruptBlockError,
     CorruptFileError,
     JobBusyError,
@@ -45,37 +45,15 @@ _CODES: tuple[tuple[type[PsError], grpc.StatusCode], ...] = (
 
 KINDS: Mapping[str, type[PsError]] = {
     name: kind
-    for name, kind in vars(trilith.ps.errors).items()
+    for name, kind in vars(trilith.base.errors).items()
     if isinstance(kind, type) and issubclass(kind, PsError)
 }
 
-# All headers of an answer share 8 KiB; where they have more, the caller is told of that and of nothing else.
-_LONGEST_MESSAGE = 1_000
-_LONGEST_ENCODED = 2_000
 _LONGEST_FACTS = 4_000
 
 
 def code_of(error: PsError) -> grpc.StatusCode:
     return next(code for kind, code in _CODES if isinstance(error, kind))
-
-
-def shortened(message: str) -> str:
-    """A message that fits into a header, where each byte that is no printable ASCII takes three."""
-    if len(message) <= _LONGEST_MESSAGE and _is_plain_text(message):
-        return message
-    size = 0
-    for at, sign in enumerate(message):
-        size += 1 if _is_plain_text(sign) else 3 * len(sign.encode(errors="replace"))
-        if at >= _LONGEST_MESSAGE or size > _LONGEST_ENCODED:
-            message = f"{message[:at]}..."
-            break
-    # Half of a surrogate pair is no text that a header can have.
-    return message.encode(errors="replace").decode()
-
-
-def _is_plain_text(text: str) -> bool:
-    """Whether a header has the text as it is."""
-    return text.isascii() and text.isprintable() and "%" not in text
 
 
 def metadata_of(error: PsError) -> tuple[tuple[str, str | bytes], ...]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.errors import NonFiniteGradientError
+from trilith.base.errors import NonFiniteGradientError
 from trilith.ps.kernels.magnitude import largest_magnitude
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 # Squares of larger numbers leave float32 too little room to add them up (ps.kernels.optimize).
 GRADIENT_LIMIT = 1e15

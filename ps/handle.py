@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, U64
     from trilith.ps.alignment import Report, Window
-    from trilith.ps.arrays import F32, U64
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.stream import Positions
     from trilith.ps.weights import ShardWeights
@@ -39,7 +39,7 @@ class Done(Pending[T_co]):
 class ShardHandle(Protocol):
     """A shard in this process, or a stand-in that carries the call to one elsewhere.
 
-    Every call takes effect once or raises an error of ps.errors. What begins a call may raise right
+    Every call takes effect once or raises an error of base.errors. What begins a call may raise right
     away what the call raises.
     """
 

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 from trilith.ps.kernels import initialize
 
 InitializerKind = Literal["zeros", "uniform", "normal"]

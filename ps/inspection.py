@@ -6,20 +6,21 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import SpecError, UnknownTableError
+from trilith.base.units import format_duration
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.buckets import bucket_of, even_shard_map
 from trilith.ps.counted_ids import counted_ids
-from trilith.ps.errors import SpecError, UnknownTableError
 from trilith.ps.features import BESIDE_WEIGHTS, NAMES, STATISTICS, named_settings
 from trilith.ps.kernels.layout import row_layout
 from trilith.ps.name_codec import decoded_names
 from trilith.ps.row_order import first_rows, order_key
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
-from trilith.ps.wording import describe_optimizer, format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.ps.optimizers import Optimizer
     from trilith.ps.row_order import RowOrder
     from trilith.ps.shard import Shard
     from trilith.ps.table import SlotPolicy, TableSpec
@@ -193,3 +194,9 @@ def _inspected_slot(
         newest_seen_s=max(seen_s, default=None),
         examples=sorted(examples, key=lambda row: order_key(row, order))[:rows],
     )
+
+
+def describe_optimizer(optimizer: Optimizer) -> str:
+    """Describe an optimizer and its settings, using its name in job files."""
+    _, _, settings = repr(optimizer).partition("(")
+    return f"{optimizer.name} ({settings}"

@@ -16,7 +16,7 @@ from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, I64, U32
+    from trilith.base.arrays import F32, I64, U32
     from trilith.ps.messages import RowGradients
     from trilith.ps.table.table import Table
 

@@ -21,7 +21,7 @@ from trilith.ps.table.spec import SlotPolicy, TableSpec
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
     from trilith.ps.messages import RowGradients
     from trilith.ps.table.table import Table
 

@@ -11,7 +11,7 @@ from trilith.ps.optimizers.kalman import BASE_RATE
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.ps.arrays import F32, I64, U32, U64
+    from trilith.base.arrays import F32, I64, U32, U64
     from trilith.ps.stream import Spans
 
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
-    from trilith.ps.arrays import F32, I64, U8, U64, Bool
+    from trilith.base.arrays import F32, I64, U8, U64, Bool
     from trilith.ps.block.block import TableDelta
 
     # Returns the rows of some fids in a table of names; zeros for a fid without a row.

@@ -22,7 +22,7 @@ from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS, SlotPolicy, TableSpec
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from trilith.ps.arrays import U64, Bool
+    from trilith.base.arrays import U64, Bool
     from trilith.ps.messages import RowGradients
     from trilith.ps.table.table import Table
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import PositionGapError, SpecError, StaleGenerationError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import PositionGapError, SpecError, StaleGenerationError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

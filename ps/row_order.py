@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I64
+    from trilith.base.arrays import I64
     from trilith.ps.block.block import TableDelta
     from trilith.ps.status import InspectedRow
 

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
+from trilith.base.errors import SealInProgressError, SpecError, UnknownTableError
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.alignment import Trained
 from trilith.ps.block.header import apply_header, check_origin, filter_deltas, is_next, new_header
 from trilith.ps.delay import compensated
 from trilith.ps.dense import DenseStore
 from trilith.ps.digest import digest_of
-from trilith.ps.errors import SealInProgressError, SpecError, UnknownTableError
 from trilith.ps.example_push import check_optimizer, learn_checked
 from trilith.ps.features import BESIDE_WEIGHTS, EVENTS, NAMES, STATISTICS
 from trilith.ps.gradients import check_gradient
@@ -34,7 +34,7 @@ from trilith.ps.weights import ShardWeights
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F32, U64
+    from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor, TableDelta
     from trilith.ps.messages import ExamplePush, Origin, Push, RowGradients
     from trilith.ps.stream import Positions

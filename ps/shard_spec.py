@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 
 if TYPE_CHECKING:
     from trilith.ps.dense import DenseSpec

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
+from trilith.base.errors import SpecError
 from trilith.ps.counted_ids import tally_settings
-from trilith.ps.errors import SpecError
 from trilith.ps.features import STATISTICS
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.optimize import SGD
@@ -32,7 +32,7 @@ from trilith.ps.table.spec import SlotPolicy, TableSpec
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from trilith.ps.arrays import F32, F64, I64, U32
+    from trilith.base.arrays import F32, F64, I64, U32
     from trilith.ps.messages import RowGradients
     from trilith.ps.table.table import Table
 

@@ -15,7 +15,7 @@ from trilith.ps.table import Table
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64
     from trilith.ps.shard_spec import ShardSpec
 
 

@@ -8,19 +8,19 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trilith.cluster.job import job_schema
-from trilith.cluster.job.reference import reference
+from trilith.job import job_schema
+from trilith.job.reference import reference
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.cluster.job.reference import Key, Part
+    from trilith.job.reference import Key, Part
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "job-file.md"
 _INTRODUCTION = """\
 # The job file
 
-<!-- Written by `make reference` from the schema (cluster/job/). Change descriptions there, not here. -->
+<!-- Written by `make reference` from the schema (job/). Change descriptions there, not here. -->
 
 Every key of a job file, from its schema. In a terminal: `trilith job reference train.metrics`, or any other
 key. [examples/](../examples/) has whole files; `trilith job validate FILE` checks one, and

@@ -47,7 +47,13 @@ def compile_stubs(out: Path) -> dict[str, bytes]:
         timeout=120,
         env={**os.environ, "PATH": path},
     )
-    return {str(path.relative_to(out)): path.read_bytes() for path in out.rglob("*_pb2*.py*")}
+    # events.proto keeps its released path, but its stubs belong to ingest/.
+    return {
+        str(path.relative_to(out)).replace("worker/events", "ingest/events"): re.sub(
+            rb"trilith\.worker(?=( import |\.)events_pb2)", b"trilith.ingest", path.read_bytes()
+        )
+        for path in out.rglob("*_pb2*.py*")
+    }
 
 
 def differences(generated: dict[str, bytes]) -> list[str]:

@@ -15,11 +15,11 @@ uv() { "$python" -m uv --quiet "$@"; }
 # Both commands, a closed loop over HTTP and gRPC with kernels from a folder, hostile clients, a cluster, and the last release's
 # program and stores.
 tests=(
-    tests/cluster/test_ahead.py
-    tests/cluster/test_help.py
-    tests/ps/test_kernel_folder.py
-    tests/serving/test_http.py
-    tests/serving/test_hostile_http.py
+    tests/job/test_ahead.py
+    tests/cli/test_help.py
+    tests/base/jit/test_kernel_folder.py
+    tests/serving/server/test_http.py
+    tests/serving/server/test_hostile_http.py
     tests/released
     tests/cluster/fleet/ray/test_on_a_cluster.py::test_one_worker_and_one_shard_end_where_one_process_does
 )

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Annotated, Any, Self
 
-from trilith.ps.addresses import is_loopback
-from trilith.ps.net.http_calls import IDLE_S
-from trilith.ps.net.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
-from trilith.ps.net.tracing import TracingSection
-from trilith.ps.section import Address, Duration, Text, at_most, key, section
+from trilith.base.rpc.addresses import is_loopback
+from trilith.base.rpc.http_calls import IDLE_S
+from trilith.base.rpc.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
+from trilith.base.rpc.tracing import TracingSection
+from trilith.base.section import Address, Duration, Text, at_most, key, section
 from trilith.serving.errors import ConfigError
 
 _PORTS = range(65_536)
@@ -75,7 +75,7 @@ class ServingConfig:
     """How `trilith serve` answers Predict calls, and how often replicas get what was learned."""
 
     schema_name = "ServeSection"
-    # Of one server; cluster.job has them from `listen`, `http` and `metrics`. Port 0: any free one; None: there is no such server.
+    # Of one server; job has them from `listen`, `http` and `metrics`. Port 0: any free one; None: there is no such server.
     host: str = "127.0.0.1"
     port: int = 0
     http_host: str = "127.0.0.1"
@@ -84,11 +84,11 @@ class ServingConfig:
     metrics_port: int | None = None
     # How many calls compute at once: more than one pays only if large requests spend their time outside the interpreter.
     parallel_predictions: int = 1
-    # Makes a ps.net.http_calls.HttpService that answers on the port of HTTP as well, of this configuration.
+    # Makes a base.rpc.http_calls.HttpService that answers on the port of HTTP as well, of this configuration.
     beside_http: Callable[[Any], Any] | None = None
     # Whether other processes may listen there too.
     shares_port: bool = False
-    # What several processes begin with (ps.net.tracing).
+    # What several processes begin with (base.rpc.tracing).
     tracing: TracingSection | None = None
 
     replicas: int = key(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
-from trilith.serving.request_counts import RequestCounts
-from trilith.serving.served_models import ModelsReport
+from trilith.serving.server.request_counts import RequestCounts
+from trilith.serving.server.served_models import ModelsReport
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.ps.routing_table import RoutingTable
     from trilith.ps.status import ReplicaStatus
-    from trilith.serving.part import Part
-    from trilith.serving.served_models import ServedModels
+    from trilith.serving.server.served_models import ServedModels
+    from trilith.serving.sharded.part import Part
 
 
 @dataclass(frozen=True, slots=True)

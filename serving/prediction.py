@@ -13,14 +13,14 @@ from trilith.model.explanation import Contribution, Explanation
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.exploration.policies import Slate
-from trilith.serving.freshness import ModelVersion, ShardVersion
+from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec
-    from trilith.ps.arrays import F32
 
 _FLOATS = np.dtype("<f4")
 _DOUBLE = struct.Struct("<d")

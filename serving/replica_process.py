@@ -7,37 +7,37 @@ import threading
 import uuid
 from typing import TYPE_CHECKING
 
-from trilith.ps.addresses import joined
-from trilith.ps.errors import JobBusyError
+from trilith.base.errors import JobBusyError
+from trilith.base.rpc.addresses import joined
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.store.rows import ALL_BUCKETS
-from trilith.serving.evidence import keeps_evidence
-from trilith.serving.follower import replica_status
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
-from trilith.serving.model_set import ModelSet, status_of
-from trilith.serving.part_exchange import PartExchange
-from trilith.serving.predictor import Predictor
-from trilith.serving.replication import LeaderReplication
-from trilith.serving.request_counts import RequestCounts
-from trilith.serving.served_blocks import replica_of, served_selection
-from trilith.serving.served_models import ModelsReport
-from trilith.serving.server import PredictServer
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.evidence import keeps_evidence
+from trilith.serving.replica.follower import replica_status
+from trilith.serving.replica.replication import LeaderReplication
+from trilith.serving.replica.served_blocks import replica_of, served_selection
+from trilith.serving.server.model_set import ModelSet, status_of
+from trilith.serving.server.request_counts import RequestCounts
+from trilith.serving.server.served_models import ModelsReport
+from trilith.serving.server.server import PredictServer
+from trilith.serving.sharded.part_exchange import PartExchange
 from trilith.serving.starting import http_url, server_of, start_near, start_server
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
-    from trilith.ps.clock import Clock
     from trilith.ps.net.access import DataAccess
     from trilith.ps.net.feed import Connect
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import Coordination, DesiredReplicaState
-    from trilith.serving.impressions import ImpressionSink
-    from trilith.serving.part import Part
+    from trilith.serving.server.impressions import ImpressionSink
+    from trilith.serving.sharded.part import Part
     from trilith.serving.starting import AnyServer
 
 logger = logging.getLogger(__name__)

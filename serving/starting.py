@@ -5,16 +5,16 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from trilith.ps.addresses import joined
-from trilith.serving.answering_processes import AnsweringProcesses
+from trilith.base.rpc.addresses import joined
 from trilith.serving.errors import ServerStartError
-from trilith.serving.server import PredictServer
+from trilith.serving.multiprocess.answering_processes import AnsweringProcesses
+from trilith.serving.server.server import PredictServer
 
 if TYPE_CHECKING:
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
     from trilith.serving.config import ServingConfig
-    from trilith.serving.impressions import ImpressionSink
-    from trilith.serving.predictor import Predictor
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.server.impressions import ImpressionSink
 
     AnyServer = PredictServer | AnsweringProcesses
 

@@ -23,10 +23,10 @@ def compile_for_shards() -> None:
 
 def compile_for_jobs() -> None:
     """What small jobs do, from their made-up streams to replicas."""
-    from tests.cluster.jobs import job_text
+    from tests.e2e.jobs import job_text
     from tests.e2e.plans import Job, plan_of
-    from trilith.cluster.job import parse_job, resolve
-    from trilith.cluster.warmup import warm_up
+    from trilith.job import parse_job, resolve
+    from trilith.job.warmup import warm_up
 
     store = Path("never-written")
     warm_up(plan_of(Job(grain="example", store=store)))

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[1]
 BUDGET_S = {"unit": 300, "system": 780}
 PYTEST = (sys.executable, "-m", "pytest", "--durations=10")
 BY_FILE = ("--dist=loadfile", "--no-loadscope-reorder")
-RAY_DATA = "tests/cluster/fleet/ray/test_ray_data.py"
+RAY_DATA = "tests/ingest/sources/test_ray_data.py"
 # Ray Data needs pandas. It is installed apart, because pyarrow imports it if it can, which costs each process half a second.
 PANDAS = Path(sys.prefix) / "pandas"
 SYSTEM = "system and not quick"

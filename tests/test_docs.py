@@ -1,6 +1,6 @@
 """What the pages name is there: links, files, commands with their options, and keys of job files.
 
-A command that names a file of examples/ is to be run as it stands: tests/cluster/test_documented.py does. All others are
+A command that names a file of examples/ is to be run as it stands: tests/cli/test_documented.py does. All others are
 examples, for a job of the reader's own, and are only parsed here.
 """
 
@@ -18,9 +18,9 @@ import pytest
 import typer
 import yaml
 
-from trilith.cluster.admin.cli.app import app as ps_admin
-from trilith.cluster.cli.app import app as trilith
-from trilith.cluster.job import job_schema
+from trilith.cli.admin.app import app as ps_admin
+from trilith.cli.app import app as trilith
+from trilith.job import job_schema
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -31,7 +31,9 @@ PAGES = sorted(
     for folder in (".", "docs", "docs/adr", "examples")
     for page in (ROOT / folder).glob("*.md")
 )
-_PATH = re.compile(r"`((?:ps|model|worker|serving|cluster|proto|scripts|docs)/[\w/.]*)`")
+_PATH = re.compile(
+    r"`((?:base|ps|model|ingest|worker|serving|job|cluster|tools|cli|proto|scripts|docs)/[\w/.]*)`"
+)
 _FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\((?!http)([^)\s#]*)#?([^)\s]*)\)")
 _HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)

@@ -17,7 +17,7 @@ import grpc
 import pytest
 
 from tests.unit_tier import START_US, guarded
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
 
 
 def listen():

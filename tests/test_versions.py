@@ -13,9 +13,9 @@ import pytest
 from packaging.version import Version
 from typer.testing import CliRunner
 
-from trilith.cluster.admin.cli.app import app as ps_admin
-from trilith.cluster.cli.app import app as trilith
-from trilith.ps import fingerprint
+from trilith.base import fingerprint
+from trilith.cli.admin.app import app as ps_admin
+from trilith.cli.app import app as trilith
 from trilith.versioning import RELEASE, build_of, running
 
 pytestmark = pytest.mark.system

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import pytest
 
-from trilith.ps import clock
+from trilith.base import clock
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -8,14 +8,17 @@ with job.serve() as loop:
     loop.feedback(answer, item=1, action="click")
 """
 
+import sys
 from typing import TYPE_CHECKING
 
+from trilith._moved import MovedModules
+
 if TYPE_CHECKING:
-    from trilith.cluster.face.client import Client
-    from trilith.cluster.face.job import Job
-    from trilith.cluster.face.loop import Loop
+    from trilith.api.client import Client
+    from trilith.api.job import Job
+    from trilith.api.loop import Loop
+    from trilith.base.rpc.tls import Tls
     from trilith.model.models.torch_module import ModuleInputs, ModuleShapes
-    from trilith.ps.net.tls import Tls
     from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Thompson, Ucb
     from trilith.serving.prediction import Prediction
     from trilith.serving.recommend.messages import Between, Not, Recommendation
@@ -40,20 +43,22 @@ __all__ = [
 # Where each name is defined. Imported when it is asked for: the packages below it load without the others.
 _HOMES = {
     "Between": "trilith.serving.recommend.messages",
-    "Client": "trilith.cluster.face.client",
+    "Client": "trilith.api.client",
     "EpsilonGreedy": "trilith.serving.exploration.policies",
     "Explore": "trilith.serving.exploration.policies",
-    "Job": "trilith.cluster.face.job",
-    "Loop": "trilith.cluster.face.loop",
+    "Job": "trilith.api.job",
+    "Loop": "trilith.api.loop",
     "ModuleInputs": "trilith.model.models.torch_module",
     "ModuleShapes": "trilith.model.models.torch_module",
     "Not": "trilith.serving.recommend.messages",
     "Prediction": "trilith.serving.prediction",
     "Recommendation": "trilith.serving.recommend.messages",
     "Thompson": "trilith.serving.exploration.policies",
-    "Tls": "trilith.ps.net.tls",
+    "Tls": "trilith.base.rpc.tls",
     "Ucb": "trilith.serving.exploration.policies",
 }
+
+sys.meta_path.insert(0, MovedModules())
 
 
 def __getattr__(name: str) -> object:

@@ -1,6 +1,6 @@
 """python -m trilith: the trilith command."""
 
-from trilith.cluster.cli import main
+from trilith.cli import main
 
 if __name__ == "__main__":
     main()

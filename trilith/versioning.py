@@ -30,7 +30,11 @@ _COMMIT = re.compile(
 _ROOT = Path(__file__).parents[1]
 _STAMP = Path(__file__).with_name("built.json")
 # What a wheel is made of.
-_PACKED = ("pyproject.toml", "trilith", "ps", "model", "worker", "serving", "cluster", "proto")
+_PACKED = (
+    "pyproject.toml",
+    "trilith",
+    *(p.name for p in _STAMP.parent.iterdir() if p.is_symlink()),
+)
 # More than a rebase makes in a second.
 _RECENT_COMMITS = 1_000
 _GIT_S = 60.0

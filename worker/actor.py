@@ -7,7 +7,7 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.ps.priority import run_behind_answers
+from trilith.base.priority import run_behind_answers
 
 if TYPE_CHECKING:
     from collections.abc import Callable

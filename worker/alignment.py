@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ingest.errors import WorkerError
+from trilith.ingest.stream.events import close_stream
 from trilith.ps.alignment import Report, Window
-from trilith.worker.errors import WorkerError
 from trilith.worker.learners import ForwardingLearner
-from trilith.worker.stream.events import close_stream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.ps.alignment import Membership
-    from trilith.ps.clock import Clock
     from trilith.ps.handle import AligningShard
     from trilith.worker.learners import Learner, Outcome, Ready
 

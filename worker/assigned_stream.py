@@ -15,12 +15,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import NotLeadingError, ShardUnavailableError
+from trilith.ingest.sources.passes import name_in_pass
 from trilith.ps.client import RoutingClient
-from trilith.ps.errors import NotLeadingError, ShardUnavailableError
 from trilith.ps.stream import oldest
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.heads import new_metrics
-from trilith.worker.sources.passes import name_in_pass
 from trilith.worker.step import spans_of
 
 if TYPE_CHECKING:

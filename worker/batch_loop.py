@@ -6,6 +6,7 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.alignment import Membership
 from trilith.ps.handle import AligningShard
 from trilith.ps.kernels.tallies import TICK_S
@@ -25,7 +26,6 @@ from trilith.worker.once import OnceLearner
 from trilith.worker.pipeline import PipelinedLearner
 from trilith.worker.recalling import RecallingLearner
 from trilith.worker.step import Compensation
-from trilith.worker.stream.prefetch import IDLE, Prefetcher
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

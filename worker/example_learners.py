@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import NonFiniteGradientError
+from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.flatten import flatten
 from trilith.model.loss import loss_of
@@ -16,10 +18,8 @@ from trilith.model.models.linear import LINEAR
 from trilith.model.normalised import QUANTILES, Normaliser, initial_logit_of
 from trilith.model.platt import SCALING, log_odds, scaling_of
 from trilith.model.tiers import TieredModel
-from trilith.ps.errors import NonFiniteGradientError
 from trilith.ps.handle import ExampleShard
 from trilith.ps.messages import ExamplePush, Push, RowGradients
-from trilith.worker.errors import WorkerError
 from trilith.worker.learners import Ready, SynchronousLearner
 from trilith.worker.step import (
     Learned,
@@ -35,11 +35,11 @@ from trilith.worker.step import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.model.platt import PlattScaling
-    from trilith.ps.arrays import F32
     from trilith.ps.client import RoutingClient
     from trilith.worker.stages import Stages
     from trilith.worker.step import Compensation

@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.ingest.errors import WorkerError
 from trilith.model.assemble import select
 from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import loss_of
 from trilith.ps.handle import WeightsShard
 from trilith.ps.weights import FrozenWeights, empty_tables
-from trilith.worker.errors import WorkerError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32, I64
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32, I64
     from trilith.ps.handle import ShardHandle
     from trilith.ps.table import Table
 

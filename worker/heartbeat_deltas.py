@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.ps.errors import JobBusyError
+from trilith.base.errors import JobBusyError
 from trilith.worker.deltas import Delta, delta_of, with_delta
 
 if TYPE_CHECKING:

@@ -6,14 +6,14 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Self
 
-from trilith.ps.errors import JobBusyError
+from trilith.base.errors import JobBusyError
 from trilith.worker.heartbeat import WorkerHeartbeat
 from trilith.worker.rate import RecentRate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
     from trilith.ps.routing_table import RoutingTable
     from trilith.ps.stream import Positions
     from trilith.worker.guard.observation import Observed

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from trilith.base.errors import NonFiniteGradientError
+from trilith.ingest.stream.events import close_stream
 from trilith.model.batch import Inputs
 from trilith.model.flatten import flatten
 from trilith.model.lookup import LookupBuilder
-from trilith.ps.errors import NonFiniteGradientError
 from trilith.worker.step import NOTHING, Learned, empty_step, not_finite, spared_step, step_of
-from trilith.worker.stream.events import close_stream
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

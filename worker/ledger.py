@@ -18,8 +18,8 @@ from trilith.worker.usability import Usability
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import F32, I64, U64
     from trilith.ps.stream import Positions, Spans
     from trilith.worker.frozen_model import FrozenModel
     from trilith.worker.guard.observer import StreamObserver

@@ -6,7 +6,7 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import (
+from trilith.base.errors import (
     CorruptMessageError,
     NotLeadingError,
     PortableError,
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     import threading
     from collections.abc import Callable
 
+    from trilith.base.clock import Clock
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
-    from trilith.ps.clock import Clock
     from trilith.ps.routing_table import Leader
     from trilith.worker.batch_loop import Interruption, OpenStream, WorkerSettings
     from trilith.worker.connections import Connect

@@ -22,9 +22,9 @@ from trilith.worker.preparing_learner import PreparingLearner, UnderWay, under_w
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, I64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
-    from trilith.ps.arrays import F32, I64, Bool
     from trilith.ps.client import RoutingClient
     from trilith.worker.learners import Learner
     from trilith.worker.stream.event_keys import EventKeys

@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
+from trilith.base.errors import NonFiniteGradientError
 from trilith.model.batch import Inputs
-from trilith.ps.errors import NonFiniteGradientError
 from trilith.worker.learners import Outcome
 from trilith.worker.step import empty_step, not_finite, spared_step, step_of
 

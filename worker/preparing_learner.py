@@ -13,7 +13,7 @@ from trilith.worker.learners import ForwardingLearner
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64
     from trilith.worker.learners import Learner, Outcome, Ready
 
 

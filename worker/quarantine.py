@@ -14,8 +14,8 @@ from trilith.ps.stream import Span
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from trilith.ingest.stream.events import Rejected
     from trilith.ps.stream import Spans
-    from trilith.worker.stream.events import Rejected
 
 _log = logging.getLogger(__name__)
 # Reasons should be few. If they contain data, those beyond this number share one counter.

@@ -24,9 +24,9 @@ from trilith.worker.preparing_learner import PreparingLearner, UnderWay, under_w
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32
     from trilith.model.features import FeatureLayout
     from trilith.model.features.memories import Memory, Recalled
-    from trilith.ps.arrays import F32
     from trilith.ps.client import RoutingClient
     from trilith.worker.learners import Learner
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal, get_args
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
 
 # read: waiting for the stream. pull, push: waiting for shards, and handing them what is sent.
 # wait: for orders, for shards that are being replaced, or held.

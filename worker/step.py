@@ -8,25 +8,25 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import NonFiniteGradientError
+from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.loss import loss_of
 from trilith.model.platt import SCALING, scaling_of
 from trilith.ps.delay import projections
-from trilith.ps.errors import NonFiniteGradientError
 from trilith.ps.features import LIVE, STATISTICS
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.tallies import LAST, TICK_S
 from trilith.ps.messages import Origin, Push, RowGradients
 from trilith.ps.name_codec import encoded_names
-from trilith.worker.errors import WorkerError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, I64
     from trilith.model.batch import Batch, Gradients, Lookup
     from trilith.model.loss import Loss
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32, I64
     from trilith.ps.messages import Pulled
     from trilith.ps.stream import Spans
     from trilith.worker.stream.preparation import Prepared

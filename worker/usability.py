@@ -7,12 +7,12 @@ from collections import Counter, deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.worker.errors import UnusableDataError
+from trilith.ingest.errors import UnusableDataError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.worker.stream.events import Rejected
+    from trilith.ingest.stream.events import Rejected
 
 # Judged together. A bad beginning of a few thousand records ends no run, a wrong setting does so in a second.
 WINDOW_RECORDS = 50_000

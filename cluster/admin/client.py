@@ -7,6 +7,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
 
+from trilith.base.rpc.addresses import host_of, is_loopback, why_unreached
+from trilith.base.rpc.tls import Tls, open_channel
+from trilith.base.rpc.tokens import OwnToken
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.errors import (
@@ -27,10 +30,7 @@ from trilith.cluster.coordinator.reports import (
     RollbackReport,
     ServedModel,
 )
-from trilith.ps.addresses import host_of, is_loopback, why_unreached
 from trilith.ps.faults import FACTS_KEY, KIND_KEY, error_of
-from trilith.ps.net.tls import Tls, open_channel
-from trilith.ps.net.tokens import OwnToken
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 if TYPE_CHECKING:
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import Self
 
+    from trilith.base.errors import PsError
     from trilith.cluster.coordinator.reports import Pausable
-    from trilith.ps.errors import PsError
     from trilith.ps.row_order import RowOrder
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.serving_record import ModelSource
@@ -252,7 +252,7 @@ class AdminClient:
         raise failure
 
     def _error_of(self, error: grpc.RpcError, timeout_s: float, *, changes: bool) -> PsError:
-        """The error of ps.errors or cluster.admin.errors that a gRPC error means."""
+        """The error of base.errors or cluster.admin.errors that a gRPC error means."""
         target = self.target
         # Every error of a call is a grpc.Call as well; its type does not say so.
         call: Any = error

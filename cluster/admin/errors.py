@@ -1,8 +1,8 @@
-"""Errors between an operator and a job; the job's own refusals are ps.errors."""
+"""Errors between an operator and a job; the job's own refusals are base.errors."""
 
 from __future__ import annotations
 
-from trilith.ps.errors import PsError
+from trilith.base.errors import PsError
 
 
 class AdminError(PsError):

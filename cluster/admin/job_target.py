@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
+from trilith.base.errors import JobBusyError, SpecError
 from trilith.cluster.admin import journal, operation_names
 from trilith.cluster.admin.journal import Journal
 from trilith.cluster.coordinator.operations import inspection, models, snapshot
@@ -18,8 +19,7 @@ from trilith.cluster.coordinator.operations.rollback import (
     roll_back,
 )
 from trilith.cluster.coordinator.status import job_status, state_of
-from trilith.cluster.errors import ClusterError
-from trilith.ps.errors import JobBusyError, SpecError
+from trilith.job.errors import ClusterError
 from trilith.ps.features import fid_of, slot_of
 from trilith.ps.store.description import describe
 

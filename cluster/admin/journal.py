@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.reports import (
         Checkpoint,
         FailoverReport,
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
         RollbackReport,
         ServedModel,
     )
-    from trilith.ps.clock import Clock
     from trilith.ps.store.manifest import Skips
 
 T = TypeVar("T")

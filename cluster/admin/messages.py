@@ -12,6 +12,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from trilith.base.errors import SpecError
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.coordinator.reports import (
     Checkpoint,
@@ -27,7 +28,6 @@ from trilith.cluster.coordinator.reports import (
     ServedModel,
     Trainer,
 )
-from trilith.ps.errors import SpecError
 from trilith.ps.status import (
     InspectedRow,
     InspectedSlot,

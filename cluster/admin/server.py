@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import SpecError
+from trilith.base.rpc.addresses import is_loopback
+from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
+from trilith.base.rpc.listening import PortUnavailableError
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.errors import AdminStartError
 from trilith.cluster.admin.service import MOST_OPERATIONS, AdminService
-from trilith.cluster.operation import AdminSection
-from trilith.ps.addresses import is_loopback
-from trilith.ps.errors import SpecError
-from trilith.ps.listening import PortUnavailableError
-from trilith.ps.net.grpc_server import GrpcServer, GrpcSettings
+from trilith.job.operator_sections import AdminSection
 
 if TYPE_CHECKING:
     from typing import Self

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, NoReturn, TypeVar
 
 import grpc
 
+from trilith.base.errors import JobBusyError, PsError, SpecError
+from trilith.base.rpc.metadata import shortened
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.messages import message_of, pausable_of, ranges_of
-from trilith.ps.errors import JobBusyError, PsError, SpecError
-from trilith.ps.faults import code_of, metadata_of, shortened
+from trilith.ps.faults import code_of, metadata_of
 from trilith.ps.store.names import is_snapshot_name
 from trilith.ps.store.serving_record import ModelSource
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 class AdminTarget(Protocol):
     """A running job. Safe to call from any thread.
 
-    A call that must run between two batches waits for that. Calls raise errors of ps.errors:
+    A call that must run between two batches waits for that. Calls raise errors of base.errors:
     JobBusyError if they waited too long, NoStoreError if the job has no store, NoCheckpointError,
     SpecError for a request that cannot be met.
     """

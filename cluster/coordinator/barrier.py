@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.ps.errors import JobBusyError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,10 +7,10 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import NoCheckpointError, StoreError, StoreUnavailableError
+from trilith.base.redaction import printable_url
 from trilith.cluster.coordinator.warm_start import write_start
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import NoCheckpointError, StoreError, StoreUnavailableError
-from trilith.ps.redaction import printable_url
 from trilith.ps.status import StoreStatus
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.description import describe
@@ -27,8 +27,8 @@ from trilith.ps.store.writer import StoreWriter
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.warm_start import WarmStart
-    from trilith.ps.clock import Clock
     from trilith.ps.shard import Shard
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.history import FidsByShard

@@ -7,10 +7,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.pace import beat_s, is_slowed
-from trilith.cluster.coordinator.stream_state import state_in
-from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.ps.errors import (
+from trilith.base.errors import (
     BlockGapError,
     NotLeadingError,
     PsError,
@@ -18,8 +15,11 @@ from trilith.ps.errors import (
     StaleTermError,
     StoreError,
 )
+from trilith.cluster.coordinator.pace import beat_s, is_slowed
+from trilith.cluster.coordinator.stream_state import state_in
+from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.ingest.sources.passes import name_in_source
 from trilith.ps.store.writer import WrittenEpoch
-from trilith.worker.sources.passes import name_in_source
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Protocol
 
-from trilith.ps.errors import CodeMismatchError
+from trilith.base.errors import CodeMismatchError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -5,6 +5,10 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import JobBusyError, StoreError
+from trilith.base.fingerprint import code_fingerprint
+from trilith.base.priority import run_behind_training
+from trilith.base.units import Routine
 from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
 from trilith.cluster.coordinator.checkpoints import Checkpoints
 from trilith.cluster.coordinator.compatibility import Compatibility
@@ -26,20 +30,16 @@ from trilith.cluster.coordinator.stream_state import begun_afresh, state_in, une
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.cluster.coordinator.under_way import Operations
-from trilith.ps.errors import JobBusyError, StoreError
-from trilith.ps.fingerprint import code_fingerprint
-from trilith.ps.priority import run_behind_training
 from trilith.ps.store.resume import ResumeSpec
-from trilith.ps.wording import Routine
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.fleet import Fleet
     from trilith.cluster.coordinator.history import HistoryProgress
     from trilith.cluster.coordinator.warm_start import WarmStart
-    from trilith.cluster.plan import Plan
-    from trilith.ps.clock import Clock
+    from trilith.job.plan import Plan
     from trilith.ps.routing_table import RoutingTable
     from trilith.ps.store.manifest import Manifest
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat

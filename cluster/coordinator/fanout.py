@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
+from trilith.base.errors import PsError, ShardUnavailableError
 from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.ps.errors import PsError, ShardUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Mapping

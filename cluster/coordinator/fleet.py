@@ -53,7 +53,7 @@ class Fleet(Protocol):
         """Have seats for so many shards, beside those there are; seats beyond are kept until retire().
 
         asked: told what is waited for. No effect where there are as many. May return before their processes are up.
-        Raises ps.errors.JobBusyError where there is no room for them within the deadline, OperationCancelledError. Then
+        Raises base.errors.JobBusyError where there is no room for them within the deadline, OperationCancelledError. Then
         no seat is new.
         """
         ...
@@ -61,7 +61,7 @@ class Fleet(Protocol):
     def room_for(self, shards: int) -> str | None:
         """Whether resize() would find room at once or wait for it, for people; None: it needs none.
 
-        Raises ps.errors.JobBusyError where it would wait in vain, as far as is known.
+        Raises base.errors.JobBusyError where it would wait in vain, as far as is known.
         """
         ...
 

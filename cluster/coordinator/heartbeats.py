@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
-from trilith.ps.errors import JobBusyError
 from trilith.ps.routing_table import RoutingTable
 from trilith.serving.heartbeat import DesiredReplicaState, rows_at
 from trilith.worker.heartbeat import DesiredWorkerState

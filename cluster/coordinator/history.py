@@ -7,12 +7,12 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import PsError
+from trilith.base.formatting import instant
 from trilith.cluster.coordinator.reports import CATCHING_UP
-from trilith.cluster.figures import instant
-from trilith.ps.errors import PsError
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.passes import pass_of
 from trilith.ps.stream import stage_of
-from trilith.worker.errors import SourceError
-from trilith.worker.sources.passes import pass_of
 
 if TYPE_CHECKING:
     import threading
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.checkpoints import Checkpoints
     from trilith.cluster.coordinator.job import Job
     from trilith.cluster.coordinator.training_state import TrainingState
-    from trilith.worker.sources.staged import StagedSource
+    from trilith.ingest.sources.staged import StagedSource
 
 logger = logging.getLogger(__name__)
 

@@ -6,11 +6,12 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import FencedError, PsError, StaleTermError
+from trilith.base.errors import FencedError, PsError, StaleTermError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.compatibility import Compatibility
     from trilith.cluster.coordinator.fanout import Fanout
     from trilith.cluster.coordinator.fleet import Fleet
@@ -18,9 +19,8 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.members import Members
     from trilith.cluster.coordinator.ownership import Ownership
     from trilith.cluster.coordinator.store import JobStore
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.ps.block.block import Cursor
-    from trilith.ps.clock import Clock
     from trilith.ps.server.port import ShardServerStatus
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.manifest import Manifest

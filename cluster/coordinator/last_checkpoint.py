@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.barrier import standstill
-from trilith.ps.errors import (
+from trilith.base.errors import (
     BlockGapError,
     JobBusyError,
     NotLeadingError,
     PsError,
     ShardUnavailableError,
 )
+from trilith.cluster.coordinator.barrier import standstill
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,11 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.election import Candidate, elect, has_uncommitted_rollback
-from trilith.cluster.coordinator.job import without_worker_state
-from trilith.cluster.coordinator.leaders import ShardLeader, occupants
-from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.ps.errors import (
+from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
     JobBusyError,
@@ -19,6 +15,10 @@ from trilith.ps.errors import (
     ShardUnavailableError,
     SpecError,
 )
+from trilith.cluster.coordinator.election import Candidate, elect, has_uncommitted_rollback
+from trilith.cluster.coordinator.job import without_worker_state
+from trilith.cluster.coordinator.leaders import ShardLeader, occupants
+from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.ps.routing_table import Leader
 
 if TYPE_CHECKING:

@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from operator import is_not
 from typing import TYPE_CHECKING
 
+from trilith.base.stopwatch import Attention
 from trilith.cluster.coordinator.pace import metrics_age_s
-from trilith.ps.attention import Attention
 from trilith.worker.merging import merge_states
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.heartbeat import WorkerHeartbeat

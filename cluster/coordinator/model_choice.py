@@ -6,11 +6,11 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import PsError, SpecError
 from trilith.cluster.coordinator.trainers import Trainers
 from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.ps.errors import PsError, SpecError
 from trilith.ps.store.serving_record import ServingRecord
-from trilith.serving.served_models import ServedModels
+from trilith.serving.server.served_models import ServedModels
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.job import Job
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.ps.store.serving_record import ModelSource
-    from trilith.serving.served_models import FollowedModel, ModelsReport
+    from trilith.serving.server.served_models import FollowedModel, ModelsReport
 
 # A model that could not be read when the job started is tried again so often.
 _RETRY_S = 10.0

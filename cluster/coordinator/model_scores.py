@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import PsError
 from trilith.cluster.coordinator.reports import ModelScore
 from trilith.cluster.coordinator.stream_state import metrics_of, state_in
-from trilith.ps.errors import PsError
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.worker.errors import MetricsError
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.cluster.coordinator.coordinator import Coordinator
-    from trilith.serving.served_models import FollowedModel
+    from trilith.serving.server.served_models import FollowedModel
     from trilith.worker.metrics.summary import WindowSummary
 
     Windows = Mapping[tuple[int, int], WindowSummary]

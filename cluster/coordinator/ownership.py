@@ -7,28 +7,28 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.pace import beat_s
-from trilith.ps.errors import SpecError
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.parts import go_on
+from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
+from trilith.ingest.sources.staged import staged
+from trilith.ingest.stream.events import live, recognise, retained
 from trilith.ps.stream import stage_of
-from trilith.worker.errors import SourceError
 from trilith.worker.heartbeat import Assignment
 from trilith.worker.metrics.progressive import what_was_clicked
-from trilith.worker.sources.parts import go_on
-from trilith.worker.sources.passes import pass_of, positions_in_all_passes
-from trilith.worker.sources.staged import staged
-from trilith.worker.stream.events import live, recognise, retained
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.fleet import Fleet
     from trilith.cluster.coordinator.members import Members
     from trilith.cluster.coordinator.store import JobStore
-    from trilith.ps.clock import Clock
+    from trilith.ingest.stream.events import Source
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions, Stage
     from trilith.worker.state import WorkerState
-    from trilith.worker.stream.events import Source
 
 # A worker that has not reported for so long has lost its partitions, whatever else it may be doing.
 SILENT_S = 10.0
@@ -114,7 +114,7 @@ class Partitions:
     def keep(self, job: str, positions: Positions, passes: int) -> None:
         """Have a source that deletes old records keep what the job may read again: all from these positions on.
 
-        Raises what worker.stream.events.Retained.keep() raises.
+        Raises what ingest.stream.events.Retained.keep() raises.
         """
         source = retained(self._source)
         if source is not None:

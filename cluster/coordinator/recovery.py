@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.warm_start import fit_to_other
-from trilith.cluster.plan import Learned
+from trilith.job.plan import Learned
 from trilith.model.features.vector import EncodedText
 from trilith.ps.features import told_changes
 from trilith.ps.store.catalog import Catalog
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.warm_start import WarmStart
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
 

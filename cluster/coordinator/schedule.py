@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import PsError
 from trilith.cluster.coordinator.pace import checkpoint_s, seal_s
-from trilith.ps.errors import PsError
 from trilith.worker.errors import WorkerStateError
 
 if TYPE_CHECKING:

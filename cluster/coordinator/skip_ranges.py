@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
+from trilith.ingest.sources.passes import SourcePass, skips_in_pass
+from trilith.ingest.stream.offset_ranges import difference, union
 from trilith.ps.stream import title_of
-from trilith.worker.sources.passes import SourcePass, skips_in_pass
-from trilith.worker.stream.skip_ranges import difference, union
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.ps.store.manifest import Manifest, Skips
 
 _NAMES_SHOWN = 10

@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import PsError
 from trilith.cluster.coordinator.job import without_worker_state
-from trilith.ps.errors import PsError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

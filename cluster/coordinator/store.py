@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Protocol
 
+from trilith.base.errors import NoStoreError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import NoStoreError
 from trilith.ps.store.serving_record import ServingRecord
 
 if TYPE_CHECKING:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.ingest.sources.passes import name_in_source
 from trilith.worker.errors import MetricsError, WorkerStateError
 from trilith.worker.metrics.heads import new_metrics
-from trilith.worker.sources.passes import name_in_source
 from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import PsError
 from trilith.cluster.coordinator.leaders import occupants
 from trilith.cluster.coordinator.pace import poll_s
-from trilith.ps.errors import PsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

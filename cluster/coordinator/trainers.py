@@ -6,20 +6,20 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import PsError
+from trilith.base.redaction import printable_url
 from trilith.cluster.coordinator.reports import Trainer
-from trilith.ps.errors import PsError
-from trilith.ps.redaction import printable_url
 from trilith.ps.store.lease_record import newest_lease
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.reports import TrainerState
-    from trilith.ps.clock import Clock
     from trilith.ps.store.lease_record import LeaseRecord
     from trilith.ps.store.location import Location
-    from trilith.serving.served_models import FollowedModel
+    from trilith.serving.server.served_models import FollowedModel
 
 _LOOK_S = 1.0
 # A store that has not answered for so long says nothing of now.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from typing import TYPE_CHECKING
 
-from trilith.worker.errors import UnusableDataError
+from trilith.ingest.errors import UnusableDataError
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.job import Job

@@ -6,13 +6,13 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import JobBusyError, OperationCancelledError, SpecError
 from trilith.cluster.coordinator.reports import Operation
-from trilith.ps.errors import JobBusyError, OperationCancelledError, SpecError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
 
 # Another operation is waited for so long.
 TURN_S = 10.0

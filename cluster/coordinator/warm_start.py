@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.cluster.plan import Learned
-from trilith.ps.errors import CorruptFileError, FileMissingError, NoCheckpointError
-from trilith.ps.redaction import printable_url
+from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError
+from trilith.base.redaction import printable_url
+from trilith.job.plan import Learned
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.description import describe
 from trilith.ps.store.opening import open_location
@@ -18,7 +18,7 @@ from trilith.ps.store.transfer import TransferFilter, misfits
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.ps.block.block import Cursor
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest

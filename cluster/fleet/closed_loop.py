@@ -7,20 +7,20 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import PsError
-from trilith.worker.errors import WorkerError
-from trilith.worker.joiner.standing import JoinWatch
+from trilith.base.errors import PsError
+from trilith.ingest.errors import WorkerError
+from trilith.ingest.joiner.standing import JoinWatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     import pyarrow as pa
 
-    from trilith.cluster.plan import Plan
-    from trilith.ps.clock import Clock
-    from trilith.worker.events_service.server import EventsServer
-    from trilith.worker.joiner.process import JoinerProcess
-    from trilith.worker.joiner.standing import JoinStanding
+    from trilith.base.clock import Clock
+    from trilith.ingest.events_service.server import EventsServer
+    from trilith.ingest.joiner.process import JoinerProcess
+    from trilith.ingest.joiner.standing import JoinStanding
+    from trilith.job.plan import Plan
 
 # A joiner that fails begins again from its last commit after so long.
 _PAUSE_S = 2.0
@@ -60,7 +60,7 @@ class ClosedLoop:
         return None if self._server is None else self._server.address
 
     def start(self) -> None:
-        """Join, and take events. Raises worker.errors.EventsStartError; then close() ends what was started.
+        """Join, and take events. Raises ingest.errors.EventsStartError; then close() ends what was started.
 
         The joiner opens its streams first: who appends or reads would have them made meanwhile, by a writer that
         is in its way.
@@ -72,14 +72,14 @@ class ClosedLoop:
             self._stack.callback(thread.join, _JOIN_S)
             self._has_opened.wait(_OPEN_S)
         if plan.events is not None:
-            from trilith.cluster.job.open_events import open_events
-            from trilith.worker.events_service.relay import put_up_signpost
+            from trilith.ingest.events_service.relay import put_up_signpost
+            from trilith.job.open_events import open_events
 
             self._server = self._stack.enter_context(open_events(plan.events, self._clock))
             put_up_signpost(plan.events, self._server.address)
 
     def append_impressions(self, records: pa.RecordBatch) -> None:
-        """Write what a replica showed; returns once it is durable. Raises worker.errors.SinkError."""
+        """Write what a replica showed; returns once it is durable. Raises ingest.errors.SinkError."""
         settings = self._plan.serve.impressions
         if self._append_to_topic is not None:
             self._append_to_topic(records)
@@ -95,7 +95,7 @@ class ClosedLoop:
         self._watch.note(process.counts, process.watermark_us, process.held_back_s)
 
     def _join(self) -> None:
-        from trilith.worker.joiner.process import JoinerProcess
+        from trilith.ingest.joiner.process import JoinerProcess
 
         told = ""
         self._watch.begin(_BEYOND_IDLE_S)  # its disk may hang before it has opened anything

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal, get_args
 
+from trilith.base.rpc.listening import HeldPort, PortUnavailableError
 from trilith.cluster.admin.errors import AdminStartError
-from trilith.ps.listening import HeldPort, PortUnavailableError
 from trilith.serving.errors import ServerStartError
-from trilith.serving.port_claims import claim
+from trilith.serving.server.port_claims import claim
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from contextlib import ExitStack
 
     from trilith.cluster.fleet.lobby import Lobby
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
 
 Service = Literal["admin", "events", "serve"]
 
@@ -71,7 +71,7 @@ def _addresses(plan: Plan, service: Service) -> Iterator[tuple[str, str, int]]:
 
 
 def share_ports(plan: Plan, lobby: Lobby, claims: ExitStack) -> None:
-    """Have this process share the ports of its servers with the others of its store, until claims is closed (serving.port_claims).
+    """Have this process share the ports of its servers with the others of its store, until claims is closed (serving.server.port_claims).
 
     Raises ServerStartError where anybody else has one.
     """

@@ -8,17 +8,17 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
-from trilith.cluster.stream import open_stream as stream_of_plan
-from trilith.ps.fingerprint import code_fingerprint
-from trilith.serving.impressions import ImpressionSink
-from trilith.serving.part import Part
+from trilith.ingest.stream.events import Unread
+from trilith.job.stream import open_stream as stream_of_plan
 from trilith.serving.replica_process import ReplicaProcess
+from trilith.serving.server.impressions import ImpressionSink
+from trilith.serving.sharded.part import Part
 from trilith.worker.batch_loop import WorkerSettings
 from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.stream.batching import batches_at_once
-from trilith.worker.stream.events import Unread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -26,17 +26,17 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.cluster.plan import Plan
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.http_calls import HttpService
+    from trilith.ingest.events_service.settings import EventsServiceSection
+    from trilith.job.plan import Plan
     from trilith.ps.net.access import DataAccess
     from trilith.ps.net.feed import Connect as ConnectReader
-    from trilith.ps.net.http_calls import HttpService
     from trilith.ps.store.location import Location
     from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import Coordination as ReplicaCoordination
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.connections import Connect as ConnectWorker
-    from trilith.worker.events_service.settings import EventsServiceSection
     from trilith.worker.heartbeat import Coordination as WorkerCoordination
     from trilith.worker.ledger import BatchObserver
 
@@ -57,7 +57,7 @@ def make_worker(
     open_stream: OpenStream | None = None,
 ) -> WorkerLoop:
     """Worker `number` of so many. plan.source: opened. on_batch: sees every batch it learned from.
-    open_stream: instead of the plan's own (cluster.stream).
+    open_stream: instead of the plan's own (job.stream).
     """
     train, unread = plan.train, Unread(plan.source)
     return WorkerLoop(
@@ -170,7 +170,7 @@ def with_events(config: ServingConfig, plan: Plan, events_at: str | None = None)
 def _events(
     section: EventsServiceSection | None, actions: str, target: str | None, config: ServingConfig
 ) -> HttpService:
-    from trilith.worker.events_service.over_http import events_over_http
+    from trilith.ingest.events_service.over_http import events_over_http
 
     return events_over_http(section, actions, target, config.http_host, config.tls)
 

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import grpc
 
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import PsError
-from trilith.ps.listening import HeldPort, PortUnavailableError
-from trilith.ps.net.grpc_server import GrpcServer, GrpcSettings
-from trilith.ps.net.tls import Tls
+from trilith.base.clock import SystemClock
+from trilith.base.errors import PsError
+from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
+from trilith.base.rpc.listening import HeldPort, PortUnavailableError
+from trilith.base.rpc.tls import Tls
 from trilith.serving.config import ServingConfig
 from trilith.serving.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.cluster.job_document import Document
+    from trilith.job.document import Document
 
 _SERVICE = "trilith.serving.v1.Predict"
 _METHODS = ("Predict", "Explain", "Recommend", "GetModel")
@@ -69,7 +69,7 @@ class Lobby:
 
     def _open_http(self, config: ServingConfig) -> None:
         if config.http_port:
-            from trilith.ps.net.http_server import HttpServer
+            from trilith.base.rpc.http_server import HttpServer
 
             HeldPort(config.http_host, config.http_port).release()
             server = HttpServer((), SystemClock(), config.tls)
@@ -91,7 +91,7 @@ class Lobby:
 
 
 def _first_server(document: Document, replicas: int | None) -> ServingConfig:
-    """Ports and TLS as cluster.job.resolve_runtime will find them."""
+    """Ports and TLS as job.resolve_runtime will find them."""
 
     def said(*keys: str) -> Any:
         return document.at(("serve", *keys))

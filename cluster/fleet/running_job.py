@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
+from trilith.base.errors import PsError
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
@@ -25,9 +26,8 @@ from trilith.cluster.status_page.health import MISCALIBRATED, problems_of
 from trilith.cluster.status_page.learning_health import stalls
 from trilith.cluster.status_page.snapshot import JobSnapshot, Wanted
 from trilith.cluster.worker_skew import WorkerSkew
-from trilith.ps.errors import PsError
 from trilith.ps.features import BESIDE_WEIGHTS
-from trilith.serving.request_counts import RequestCounts
+from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import JobStatus, Problem
     from trilith.cluster.status_page.incidents import Incidents
     from trilith.cluster.status_page.server import StatusPage
+    from trilith.ingest.joiner.standing import JoinStanding
     from trilith.ps.status import ShardStatus, TableStatus
-    from trilith.worker.joiner.standing import JoinStanding
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 # A leader that hangs is not waited for: what it said last counts.

@@ -12,7 +12,7 @@ from urllib.parse import parse_qs
 
 from prometheus_client.exposition import choose_encoder
 
-from trilith.ps.addresses import host_of, is_loopback
+from trilith.base.rpc.addresses import host_of, is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry
 
-    from trilith.ps.net.tokens import Tokens
+    from trilith.base.rpc.tokens import Tokens
 
 _JSON = "application/json"
 _CSS, _SCRIPT = "text/css; charset=utf-8", "text/javascript; charset=utf-8"
 # By address: the package that has the file, its name there, and what it is.
-_PAGE, _CHARTS = "trilith.cluster.status_page", "trilith.cluster.report"
+_PAGE, _CHARTS = "trilith.cluster.status_page", "trilith.base"
 _ASSETS: Mapping[str, tuple[str, str, str]] = {
     "/": (_PAGE, "page.html", "text/html; charset=utf-8"),
     "/page.css": (_PAGE, "page.css", _CSS),

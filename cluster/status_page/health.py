@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.reports import Kind
     from trilith.cluster.status_page.snapshot import JobSnapshot
-    from trilith.serving.request_counts import RequestCounts
+    from trilith.serving.server.request_counts import RequestCounts
 
 # Of the requests of the last half minute.
 _FAILED_SHARE = 0.01

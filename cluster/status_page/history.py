@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.cluster.status_page.trainers import answers_itself
-from trilith.serving.request_counts import RequestCounts, together
+from trilith.serving.server.request_counts import RequestCounts, together
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.cluster.status_page.snapshot import JobSnapshot
-    from trilith.ps.arrays import F32
 
 EVERY_S = 2.0
 # Half an hour, and a day.

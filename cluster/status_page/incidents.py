@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
 
 _MOST = 50
 

@@ -10,8 +10,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from trilith.cluster.status_page.snapshot import JobSnapshot
+    from trilith.ingest.joiner.standing import JoinStanding
     from trilith.worker.heartbeat import WorkerHeartbeat
-    from trilith.worker.joiner.standing import JoinStanding
 
 # A batch takes a fraction of a second, and a quiet source says so many times a second.
 STALLED_S = 5.0

@@ -13,7 +13,7 @@ from prometheus_client.core import (
 from trilith.cluster.coordinator.reports import CATCHING_UP, LEVELS, TrainerState
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.worker_skew import WorkerSkew
-from trilith.serving.request_counts import LATENCY_BUCKETS_S
+from trilith.serving.server.request_counts import LATENCY_BUCKETS_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

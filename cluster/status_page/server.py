@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry
 
+from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.listening import why_unavailable
+from trilith.base.rpc.tokens import Tokens
+from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.admin.errors import AdminStartError
 from trilith.cluster.status_page.app import StatusApp
 from trilith.cluster.status_page.document import document
 from trilith.cluster.status_page.history import EVERY_S, History
 from trilith.cluster.status_page.metrics import JobMetrics
-from trilith.ps.addresses import joined
-from trilith.ps.listening import why_unavailable
-from trilith.ps.net.tokens import Tokens
-from trilith.ps.net.web_server import WebServer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.cluster.operation import StatusPageSection
+    from trilith.base.clock import Clock
     from trilith.cluster.status_page.incidents import Incidents
     from trilith.cluster.status_page.snapshot import JobSnapshot
-    from trilith.ps.clock import Clock
-    from trilith.serving.request_counts import RequestCounts
+    from trilith.job.operator_sections import StatusPageSection
+    from trilith.serving.server.request_counts import RequestCounts
 
 logger = logging.getLogger(__name__)
 

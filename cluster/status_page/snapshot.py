@@ -5,18 +5,18 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.serving.request_counts import RequestCounts
+from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.cluster.coordinator.reports import JobStatus
     from trilith.cluster.diagnosis import Underperformance
+    from trilith.ingest.joiner.records import JoinCounts
+    from trilith.ingest.joiner.standing import JoinStanding
     from trilith.ps.status import TableStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.heartbeat import WorkerHeartbeat
-    from trilith.worker.joiner.records import JoinCounts
-    from trilith.worker.joiner.standing import JoinStanding
 
 
 @dataclass(frozen=True, slots=True)

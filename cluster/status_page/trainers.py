@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.cluster import figures
+from trilith.base import formatting as figures
 from trilith.cluster.coordinator.reports import Problem
 
 if TYPE_CHECKING:

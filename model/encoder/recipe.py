@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 NEEDED_BY = "a feature of kind text"
 # For an encoder that declares no limit, and for the stores of releases that read none.

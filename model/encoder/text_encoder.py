@@ -20,8 +20,8 @@ from trilith.model.extras import import_extra, session_of
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from trilith.base.arrays import F32
     from trilith.model.encoder.files import EncoderFiles, EncoderSpec
-    from trilith.ps.arrays import F32
 
 logger = logging.getLogger(__name__)
 

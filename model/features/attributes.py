@@ -29,13 +29,13 @@ from trilith.ps.features import ATTRIBUTES
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.arrow import Column
     from trilith.model.batch import Batch
     from trilith.model.features.feature import Feature
     from trilith.model.features.memories import Read
     from trilith.model.features.numeric import Numeric
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import F32, I64, U64, Bool
 
 # What decides nothing of the value that is kept.
 _BESIDE = ("name", "slot", "table", "missing", "attribute_of")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow.types as pt
 
+from trilith.base.section import Name, key, section
 from trilith.model.arrow import is_list, lists_of
 from trilith.model.batch import FidColumn
 from trilith.model.errors import FeatureError
@@ -21,14 +22,13 @@ from trilith.model.features.rows import NOT_TEXT
 from trilith.model.fids import column_fids, missing_fid, slot_prefix
 from trilith.model.listed_texts import NO_LIST, parts_of
 from trilith.model.values import identifiers
-from trilith.ps.section import Name, key, section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import I64, U64, Bool
     from trilith.model.arrow import Column
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import I64, U64, Bool
 
 
 @section

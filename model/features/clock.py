@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.section import key, section
 from trilith.model.batch import FidColumn
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import DEFAULT_TABLE, FidFeature, number
 from trilith.model.fids import integer_fids, slot_prefix
 from trilith.model.zones import zone_named
-from trilith.ps.section import key, section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import I64
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import I64
 
 _HOUR_US = 3_600_000_000
 _DAY_US = 24 * _HOUR_US

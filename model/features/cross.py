@@ -6,20 +6,20 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.section import Name, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import DEFAULT_TABLE, FidFeature, Pooling, pooling_key
 from trilith.model.fids import slot_prefix
 from trilith.model.kernels.fids import cross_fids
-from trilith.ps.section import Name, key, section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
+    from trilith.base.arrays import U64
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import U64
 
 
 @section

@@ -19,9 +19,9 @@ from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32, U64
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import F32, U64
 
 Exact: TypeAlias = npt.NDArray[np.complex128]
 

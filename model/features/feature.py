@@ -5,18 +5,18 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
+from trilith.base.section import key
 from trilith.model.errors import FeatureError
-from trilith.ps.section import key
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
     from typing import Self
 
+    from trilith.base.arrays import F32, U64
     from trilith.model.arrow import Column
     from trilith.model.batch import FidColumn
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import F32, U64
 
 DEFAULT_TABLE = "embedding"
 Pooling = Literal["sum", "mean"]
@@ -43,10 +43,10 @@ class Feature:
     """The base of all kinds. A kind is a frozen dataclass in a file of its own, and an entry of `KINDS`.
 
     kind: its name in a job file; its docstring is what docs/job-file.md says of it. Its fields that are a key() are
-    those of the job file, beside those of every kind (name, column, slot, table), which are in cluster.job.features. No
+    those of the job file, beside those of every kind (name, column, slot, table), which are in job.features. No
     field is called like a property of the base that means something else.
 
-    reads: what extract() takes from its rows. Whoever has no more than that can make it, such as serving.direct.
+    reads: what extract() takes from its rows. Whoever has no more than that can make it, such as serving.predict.direct.
     - id: one column, and makes the ids of its values by model.fids: so does a kernel, from a request.
     - number: Rows.numbers() of its columns.
     - time: the event time alone.

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.section import Name, key, section
 from trilith.model.arrow import Lists, nulls
 from trilith.model.batch import FidColumn
 from trilith.model.features.categorical import MultiValued
@@ -28,18 +29,17 @@ from trilith.model.features.memories import (
 )
 from trilith.model.fids import IDENTITY_MASK, slot_prefix
 from trilith.ps.features import HISTORIES
-from trilith.ps.section import Name, key, section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
+    from trilith.base.arrays import I64, U64, Bool
     from trilith.model.arrow import Column
     from trilith.model.batch import Batch
     from trilith.model.features.feature import Feature
     from trilith.model.features.memories import Read
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import I64, U64, Bool
 
 # An odd number: each slot has a pattern of its own.
 _PATTERN = 0x9E37_79B9_7F4B

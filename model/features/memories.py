@@ -16,11 +16,11 @@ from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.arrow import Column
     from trilith.model.batch import Batch
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import F32, I64, U64, Bool
 
     # Rows of the table, float32[n, width], by id.
     Read = Callable[[U64], F32]

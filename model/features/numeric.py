@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 import numpy as np
 
+from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import (
@@ -18,15 +19,14 @@ from trilith.model.features.feature import (
 )
 from trilith.model.fids import integer_fids, missing_fid, slot_prefix
 from trilith.model.written_numbers import doubtful
-from trilith.ps.section import Name, bounded, key, section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
+    from trilith.base.arrays import F32, F64, I64, Bool
     from trilith.model.features.rows import Rows
     from trilith.model.numbers import Numbers
-    from trilith.ps.arrays import F32, F64, I64, Bool
 
 Transform = Literal["none", "log1p", "signed_log1p", "sqrt"]
 Buckets = Literal["log2", "criteo"]

@@ -16,10 +16,10 @@ from trilith.model.values import identifiers, python_value
 if TYPE_CHECKING:
     import pyarrow as pa
 
+    from trilith.base.arrays import I64, Bool
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
     from trilith.model.numbers import Numbers
-    from trilith.ps.arrays import I64, Bool
 
 NOT_TEXT = "is bytes that are not UTF-8, an object, or a date beyond the year 9999"
 _SEVERAL = "holds several values where one is needed; a multi_valued feature takes them"

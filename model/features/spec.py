@@ -28,12 +28,12 @@ from trilith.ps.features import FeatureDescription
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from trilith.base.arrays import F32, I64, U64
     from trilith.model.computed import ComputedColumn
     from trilith.model.features.feature import Feature
     from trilith.model.features.memories import Memory
     from trilith.model.features.rows import Rejection
     from trilith.model.features.statistics import Statistics
-    from trilith.ps.arrays import F32, I64, U64
     from trilith.ps.features import Features
 
 # Part of every fingerprint: raise it when the same specification starts to give other fids.

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from trilith.base.section import section
+from trilith.base.units import format_duration
 from trilith.model.features.feature import DenseFeature
 from trilith.model.numbers import numbers_of
-from trilith.ps.section import section
-from trilith.ps.wording import format_duration
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import F32
 
 Measure = Literal["count", "rate", "age", "since", "mean"]
 Context = Literal["", "lead", "rank", "size"]

@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.base.jit.decorators import BRIEF
+from trilith.base.section import Duration, Name, Text, key, section
 from trilith.model.features.statistic import VIEW, Counted, Statistic
 from trilith.model.kernels import pages, tallies
 from trilith.model.kernels.fids import cross_fids
 from trilith.model.lookup import LookupBuilder
 from trilith.ps.event_order import orders_of
-from trilith.ps.kernels.jit import BRIEF
 from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
-from trilith.ps.section import Duration, Name, Text, key, section
 from trilith.ps.statistics import LARGEST_NUMBER, Tally, parts_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from trilith.base.arrays import F32, F64, I64, U8, U32, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import F32, F64, I64, U8, U32, U64, Bool
     from trilith.ps.kernels.tallies import TallyLayout
 
     # Rows of the table, float32[n, width], by id.

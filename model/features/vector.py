@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.base.section import Name, Text, key, section
 from trilith.model.arrow import Lists, dictionary, is_list, lists_of, plain, take, trimmed
 from trilith.model.encoder.files import DEFAULT_ENCODER, EncoderSpec, encoder_files
 from trilith.model.encoder.recipe import FALLBACK_TOKENS
@@ -25,18 +26,17 @@ from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
 from trilith.ps.event_order import ENTRY, ORDER_WORDS
 from trilith.ps.features import VECTORS
-from trilith.ps.section import Name, Text, key, section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
     from typing import Self
 
+    from trilith.base.arrays import F32, I64, Bool
     from trilith.model.arrow import Column
     from trilith.model.batch import Batch
     from trilith.model.features.memories import Read
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import F32, I64, Bool
 
 logger = logging.getLogger(__name__)
 

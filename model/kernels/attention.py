@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from trilith.base.arrays import F32, I64, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.kernels.embedding import add_scaled
-from trilith.ps.arrays import F32, I64, Int
 from trilith.ps.kernels.intrinsics import add_16_floats, copy_16_floats, load, store
-from trilith.ps.kernels.jit import inlined, kernel
 
 # One vector of the processor.
 UNITS = 16

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, Int
+from trilith.base.arrays import F32, I64, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.intrinsics import add_16_floats, load, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.rows import copy_floats
 
 _ONE = np.float32(1)

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.jit.decorators import called_with, inlined, kernel
 from trilith.model.kernels.numbers import INT64_MIN_MAGNITUDE, MINUS, POINT, ZERO, digits_of
 from trilith.model.kernels.xxh3 import LONGEST, xxh3_of_text, xxh3_of_word
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I32, U8, U64, Bool
+    from trilith.base.arrays import I32, U8, U64, Bool
 
 # Every constant is a uint64, since numba turns uint64 with a plain int into a float.
 _IDENTITY_MASK = np.uint64((1 << 48) - 1)
@@ -33,6 +33,8 @@ def integer_identity(word: np.uint64) -> np.uint64:
     return xxh3_of_word(word) & _IDENTITY_MASK
 
 
+@called_with()
+@called_with(read_only="words")
 @kernel
 def fids_of_words(words: U64, prefix: np.uint64, out: U64) -> None:
     """out[i] = prefix | identity of the integer words[i] (two's complement). All uint64[n]."""
@@ -96,6 +98,7 @@ def fid_of_text(
     return prefix | _means(xxh3_of_text(text, begin, end) & _IDENTITY_MASK, aliases), False
 
 
+@called_with(read_only="starts text")
 @kernel
 def fids_of_texts(
     starts: I32,

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from trilith.base.arrays import F32, I64, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.kernels.embedding import add_scaled
-from trilith.ps.arrays import F32, I64, Int
 from trilith.ps.kernels.intrinsics import add_two_of_16_floats, load, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.rows import copy_floats
 from trilith.ps.kernels.sums import sum_of_squares
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from trilith.ps.arrays import I64, U64, Int
+from trilith.base.arrays import I64, U64, Int
+from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.intrinsics import load, load_word, store
-from trilith.ps.kernels.jit import kernel
 
 # Examples per block: with forty columns, what is read and written fits the L1 cache.
 _BLOCK = 64

@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.kernels.jit import kernel
+from trilith.base.jit.decorators import called_with, kernel
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 
+@called_with(matrices="h")
 @kernel
 def bias_relu(h: F32, bias: F32) -> None:
     """h = max(h + bias, 0) in place. h: float32[n, k], bias: float32[k]."""
@@ -20,6 +21,7 @@ def bias_relu(h: F32, bias: F32) -> None:
             h[i, j] = max(h[i, j] + bias[j], np.float32(0))
 
 
+@called_with(matrices="h dh")
 @kernel
 def relu_gradient(h: F32, dh: F32, dbias: F32) -> None:
     """dh = 0 where the output h is 0, in place; dbias (float32[k]) = the column sums of dh."""
@@ -32,6 +34,7 @@ def relu_gradient(h: F32, dh: F32, dbias: F32) -> None:
             dbias[j] += g
 
 
+@called_with(matrices="x0 x z out")
 @kernel
 def cross(x0: F32, x: F32, z: F32, bias: F32, out: F32) -> None:
     """One DCN-v2 cross layer: z += bias in place, out = x0 * z + x. All float32[n, D]."""
@@ -41,6 +44,7 @@ def cross(x0: F32, x: F32, z: F32, bias: F32, out: F32) -> None:
             out[i, j] = x0[i, j] * z[i, j] + x[i, j]
 
 
+@called_with(matrices="x0 z dout dx0 dz")
 @kernel
 def cross_gradient(x0: F32, z: F32, dout: F32, dx0: F32, dz: F32, dbias: F32) -> None:
     """The derivative of cross: dx0 += dout * z, dz = dout * x0, dbias = column sums of dz."""

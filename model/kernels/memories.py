@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import I64, U32, U64, Bool, Int
+from trilith.base.arrays import I64, U32, U64, Bool, Int
+from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.jit import kernel
 from trilith.ps.kernels.memories import ENTRY, bits_at, remember, sequenced
 
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from trilith.base.arrays import F32, I64, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.kernels.tile import COLUMNS, ROWS, multiply_row, multiply_rows
-from trilith.ps.arrays import F32, I64, Int
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 
 # Examples that go through all layers together: what is between two layers stays in the second-level cache, and takes as
 # little memory for 10,000 candidates as for these. A multiple of ROWS.

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.kernels.jit import inlined, kernel
+from trilith.base.jit.decorators import called_with, inlined, kernel
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64, I32, I64, U8, Bool
+    from trilith.base.arrays import F64, I32, I64, U8, Bool
 
 # Every constant is a uint64, since numba turns uint64 with a plain int into a float.
 INT64_MIN_MAGNITUDE = np.uint64(1 << 63)
@@ -43,6 +43,7 @@ def digits_of(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
     return value, at, fits
 
 
+@called_with(read_only="starts text")
 @kernel
 def whole_numbers(starts: I32, text: U8, out: I64, other: Bool) -> int:
     """The strings that are digits, with a minus or not, as int64; returns how many others there are.
@@ -64,6 +65,7 @@ def whole_numbers(starts: I32, text: U8, out: I64, other: Bool) -> int:
     return others
 
 
+@called_with(read_only="starts text")
 @kernel
 def decimals(starts: I32, text: U8, out: F64, other: Bool) -> int:
     """The strings that are plain decimals ("-12.50") as float64; returns how many others there are.

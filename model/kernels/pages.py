@@ -6,8 +6,8 @@ import math
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, Int
-from trilith.ps.kernels.jit import inlined, kernel
+from trilith.base.arrays import F32, I64, Int
+from trilith.base.jit.decorators import called_with, inlined, kernel
 
 # What a page does with a measure.
 PLAIN, LEAD, RANK, SIZE = 0, 1, 2, 3
@@ -83,6 +83,7 @@ def within_page(
                 out[i, column] = value if math.isnan(value) else rank
 
 
+@called_with(matrices="measured inputs out")
 @kernel
 def within_pages(measured: F32, pages: I64, inputs: I64, ordered: F32, out: F32) -> None:
     """Inputs from measures: as they are, less the mean of their page, or as ranks within it.

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.kernels.jit import brief_kernel, inlined, kernel
+from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
 
 
 @inlined
@@ -63,6 +63,7 @@ def _write_scores(
                     out[i, column] = level[above - 1] + share * (level[above] - level[above - 1])
 
 
+@called_with(matrices="values quantiles out")
 @kernel
 def normal_scores(
     values: F32, columns: I64, quantiles: F32, scores: F32, level: F32, out: F32
@@ -77,6 +78,7 @@ def normal_scores(
     _write_scores(values, columns, quantiles, scores, level, out)
 
 
+@called_with(matrices="values quantiles out")
 @brief_kernel
 def normal_scores_of_few(
     values: F32, columns: I64, quantiles: F32, scores: F32, level: F32, out: F32

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from trilith.base.arrays import F32, I64, Int
+from trilith.base.jit.decorators import kernel
 from trilith.model.kernels.embedding import add_scaled
-from trilith.ps.arrays import F32, I64, Int
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import kernel
 
 _ONE = np.float32(1)
 _ZERO = np.float32(0)

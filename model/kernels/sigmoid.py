@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
-from trilith.ps.arrays import F32
-from trilith.ps.kernels.jit import brief_kernel, kernel
+from trilith.base.arrays import F32
+from trilith.base.jit.decorators import brief_kernel, kernel
 from trilith.ps.kernels.losses import sigmoid
 
 

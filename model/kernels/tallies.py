@@ -6,11 +6,11 @@ import math
 
 import numpy as np
 
+from trilith.base.arrays import F32, F64, I64, U8, U32, U64, Int
+from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel
 from trilith.model.kernels.pages import within_page
-from trilith.ps.arrays import F32, F64, I64, U8, U32, U64, Int
 from trilith.ps.kernels.event_order import order_at
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.jit import brief_kernel, inlined, kernel
 from trilith.ps.kernels.tallies import (
     COUNT_PARTS,
     FIRST,
@@ -276,6 +276,7 @@ def _measure_page(
             out[m, i] = np.float32(found) if kind == MEAN else _logarithm(found)
 
 
+@called_with(matrices="places happened measures out")
 @kernel
 def measure(
     places: I64,
@@ -356,6 +357,7 @@ def _note(
         add_number(rows, at, tick, column, parts, own, layout, panes)
 
 
+@called_with(matrices="places measures measured inputs out")
 @brief_kernel
 def inputs_of_few(
     places: I64,

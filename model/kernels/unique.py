@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.kernels.jit import brief_kernel, kernel
+from trilith.base.jit.decorators import brief_kernel, kernel
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I32, I64, U32, U64
+    from trilith.base.arrays import I32, I64, U32, U64
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio: Fibonacci hashing, Knuth vol. 3, 6.4
 

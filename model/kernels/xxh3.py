@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.jit.decorators import inlined, seldom
 from trilith.ps.kernels.intrinsics import folded_product, load_bytes
-from trilith.ps.kernels.jit import inlined, seldom
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U8
+    from trilith.base.arrays import U8
 
 LONGEST = 240
 

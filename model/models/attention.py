@@ -16,10 +16,10 @@ from trilith.ps.table.arrays import for_kernel
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, I64
     from trilith.model.batch import Inputs
     from trilith.model.features import FidField
     from trilith.model.graph import GraphInputs, Value
-    from trilith.ps.arrays import F32, I64
 
 
 class Attention:

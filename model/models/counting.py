@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from trilith.base.section import section
 from trilith.model.batch import Gradients
 from trilith.model.models.options import ModelOptions, kind_key
 from trilith.model.scratch import Pending
-from trilith.ps.section import section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.model import DenseShape, Model
-    from trilith.ps.arrays import F32
 
 
 class Counting:

@@ -13,9 +13,9 @@ from trilith.model.model import DenseShape
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32
     from trilith.model.graph import Value
     from trilith.model.scratch import Scratch
-    from trilith.ps.arrays import F32
     from trilith.ps.dense import Parts
 
 

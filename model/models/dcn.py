@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from trilith.base.section import key, section
 from trilith.model.batch import Gradients
 from trilith.model.model import DenseShape
 from trilith.model.models.cross_net import CrossNet
@@ -23,16 +24,15 @@ from trilith.model.models.options import (
     kind_key,
 )
 from trilith.model.scratch import Pending, Scratch
-from trilith.ps.section import key, section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32
 
 Structure = Literal["parallel", "stacked"]
 _OUT_DEEP = "mlp.out.weight"

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
+from trilith.base.section import key, section
 from trilith.model.batch import Gradients
 from trilith.model.errors import ModelOptionsError
 from trilith.model.model import DenseShape, Layered
@@ -17,17 +18,16 @@ from trilith.model.models.options import ModelOptions, Widths, dim_key, hidden_k
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.models.shared_product import SharedProduct
 from trilith.model.scratch import Pending, Scratch
-from trilith.ps.section import key, section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32, I64
     from trilith.model.batch import Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32, I64
 
 _OUT = "mlp.out.weight"
 # Callers send the same features in the same place, but nothing makes them.

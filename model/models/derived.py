@@ -21,10 +21,10 @@ from trilith.model.scratch import Pending
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from trilith.base.arrays import F32
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32
 
 _TABLE = "@derived"
 

@@ -10,9 +10,9 @@ from trilith.model.kernels.embedding import gather, gather_pooled, scatter, scat
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
-    from trilith.ps.arrays import F32, I64
 
 
 class Embedding:

@@ -6,23 +6,23 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from trilith.base.section import section
 from trilith.model.batch import Gradients
 from trilith.model.graph import pairs_of
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.options import ModelOptions, dim_key, kind_key
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.scratch import Pending, Scratch
-from trilith.ps.section import section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import DenseShape, Model
-    from trilith.ps.arrays import F32
 
 
 class FactorisationMachine:

@@ -9,8 +9,8 @@ import numpy as np
 from trilith.model.model import DenseShape
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.features import FeatureLayout
-    from trilith.ps.arrays import F32
 
 LINEAR = "linear"
 # No feature has an empty name.

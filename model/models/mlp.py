@@ -15,9 +15,9 @@ from trilith.ps.table.arrays import for_kernel
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32
     from trilith.model.graph import Value
     from trilith.model.scratch import Scratch
-    from trilith.ps.arrays import F32
     from trilith.ps.dense import Parts
 
 

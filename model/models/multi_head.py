@@ -21,10 +21,10 @@ from trilith.model.scratch import Pending, Scratch
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
-    from trilith.ps.arrays import F32
 
 
 class MultiHeadDeepFm:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import field
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, get_args, get_type_hints
 
+from trilith.base.section import as_written, bounded, key
 from trilith.model.errors import ModelOptionsError
 from trilith.model.models.derived import DerivedLayers, DerivedModel
-from trilith.ps.section import as_written, bounded, key
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -14,7 +14,7 @@ from trilith.model.scratch import Scratch, aligned
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
 
 
 def rounded_up(size: int, to: int) -> int:

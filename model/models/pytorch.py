@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
+from trilith.base.machine import processors
+from trilith.base.section import key, section
 from trilith.model.batch import Gradients
 from trilith.model.kernels.embedding import scatter
 from trilith.model.model import BUFFER, DenseShape
@@ -21,9 +23,7 @@ from trilith.model.models.torch_module import ModuleSpec, import_torch, saved_bu
 from trilith.model.models.torch_onnx import by_name, exported, runtime_of, start_runtime
 from trilith.model.models.torch_trial import tried_out
 from trilith.model.scratch import Pending, Scratch
-from trilith.ps.machine import processors
 from trilith.ps.optimizers import RunningMean
-from trilith.ps.section import key, section
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import Self
 
+    from trilith.base.arrays import F32, Bool
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout, FidField
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import Model
     from trilith.model.models.torch_onnx import Runtime
-    from trilith.ps.arrays import F32, Bool
 
 # Examples times parameters that are worth a thread: with less, threads mostly wait for each other.
 _WORK_OF_A_THREAD = 1 << 25

@@ -11,10 +11,10 @@ from trilith.model.kernels.shares import add_shares, sum_shares
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, I64
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
     from trilith.model.scratch import Scratch
-    from trilith.ps.arrays import F32, I64
 
 # Below this, adding up shares from memory costs what the product would have.
 _EXAMPLES_PER_ROW = 6

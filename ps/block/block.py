@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F32, U8, U32, U64
+    from trilith.base.arrays import F32, U8, U32, U64
     from trilith.ps.stream import Positions
 
 

@@ -18,8 +18,8 @@ import msgpack
 import numpy as np
 import xxhash
 
+from trilith.base.errors import CorruptBlockError, ForeignBlockError, ShapeError
 from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta, TableTally
-from trilith.ps.errors import CorruptBlockError, ForeignBlockError, ShapeError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

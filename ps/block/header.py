@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import BlockGapError, ForeignBlockError, SpecError
 from trilith.ps.block.block import Block
-from trilith.ps.errors import BlockGapError, ForeignBlockError, SpecError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

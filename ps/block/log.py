@@ -11,7 +11,7 @@ from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import BlockError, BlockGapError, ForeignBlockError, SpecError
+from trilith.base.errors import BlockError, BlockGapError, ForeignBlockError, SpecError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from trilith.base.errors import ForeignBlockError, ShapeError, SpecError
 from trilith.ps.admission import AdmissionFilter, AdmitAfter
 from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta, TableTally
 from trilith.ps.block.header import fold
-from trilith.ps.errors import ForeignBlockError, ShapeError, SpecError
 from trilith.ps.kernels import merge
 from trilith.ps.kernels.routing import BUCKETS, group_by_shard
 from trilith.ps.kernels.sketch import KEYS_PER_LINE, NARROW_CEILING
@@ -22,7 +22,7 @@ from trilith.ps.kernels.sketch import KEYS_PER_LINE, NARROW_CEILING
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.ps.arrays import F32, I32, I64, U8, U32, U64
+    from trilith.base.arrays import F32, I32, I64, U8, U32, U64
     from trilith.ps.block.block import Block
     from trilith.ps.stream import Positions
 

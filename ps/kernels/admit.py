@@ -11,10 +11,10 @@ import math
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.base.arrays import Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.jit import inlined
 from trilith.ps.kernels.sketch import SEED, sketch_add
 
 ADMIT_ALL = 0

@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import U64, Int
+from trilith.base.arrays import U64, Int
+from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.index import CUT_AT, NEXT_ROW, PENDING
 from trilith.ps.kernels.intrinsics import count_bits, load, lowest_bit, prefetch_line, store
-from trilith.ps.kernels.jit import kernel
 from trilith.ps.kernels.layout import CUT_WIDTH, FROZEN, PLACE, WAITING, RowLayout, TableArrays
 from trilith.ps.kernels.lookup import prefetch_rest
 from trilith.ps.kernels.rows import copy_out, place_in_cut

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U32, U64, Bool, Int
+from trilith.base.arrays import F32, I64, U32, U64, Bool, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import (
     CLOCK_S,
@@ -16,7 +17,6 @@ from trilith.ps.kernels.index import (
     prefetch_place,
 )
 from trilith.ps.kernels.intrinsics import count_bits, load, prefetch_line, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.layout import ReadArrays, RowLayout, TableArrays
 from trilith.ps.kernels.lookup import GROUP, RING, STAGES, advance, verified_row
 from trilith.ps.kernels.policy import SlotPolicies, is_overdue

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, Int
+from trilith.base.arrays import F32, Int
+from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.initialize import init_weights
-from trilith.ps.kernels.jit import kernel
 from trilith.ps.kernels.optimize import apply_gradient, init_state
 
 _START = np.int64(0)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import U32, Int
+from trilith.base.arrays import U32, Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined
 
 SEQUENCE_BITS, RANK_BITS, ORDER_WORDS = 22, 17, 2
 LAST_SEQUENCE = (1 << SEQUENCE_BITS) - 1

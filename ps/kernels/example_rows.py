@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U64, Int
+from trilith.base.arrays import F32, I64, U64, Int
+from trilith.base.jit.decorators import seldom
 from trilith.ps.kernels.expire import living_row
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import CLOCK_S, EVICTED, LIVE, find
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import seldom
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
 from trilith.ps.kernels.policy import SlotPolicies, is_overdue

@@ -12,11 +12,11 @@ import math
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U64, Int
+from trilith.base.arrays import F32, I64, U64, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.example_rows import begin_run, find_rows, make_rows
 from trilith.ps.kernels.factors import pool_vectors, step_vectors
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.kalman import (
     KALMAN_FORGETTING,
     KALMAN_GAIN_RATE,

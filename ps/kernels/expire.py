@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import U64, Int
+from trilith.base.arrays import U64, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import CLOCK_S, EVICTED, EXPIRED, HAND, NEXT_ROW, REMOVED, find
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.policy import SlotPolicies, is_overdue
 from trilith.ps.kernels.rows import free_row, is_live

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, Int
+from trilith.base.arrays import F32, I64, Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined
 from trilith.ps.kernels.lanes import LANES, lane, lanes_of, load_lanes, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 

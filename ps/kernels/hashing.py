@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.kernels.jit import inlined
+from trilith.base.jit.decorators import inlined
 
 _SHIFT = np.uint64(33)
 _MULTIPLY_1 = np.uint64(0xFF51AFD7ED558CCD)

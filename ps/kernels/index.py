@@ -17,10 +17,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.base.arrays import Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, lowest_bit, match_tags, prefetch_line, store
-from trilith.ps.kernels.jit import inlined
 from trilith.ps.kernels.layout import HasRows
 
 PLACES = 10  # tags and rows that fit one 64-byte line

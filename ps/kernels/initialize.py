@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.base.arrays import Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import store
-from trilith.ps.kernels.jit import inlined
 
 ZEROS = 0
 UNIFORM = 1

@@ -9,9 +9,9 @@ import math
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.base.arrays import Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined
 from trilith.ps.kernels.sums import sum_of_squares
 
 # Places in the packed hyperparameters: first variances, of the first weight of a row and of products of vectors; what

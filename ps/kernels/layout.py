@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U16, U32, U64
+from trilith.base.arrays import F32, I64, U16, U32, U64
 
 _KEY_WORDS = 2
 

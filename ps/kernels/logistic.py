@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U64, Int
+from trilith.base.arrays import F32, I64, U64, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.example_rows import begin_run, find_rows, make_rows
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.lanes import LANES, lanes_of, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.losses import probability_of, sigmoid, weight_of

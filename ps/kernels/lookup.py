@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import I64, U64, Int
+from trilith.base.arrays import I64, U64, Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import (
     ANY_PLACE,
@@ -35,7 +36,6 @@ from trilith.ps.kernels.intrinsics import (
     prefetch_line,
     store,
 )
-from trilith.ps.kernels.jit import inlined
 from trilith.ps.kernels.layout import HasRows
 
 # Fids between two stages: enough misses in flight to fill the second-level cache's queue.

@@ -10,9 +10,9 @@ import math
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.base.arrays import Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined
 
 LOGISTIC, FAKE_NEGATIVE_WEIGHTED, FAKE_NEGATIVE_CALIBRATION = range(3)
 # From here on labels are numbers.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import I32, Int
+from trilith.base.arrays import I32, Int
+from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.jit import kernel
 
 _WITHOUT_SIGN = np.int32(0x7FFFFFFF)
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import U32, Int
+from trilith.base.arrays import U32, Int
+from trilith.base.jit.decorators import called_with, inlined, kernel
 from trilith.ps.kernels.event_order import (
     LAST_SEQUENCE,
     ORDER_WORDS,
@@ -18,7 +19,6 @@ from trilith.ps.kernels.event_order import (
     set_order,
 )
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 
 ENTRY = 3
 _HALF = 0xFFFFFF
@@ -87,6 +87,8 @@ def remember(words: U32, at: Int, width: Int, tick: Int, order: Int, bits: Int) 
     set_order(words, i, order)
 
 
+@called_with()
+@called_with(read_only="more")
 @kernel
 def add_memories(rows: U32, more: U32, width: Int) -> None:
     """Merge the entries of `more` into `rows`; both uint32[n * width]."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I32, I64, U8, U32, U64, Int
+from trilith.base.arrays import F32, I32, I64, U8, U32, U64, Int
+from trilith.base.jit.decorators import called_with, inlined, kernel
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, prefetch_line, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.routing import bucket_of_fid
 from trilith.ps.kernels.rows import copy_floats
 
@@ -60,6 +60,7 @@ def fill_index(index: I32, fids: U64, n: Int) -> None:
         store(index, _entry_of(index, fids, load(fids, entry)), np.int32(entry))
 
 
+@called_with(read_only="removed new_fids new_last_seen_s new_weights new_state")
 @kernel
 def absorb(
     index: I32,

@@ -13,9 +13,9 @@ import math
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.base.arrays import Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined
 from trilith.ps.kernels.kalman import KALMAN_WEIGHT, kalman, kalman_factor_variance, running_mean
 from trilith.ps.kernels.sums import sum_of_squares
 

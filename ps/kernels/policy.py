@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from trilith.ps.arrays import F32, F64, I64, U8, U16, U64, Int
+from trilith.base.arrays import F32, F64, I64, U8, U16, U64, Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.jit import inlined
 from trilith.ps.kernels.layout import HasRows, RowLayout
 
 # A time to live that is never over; a last_seen_s can be added to it.

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U64, Int
+from trilith.base.arrays import F32, I64, U64, Int
+from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.admit import has_admission
 from trilith.ps.kernels.index import CLOCK_S
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import kernel
 from trilith.ps.kernels.layout import ReadArrays, RowLayout
 from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
 from trilith.ps.kernels.policy import SlotPolicies, is_overdue

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U32, U64, Int
+from trilith.base.arrays import F32, I64, U32, U64, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.admit import admits
 from trilith.ps.kernels.expire import evict_one, living_row
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REFUSED, prefetch_lines
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
 from trilith.ps.kernels.optimize import HYPER_WIDTH, apply_gradient, init_state

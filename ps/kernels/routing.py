@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import I64, U16, U64
+from trilith.base.arrays import I64, U16, U64
+from trilith.base.jit.decorators import called_with, inlined, kernel
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 
 BUCKETS = 1024
 # 64 bits less the ten that make a bucket
@@ -20,6 +20,8 @@ def bucket_of_fid(fid: np.uint64) -> np.int64:
     return np.int64(mix64(fid) >> _BUCKET_SHIFT)
 
 
+@called_with()
+@called_with(read_only="fids")
 @kernel
 def fill_buckets(fids: U64, buckets: U16) -> None:
     """buckets[i], uint16, of fids[i], uint64."""

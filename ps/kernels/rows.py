@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.base.arrays import Int
+from trilith.base.jit.decorators import inlined, seldom
 from trilith.ps.kernels.index import FREE_HEAD, NEXT_ROW, PENDING, insert, remove
 from trilith.ps.kernels.intrinsics import copy_16_floats, count_bits, load, store
-from trilith.ps.kernels.jit import inlined, seldom
 from trilith.ps.kernels.layout import (
     CUT_WIDTH,
     FREE_EPOCH,

@@ -22,10 +22,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import I64, U8, U16, Int
+from trilith.base.arrays import I64, U8, U16, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 
 LINE_BYTES = 64
 KEYS_PER_LINE = 2  # new fids a period may bring, per line

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import Int
+from trilith.base.arrays import Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.jit import inlined
 
 _ZERO = np.float32(0.0)
 

@@ -19,10 +19,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from trilith.ps.arrays import I64, U32, Int
+from trilith.base.arrays import I64, U32, Int
+from trilith.base.jit.decorators import called_with, inlined, kernel
 from trilith.ps.kernels.event_order import ORDER_WORDS, last_preceding, order_at, set_order
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined, kernel
 
 TICK_S = 2
 LAST, FIRST, TIMES = 0, 1, 3
@@ -190,6 +190,8 @@ def note_mark(
             _set_mark(words, at, mark, order, layout)
 
 
+@called_with()
+@called_with(read_only="more")
 @kernel
 def add_tallies(rows: U32, more: U32, layout: TallyLayout, panes: I64) -> None:
     """Add rows to others in their place; both uint32[n * width]."""

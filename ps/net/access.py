@@ -6,11 +6,11 @@ import secrets
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.ps.net.certificates import make_shared
+from trilith.base.rpc.certificates import make_shared
 
 if TYPE_CHECKING:
-    from trilith.ps.clock import Clock
-    from trilith.ps.net.tls import Tls
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.tls import Tls
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Final
 
 SERVICE: Final = "trilith.ShardData"
@@ -14,11 +13,6 @@ ALIGN: Final = "Align"
 READ: Final = "Read"
 BASE: Final = "Base"
 
-_TOKEN_KEY = "authorization"  # noqa: S105  # the header's name
-_TOKEN_SCHEME = "Bearer "  # noqa: S105
-
-# In the trailer of a refused call: milliseconds after which to try again.
-RETRY_KEY: Final = "grpc-retry-pushback-ms"
 
 # A machine that is gone says nothing: it is asked for a sign of life this often, and given so long.
 # gRPC waits for the answer as long as its ping timeout says, a minute by default, whatever the
@@ -68,21 +62,3 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
 def path(method: str) -> str:
     """What gRPC calls a method."""
     return f"/{SERVICE}/{method}"
-
-
-def credentials(token: str) -> tuple[tuple[str, str], ...]:
-    """What a call carries, to be let in."""
-    return ((_TOKEN_KEY, _TOKEN_SCHEME + token),)
-
-
-def said_token(metadata: tuple[tuple[str, str | bytes], ...]) -> bytes:
-    """The token that a call carries, after "Bearer" in any case (RFC 9110, 11.1) or alone; empty where it carries none."""
-    sent = dict(metadata).get(_TOKEN_KEY, "")
-    said = (sent.encode() if isinstance(sent, str) else sent).strip()
-    scheme, _, token = said.partition(b" ")
-    return token.strip() if scheme.lower() == _TOKEN_SCHEME.strip().lower().encode() else said
-
-
-def retry_hint(after_s: float) -> tuple[tuple[str, str], ...]:
-    """What a refused call is told, so that it comes again when it may be let in."""
-    return ((RETRY_KEY, str(math.ceil(after_s * 1_000))),)

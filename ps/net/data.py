@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Literal, Protocol
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import U64
     from trilith.ps.alignment import Report, Window
-    from trilith.ps.arrays import U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import Pulled, Push, PushReceipt
     from trilith.ps.stream import Positions
@@ -22,7 +22,7 @@ LEADERS_CALLS: frozenset[Call] = frozenset({"pull", "push", "fence", "positions"
 class ShardData(Protocol):
     """A shard's process as workers and readers see it. Called by any number of threads at once.
 
-    Every call raises errors of ps.errors, which are raised at the other end as well.
+    Every call raises errors of base.errors, which are raised at the other end as well.
     """
 
     def check(self, shard: int, shards: int, asked: Call, generation: int | None = None) -> None:

@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from trilith.ps.addresses import joined
-from trilith.ps.errors import SpecError
-from trilith.ps.listening import most_connections, why_unavailable
-from trilith.ps.net.allocator import keep_freed_memory
+from trilith.base.allocator import keep_freed_memory
+from trilith.base.errors import SpecError
+from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.listening import most_connections, why_unavailable
+from trilith.base.rpc.tls import server_credentials
 from trilith.ps.net.connection import SERVER_OPTIONS
 from trilith.ps.net.service import DataService
-from trilith.ps.net.tls import server_credentials
 
 if TYPE_CHECKING:
     from typing import Self
 
+    from trilith.base.rpc.tls import Tls
     from trilith.ps.net.data import ShardData
-    from trilith.ps.net.tls import Tls
 
 # Each worker's stream of pushes holds one, and each reader that waits for a block. They are started
 # as they are needed.
@@ -79,7 +79,7 @@ class ShardDataServer:
         return joined(host, self._port)
 
     def start(self) -> None:
-        """Listen, in a process that keeps freed memory from now on (ps.net.allocator).
+        """Listen, in a process that keeps freed memory from now on (base.allocator).
 
         Raises SpecError where the address cannot be had.
         """

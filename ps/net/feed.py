@@ -6,15 +6,15 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.ps.block.block import Cursor
-from trilith.ps.block.merge import merge_blocks
-from trilith.ps.errors import (
+from trilith.base.errors import (
     BlockError,
     NotLeadingError,
     PsError,
     ShardUnavailableError,
     SpecError,
 )
+from trilith.ps.block.block import Cursor
+from trilith.ps.block.merge import merge_blocks
 from trilith.ps.net.feed_source import FallbackSource, SourceCounts
 from trilith.ps.net.feed_watch import WAIT_S, Watch
 
@@ -51,7 +51,7 @@ class _Followed:
 
 
 class LeaderFeed:
-    """A serving.follower.BlockFeed over the leaders of a directory, which may change at any time.
+    """A serving.replica.follower.BlockFeed over the leaders of a directory, which may change at any time.
 
     One thread a shard waits for its next block. After a pause all that was missed of a shard comes as
     one block, and from its leader: so a state that an operator paused to keep from users, and rolled

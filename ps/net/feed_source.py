@@ -6,7 +6,7 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from trilith.ps.errors import BlockGapError, ForeignBlockError, PsError, ShardUnavailableError
+from trilith.base.errors import BlockGapError, ForeignBlockError, PsError, ShardUnavailableError
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, Cursor

@@ -6,8 +6,8 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import BlockError, CorruptFileError, FileMissingError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import BlockError, CorruptFileError, FileMissingError
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.names import block_name
@@ -17,8 +17,8 @@ from trilith.ps.store.whole_shard import read_whole_shard
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
+    from trilith.base.clock import Clock
     from trilith.ps.block.block import Block
-    from trilith.ps.clock import Clock
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.rows import BucketRange

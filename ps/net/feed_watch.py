@@ -6,7 +6,7 @@ import logging
 import threading
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import BlockGapError, ForeignBlockError, NotLeadingError, PsError
+from trilith.base.errors import BlockGapError, ForeignBlockError, NotLeadingError, PsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

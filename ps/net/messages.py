@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import astuple
 from typing import TYPE_CHECKING, NamedTuple, cast, get_args
 
+from trilith.base.errors import CorruptMessageError, ShapeError
 from trilith.ps.alignment import Membership, Report, State, Window
-from trilith.ps.errors import CorruptMessageError, ShapeError
 from trilith.ps.faults import error_of, facts_of
 from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients
 from trilith.ps.net.selection import Selection
@@ -21,9 +21,9 @@ from trilith.ps.stream import Span
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps import arrays
+    from trilith.base import arrays
+    from trilith.base.errors import PsError
     from trilith.ps.block.block import Cursor
-    from trilith.ps.errors import PsError
     from trilith.ps.store.fields import Fields
     from trilith.ps.stream import Positions
 

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from trilith.ps.errors import CorruptMessageError, PsError
+from trilith.base.errors import CorruptMessageError, PsError
 from trilith.ps.net.messages import read_receipt_answer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
     from trilith.ps.messages import PushReceipt
 
 

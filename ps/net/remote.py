@@ -9,34 +9,35 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import numpy as np
 
-from trilith.ps.block.codec import decode_block
-from trilith.ps.errors import (
+from trilith.base.allocator import keep_freed_memory
+from trilith.base.errors import (
     CorruptMessageError,
     PsError,
     ShapeError,
     ShardUnavailableError,
     TokenRefusedError,
 )
+from trilith.base.rpc.metadata import credentials
+from trilith.base.rpc.tls import open_channel
+from trilith.ps.block.codec import decode_block
 from trilith.ps.gradients import check_gradient
 from trilith.ps.messages import Pulled
 from trilith.ps.net import connection, messages
-from trilith.ps.net.allocator import keep_freed_memory
 from trilith.ps.net.messages import Asked
 from trilith.ps.net.pushes import PushStream
-from trilith.ps.net.tls import open_channel
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from trilith.base.arrays import F32, U64
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.tls import Tls
     from trilith.ps.alignment import Report, Window
-    from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.clock import Clock
     from trilith.ps.messages import Push, PushReceipt
     from trilith.ps.net.pushes import PushUnderWay
     from trilith.ps.net.selection import Selection
-    from trilith.ps.net.tls import Tls
     from trilith.ps.stream import Positions
 
 # A base is as large as the shard: at the pace of a slow network, 100 GB in half an hour.
@@ -69,7 +70,7 @@ class RemoteShard:
 
         tls: None: plain text. generation: at which it must lead, to be pulled from and pushed to; None: at any.
 
-        The process keeps freed memory from now on (ps.net.allocator).
+        The process keeps freed memory from now on (base.allocator).
         """
         keep_freed_memory()
         self.address = address
@@ -79,7 +80,7 @@ class RemoteShard:
         self._clock = clock
         self._deadline_s = deadline_s
         self._unavailable = False
-        self._metadata = connection.credentials(token)
+        self._metadata = credentials(token)
         self._channel = open_channel(address, tls, connection.CLIENT_OPTIONS)
         unary, streamed = self._channel.unary_unary, self._channel.unary_stream
         self._pull: Any = unary(connection.path(connection.PULL))

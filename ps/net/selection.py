@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import ShapeError
 from trilith.ps.block.block import DenseDelta
 from trilith.ps.block.codec import encoded_parts
-from trilith.ps.errors import ShapeError
 from trilith.ps.store.rows import ALL_BUCKETS, BucketRange, in_buckets
 
 if TYPE_CHECKING:

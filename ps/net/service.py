@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from trilith.ps.errors import PsError, ShardFaultError
+from trilith.base.errors import PsError, ShardFaultError
+from trilith.base.rpc.metadata import said_token
 from trilith.ps.net import connection, messages
 from trilith.ps.net.selection import SelectionCache
 
@@ -180,7 +181,7 @@ class DataService:
 
     def _admit(self, context: grpc.ServicerContext) -> None:
         """End the call of whoever does not say the token. In constant time, so as not to give hints."""
-        said = connection.said_token(context.invocation_metadata())
+        said = said_token(context.invocation_metadata())
         if not hmac.compare_digest(said, self._token):
             context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is wrong or missing")
 

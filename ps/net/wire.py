@@ -17,7 +17,7 @@ import msgpack
 import numpy as np
 import xxhash
 
-from trilith.ps.errors import CorruptFileError, CorruptMessageError, ShapeError
+from trilith.base.errors import CorruptFileError, CorruptMessageError, ShapeError
 from trilith.ps.store.fields import Fields
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 from trilith.ps.kernels import optimize
 from trilith.ps.optimizers.spec import (
     SMALLEST_DENOMINATOR,
@@ -20,7 +20,7 @@ from trilith.ps.optimizers.spec import (
 )
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 
 @dataclass(frozen=True, slots=True)

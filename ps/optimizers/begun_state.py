@@ -11,7 +11,7 @@ from trilith.ps.kernels.dense import init_variable
 from trilith.ps.optimizers.ftrl import FtrlProximal
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
     from trilith.ps.optimizers.spec import Optimizer
 
 

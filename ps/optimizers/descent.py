@@ -9,7 +9,7 @@ from trilith.ps.kernels import optimize
 from trilith.ps.optimizers.spec import Optimizer, check_decay, check_rate, packed
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, ClassVar, Self
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 from trilith.ps.kernels import optimize
 from trilith.ps.optimizers.spec import (
     SMALLEST_DENOMINATOR,
@@ -16,7 +16,7 @@ from trilith.ps.optimizers.spec import (
 )
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 
 def _check_beta(owner: str, beta: float) -> None:

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 from trilith.ps.kernels import optimize
 from trilith.ps.kernels.kalman import KALMAN_REDUNDANCY, KALMAN_WEIGHT
 from trilith.ps.optimizers.spec import Optimizer, check_penalty, check_rate, packed
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 # Dense variables that learning by example keeps beside the weights: the observed rate of positives, where the
 # model starts from it, and for each feature, after a row that is no feature's, its gain less one and the mean

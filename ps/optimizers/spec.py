@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import numpy as np
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 from trilith.ps.kernels.optimize import HYPER_WIDTH
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 # Outside these bounds a float32 step can overflow on a legal gradient (1e15) or vanish altogether.
 _SMALLEST_RATE = 1e-9

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from trilith.ps.alignment import Aligner
 
 if TYPE_CHECKING:
+    from trilith.base.clock import Clock
     from trilith.ps.alignment import Report, Trained, Window
-    from trilith.ps.clock import Clock
 
 
 class SharedAligner:

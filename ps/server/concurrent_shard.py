@@ -6,8 +6,8 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
+from trilith.base.errors import ForeignBlockError, NotLeadingError, SpecError
 from trilith.ps.block.log import BlockLog
-from trilith.ps.errors import ForeignBlockError, NotLeadingError, SpecError
 from trilith.ps.server.alignment import SharedAligner
 from trilith.ps.server.fair_lock import FairLock
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
@@ -16,10 +16,10 @@ from trilith.ps.status import ShardStatus
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from trilith.base.arrays import F32, U64
+    from trilith.base.clock import Clock
     from trilith.ps.alignment import Report, Window
-    from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.clock import Clock
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.shard import Shard
     from trilith.ps.stream import Positions

@@ -10,8 +10,8 @@ from trilith.ps.net.selection import selected
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, U64
     from trilith.ps.alignment import Report, Window
-    from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.handle import Pending
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt

@@ -6,8 +6,8 @@ import logging
 import threading
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import BlockGapError, ForeignBlockError, JobBusyError, PsError
-from trilith.ps.net.allocator import trim_heap
+from trilith.base.allocator import trim_heap
+from trilith.base.errors import BlockGapError, ForeignBlockError, JobBusyError, PsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import NotLeadingError
+from trilith.base.errors import NotLeadingError
 from trilith.ps.net.data import LEADERS_CALLS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from trilith.base.arrays import F32, U64
+    from trilith.base.clock import Clock
     from trilith.ps.alignment import Report, Window
-    from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.clock import Clock
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.net.data import Call
     from trilith.ps.server.concurrent_shard import ConcurrentShard

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.errors import NoCheckpointError
+from trilith.base.errors import NoCheckpointError
 from trilith.ps.shard import Shard
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.history import all_fids, changed_between
@@ -17,7 +17,7 @@ from trilith.ps.store.resume import Restorer
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
     from trilith.ps.block.block import Cursor
     from trilith.ps.shard import ShardSpec
     from trilith.ps.store.location import Location

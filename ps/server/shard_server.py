@@ -7,9 +7,9 @@ import threading
 import uuid
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import SpecError, StaleTermError
-from trilith.ps.fingerprint import code_fingerprint
-from trilith.ps.net.allocator import trim_heap
+from trilith.base.allocator import trim_heap
+from trilith.base.errors import SpecError, StaleTermError
+from trilith.base.fingerprint import code_fingerprint
 from trilith.ps.server import inspection
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
 from trilith.ps.server.fair_lock import FairLock
@@ -31,9 +31,9 @@ from trilith.ps.store.opening import StoreOnDemand
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
+    from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
-    from trilith.ps.clock import Clock
     from trilith.ps.net.feed_source import BlockSource
     from trilith.ps.row_order import RowOrder
     from trilith.ps.server.port import Role, SavedBlock

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import NoCheckpointError, NoStoreError
+from trilith.base.errors import NoCheckpointError, NoStoreError
 from trilith.ps.server.shard_restore import cursor_of, newest_manifest, restored_shard
 from trilith.ps.shard import Shard
 

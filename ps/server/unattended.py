@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import NotLeadingError
+from trilith.base.errors import NotLeadingError
 
 if TYPE_CHECKING:
     from trilith.ps.server.shard_server import ShardServer

@@ -7,9 +7,9 @@ from collections import deque
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import BlockGapError
 from trilith.ps.block.log import block_bytes
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.errors import BlockGapError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -14,7 +14,7 @@ from trilith.ps.shard import Shard
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
     from trilith.ps.shard import ShardSpec
     from trilith.ps.table import TableSpec
 

@@ -13,8 +13,8 @@ from trilith.ps.store.inventory import age_order
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
-    from trilith.ps.clock import Clock
     from trilith.ps.store.manifest import Manifest
 
 _MICROSECONDS = 1_000_000

@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING
 import msgpack
 import xxhash
 
+from trilith.base.errors import CorruptFileError, ForeignFileError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import CorruptFileError, ForeignFileError
 from trilith.ps.store.rows import BUCKETS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 VERSION = 1
 ALIGNMENT = 64

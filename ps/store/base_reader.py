@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import xxhash
 
+from trilith.base.errors import CorruptBlockError, CorruptFileError
 from trilith.ps.block.block import TableDelta
 from trilith.ps.block.codec import decode_block
-from trilith.ps.errors import CorruptBlockError, CorruptFileError
 from trilith.ps.store import base_format
 from trilith.ps.store.names import base_name
 from trilith.ps.store.rows import BUCKETS, in_buckets
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
-    from trilith.ps.arrays import U8
+    from trilith.base.arrays import U8
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.store.base_format import BaseTable, Footer, Section
     from trilith.ps.store.location import Location

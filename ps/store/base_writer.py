@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 import xxhash
 
+from trilith.base.errors import ShapeError
 from trilith.ps.block.codec import encoded_parts
 from trilith.ps.block.header import header_of
-from trilith.ps.errors import ShapeError
 from trilith.ps.store import base_format
 from trilith.ps.store.base_format import BaseTable, Footer, Section
 from trilith.ps.store.names import base_name

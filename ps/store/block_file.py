@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from trilith.ps.block.codec import VERSION, decode_block, encoded_parts
-from trilith.ps.errors import (
+from trilith.base.errors import (
     CorruptBlockError,
     CorruptFileError,
     ForeignBlockError,
     ForeignFileError,
 )
+from trilith.ps.block.codec import VERSION, decode_block, encoded_parts
 from trilith.ps.store.names import block_name
 
 if TYPE_CHECKING:

@@ -6,13 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.block.block import Cursor
-from trilith.ps.errors import (
+from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
     ForeignFileError,
     NoCheckpointError,
 )
+from trilith.ps.block.block import Cursor
 from trilith.ps.store.inventory import Inventory, blocks_added, newest_first
 from trilith.ps.store.manifest import decode_manifest, decode_snapshot
 from trilith.ps.store.names import (

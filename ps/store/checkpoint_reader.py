@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import CorruptFileError, ShapeError
 from trilith.ps.block.block import TableDelta
 from trilith.ps.block.header import fold_onto_base
 from trilith.ps.dense_slices import join_deltas
-from trilith.ps.errors import CorruptFileError, ShapeError
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.block_file import read_block_sized
 from trilith.ps.store.names import block_name

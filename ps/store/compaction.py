@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 from trilith.ps.store.checkpoint_reader import ChainReader
 from trilith.ps.store.rebase import Source, rebase
 

@@ -17,14 +17,14 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import FileMissingError, StoreUnavailableError
+from trilith.base.clock import SystemClock
+from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.ps.store.filesystem import http_status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
     from trilith.ps.store.filesystem import BoundedFilesystem
 
 SETTLE_S = 3.0

@@ -20,7 +20,7 @@ from trilith.ps.features import renamed_features
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
     from trilith.ps.block.block import DenseDelta
     from trilith.ps.dense import DenseSpec, Parts
     from trilith.ps.features import Features

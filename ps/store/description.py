@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

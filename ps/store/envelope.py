@@ -14,7 +14,7 @@ from enum import IntEnum
 import msgpack
 import xxhash
 
-from trilith.ps.errors import CorruptFileError, ForeignFileError
+from trilith.base.errors import CorruptFileError, ForeignFileError
 
 MAGIC = b"TLRC"
 VERSION = 2

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import CorruptFileError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import CorruptFileError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import fsspec
 
-from trilith.ps.errors import FileMissingError, SpecError, StoreUnavailableError
-from trilith.ps.redaction import printable_url, redacted, secrets_of
+from trilith.base.errors import FileMissingError, SpecError, StoreUnavailableError
+from trilith.base.redaction import printable_url, redacted, secrets_of
 from trilith.ps.store.location import forget, name_beside
 
 if TYPE_CHECKING:

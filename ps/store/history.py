@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.errors import CorruptFileError, FileMissingError
+from trilith.base.errors import CorruptFileError, FileMissingError
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.rows import split_by_shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
     from trilith.ps.block.block import Cursor
     from trilith.ps.shard import Shard
     from trilith.ps.store.location import Location

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import CorruptFileError, FileMissingError, ForeignFileError
+from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
 from trilith.ps.store.envelope import Kind, open_record, seal_record
 from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import IDENTITY

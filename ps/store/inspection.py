@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import UnknownTableError
 from trilith.ps.counted_ids import counted_ids
-from trilith.ps.errors import UnknownTableError
 from trilith.ps.features import BESIDE_WEIGHTS, NAME_TABLES, STATISTICS, named_settings
 from trilith.ps.name_codec import stored_names
 from trilith.ps.row_order import first_rows, order_key

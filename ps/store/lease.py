@@ -22,7 +22,7 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING, Self
 
-from trilith.ps.errors import (
+from trilith.base.errors import (
     CorruptFileError,
     FencedError,
     FileMissingError,
@@ -45,7 +45,7 @@ from trilith.ps.store.names import LOCK, lease_name
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
     from trilith.ps.store.lease_record import LeaseHolder, LockState
     from trilith.ps.store.location import Location
 

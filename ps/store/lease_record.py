@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from trilith.ps.errors import CorruptFileError, FileMissingError
+from trilith.base.errors import CorruptFileError, FileMissingError
 from trilith.ps.store.envelope import Kind, open_record, seal_record
 from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import LEASES, fencing_token_of, lease_name

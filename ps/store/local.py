@@ -13,8 +13,8 @@ import stat
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Self
 
-from trilith.ps.errors import FileMissingError, SpecError, StoreUnavailableError
-from trilith.ps.local_path import local_path
+from trilith.base.errors import FileMissingError, SpecError, StoreUnavailableError
+from trilith.base.local_path import local_path
 from trilith.ps.store.location import (
     UNFINISHED,
     FileInfo,

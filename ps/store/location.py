@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from trilith.ps.errors import StoreError
+from trilith.base.errors import StoreError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

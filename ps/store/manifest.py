@@ -12,8 +12,8 @@ from itertools import repeat
 from operator import itemgetter, lt
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import CorruptFileError, SpecError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import CorruptFileError, SpecError
 from trilith.ps.features import FeatureDescription
 from trilith.ps.store.description import DenseDescription, ModelDescription, TableDescription
 from trilith.ps.store.envelope import Kind, open_record, seal_record

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import re
 
+from trilith.base.errors import SpecError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import SpecError
 
 BLOCKS = "blocks"
 BASES = "bases"

@@ -6,8 +6,8 @@ import re
 import threading
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import NoStoreError, SpecError
-from trilith.ps.redaction import ALMOST_A_URL, is_almost_a_url, printable_url
+from trilith.base.errors import NoStoreError, SpecError
+from trilith.base.redaction import ALMOST_A_URL, is_almost_a_url, printable_url
 from trilith.ps.store.local import LocalLocation
 from trilith.ps.store.location import DEADLINE_S
 

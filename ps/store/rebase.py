@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import ShapeError
 from trilith.ps.block.header import fold_onto_base
 from trilith.ps.block.merge import ChangeSet, entry_bytes, new_index
-from trilith.ps.errors import ShapeError
 from trilith.ps.kernels import merge
 from trilith.ps.store.base_format import row_bytes, section_ends
 from trilith.ps.store.base_writer import BaseWriter
@@ -27,7 +27,7 @@ from trilith.ps.store.rows import BUCKETS, BucketRange, buckets_of, first_rows, 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from trilith.ps.arrays import F32, I64, U32, U64
+    from trilith.base.arrays import F32, I64, U32, U64
     from trilith.ps.block.block import Block, Cursor, TableDelta
     from trilith.ps.store.checkpoint_reader import ChainReader
     from trilith.ps.store.location import Location

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from trilith.ps.errors import FileMissingError, StoreUnavailableError
+from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.ps.store.creation import ExclusiveCreation
 from trilith.ps.store.filesystem import BoundedFilesystem
 from trilith.ps.store.location import (

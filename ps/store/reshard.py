@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from trilith.base.errors import SpecError
 from trilith.ps.block.merge import combined_header
 from trilith.ps.buckets import dense_owner, even_shard_map
-from trilith.ps.errors import SpecError
 from trilith.ps.store.checkpoint_reader import ChainReader
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.rebase import Source, rebase

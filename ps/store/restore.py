@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
 from trilith.ps.block.header import fold_onto_base
 from trilith.ps.block.merge import combined_header
-from trilith.ps.errors import CorruptFileError, FileMissingError, ForeignFileError
 from trilith.ps.shard import Shard
 from trilith.ps.store.checkpoint_reader import ChainReader
 from trilith.ps.store.inventory import names_of

@@ -5,15 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.block.block import Cursor
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import (
+from trilith.base.clock import SystemClock
+from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
     IncompatibleModelError,
     NoCheckpointError,
     SpecError,
 )
+from trilith.base.units import Routine
+from trilith.ps.block.block import Cursor
 from trilith.ps.store.description import describe
 from trilith.ps.store.differences import differences
 from trilith.ps.store.manifest import ShardChain
@@ -21,12 +22,11 @@ from trilith.ps.store.reset_filter import NO_RESET, filter_for, resettable
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.tasks import run_in_place
-from trilith.ps.wording import Routine
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
     from trilith.ps.shard import Shard, ShardSpec
     from trilith.ps.store.catalog import Catalog
     from trilith.ps.store.location import Location

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import CorruptFileError, StoreError
+from trilith.base.errors import CorruptFileError, StoreError
 from trilith.ps.store.age import ages_by_stamps
 from trilith.ps.store.inventory import ReachableFiles, age_order, newest_first
 from trilith.ps.store.names import (

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.base.errors import SpecError
 from trilith.ps.block.block import TableDelta
-from trilith.ps.errors import SpecError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.arrays import I64, U16, U64, Bool
+    from trilith.base.arrays import I64, U16, U64, Bool
 
 BUCKETS = 1024  # as in ps.kernels.routing; a test compares the two
 

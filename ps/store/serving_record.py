@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import FileMissingError
+from trilith.base.errors import FileMissingError
 from trilith.ps.store.envelope import Kind, open_record, seal_record
 from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import SERVING

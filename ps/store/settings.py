@@ -2,8 +2,8 @@
 
 from typing import Annotated
 
-from trilith.ps.errors import SpecError
-from trilith.ps.section import Count, Duration, Size, Text, at_most, key, section, written_as
+from trilith.base.errors import SpecError
+from trilith.base.section import Count, Duration, Size, Text, at_most, key, section, written_as
 
 # A checkpoint costs files and their fsync, and only what is younger is learned again after a kill.
 _CHECKPOINT_S = 1.0

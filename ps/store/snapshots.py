@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import (
-    FileMissingError,
-    NoCheckpointError,
-    SpecError,
-)
+from trilith.base.errors import FileMissingError, NoCheckpointError, SpecError
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.manifest import Snapshot, decode_snapshot, encode_snapshot
 from trilith.ps.store.names import LAST_GOOD, SNAPSHOTS, snapshot_file, snapshot_of

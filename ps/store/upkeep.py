@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import CorruptFileError, FencedError, StoreError, StoreUnavailableError
-from trilith.ps.priority import run_behind_training
+from trilith.base.errors import CorruptFileError, FencedError, StoreError, StoreUnavailableError
+from trilith.base.priority import run_behind_training
 from trilith.ps.store.age import CheckpointAges
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.compaction import compact
@@ -24,8 +24,8 @@ from trilith.ps.stream import oldest
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
-    from trilith.ps.clock import Clock
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.retention import PrunePlan

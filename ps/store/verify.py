@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import CorruptFileError, FileMissingError, ForeignFileError
+from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.inventory import names_of

@@ -14,7 +14,7 @@ from trilith.ps.store.checkpoint_reader import ChainReader
 from trilith.ps.store.rows import ALL_BUCKETS, BucketRange
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U64, Bool
+    from trilith.base.arrays import U64, Bool
     from trilith.ps.block.block import Block
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain

@@ -6,8 +6,8 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import StoreError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import StoreError
 from trilith.ps.store.manifest import Manifest, ShardChain, Skips, encode_manifest
 from trilith.ps.store.names import manifest_name
 from trilith.ps.stream import oldest
@@ -15,8 +15,8 @@ from trilith.ps.stream import oldest
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.ps.block.block import Block
-    from trilith.ps.clock import Clock
     from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.lease import Lease
     from trilith.ps.store.location import Location

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import numpy as np
 import numpy.typing as npt
 
+from trilith.base.errors import ShapeError
 from trilith.ps.block.block import TableDelta
-from trilith.ps.errors import ShapeError
 from trilith.ps.kernels import index, lookup
 from trilith.ps.kernels.layout import CUT_WIDTH, ReadArrays, RowLayout, TableArrays
 from trilith.ps.table.memory import reserve
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I64, U64
+    from trilith.base.arrays import I64, U64
     from trilith.ps.table.recycling import RecycledMemory
 
 A = TypeVar("A", bound=npt.NDArray[Any])

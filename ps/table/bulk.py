@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.errors import TableFullError
+from trilith.base.errors import TableFullError
 from trilith.ps.kernels import delta, index
 from trilith.ps.table.arrays import as_fids, for_kernel, scratch
 from trilith.ps.table.checks import check_rows
 from trilith.ps.table.room import make_room
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, U32, U64
+    from trilith.base.arrays import F32, U32, U64
     from trilith.ps.block.block import TableDelta
     from trilith.ps.table.rows import Rows
 

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.errors import ShapeError
+from trilith.base.errors import ShapeError
 from trilith.ps.table.arrays import as_fids
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, U32, U64
+    from trilith.base.arrays import F32, U32, U64
     from trilith.ps.kernels.layout import RowLayout
     from trilith.ps.messages import ExamplePush, RowGradients
     from trilith.ps.table.spec import TableSpec

@@ -14,7 +14,7 @@ from trilith.ps.table.arrays import as_fids, for_kernel, scratch
 from trilith.ps.table.slate_steps import slate_steps
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
     from trilith.ps.dense import DenseSpec
     from trilith.ps.messages import ExamplePush
     from trilith.ps.table.rows import Rows

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-    from trilith.ps.arrays import U8
+    from trilith.base.arrays import U8
 
 # Linux's MAP_NORESERVE, which the mmap module does not name: reserve addresses, not memory.
 _MAP_NORESERVE = 0x4000

@@ -16,7 +16,7 @@ import numpy as np
 from trilith.ps.table.memory import commit, give_back, reserve
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U8
+    from trilith.base.arrays import U8
 
 # Below this an allocator's own memory is as good.
 LEAST_BYTES = 1 << 20

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.errors import TableFullError
+from trilith.base.errors import TableFullError
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
     from trilith.ps.table.rows import Rows
 
 

@@ -13,7 +13,7 @@ from trilith.ps.table.memory import commit
 from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, U64, Bool, Int
+    from trilith.base.arrays import F32, U64, Bool, Int
     from trilith.ps.kernels.policy import SlotPolicies
     from trilith.ps.table.spec import TableSpec
 

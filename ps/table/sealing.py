@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.errors import SealInProgressError
+from trilith.base.errors import SealInProgressError
 from trilith.ps.kernels import cut, delta, index
 from trilith.ps.table.arrays import columns, with_room
 from trilith.ps.table.recycling import RecycledMemory
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
     from trilith.ps.block.block import TableDelta
     from trilith.ps.table.rows import Rows
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I64
+    from trilith.base.arrays import I64
 
 _EMPTY: I64 = np.empty(0, np.int64)
 

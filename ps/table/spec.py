@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from trilith.base.errors import SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS, AdmitAll
-from trilith.ps.errors import SpecError
 from trilith.ps.initializers import Initializer
 
 if TYPE_CHECKING:
     from trilith.ps.admission import Admission
     from trilith.ps.optimizers import Optimizer
 
-# How replicas keep the weights of a table (serving.encoding).
+# How replicas keep the weights of a table (serving.replica.encoding).
 ServedAs = Literal["float32", "float16", "int8", "q2.13"]
 
 # Row numbers are 32 bits wide.
@@ -57,7 +57,7 @@ class TableSpec:
     on_full: at capacity, "error" refuses the push, "evict" frees the longest unseen rows.
     remembered_fids, admission_window_s: memory of the admission filter (ps.admission).
     served_as: how replicas keep the weights; shards keep float32. serves_evidence: whether they also keep how much is known
-    of each row (serving.evidence).
+    of each row (serving.replica.evidence).
     """
 
     name: str

@@ -19,7 +19,7 @@ from trilith.ps.table.rows import Rows
 from trilith.ps.table.sealing import Sealing, export
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, U32, U64, Bool
+    from trilith.base.arrays import F32, U32, U64, Bool
     from trilith.ps.block.block import TableDelta, TableTally
     from trilith.ps.dense import DenseSpec
     from trilith.ps.messages import ExamplePush, RowGradients, TableStats

@@ -16,7 +16,7 @@ from trilith.serving.errors import ConfigError
 from trilith.serving.kernels.normal import log_below
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64, I64, Bool
+    from trilith.base.arrays import F64, I64, Bool
 
 # Of what deviations may be multiplied by.
 _MOST = 100.0

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.ps.optimizers import GAINS
-from trilith.serving.evidence import evidence_of
-from trilith.serving.row_store import TableStores
+from trilith.serving.replica.evidence import evidence_of
+from trilith.serving.replica.row_store import TableStores
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, F64, I64
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
-    from trilith.ps.arrays import F32, F64, I64
-    from trilith.serving.row_store import StoreFactory
-    from trilith.serving.weights import WeightSource
+    from trilith.serving.replica.row_store import StoreFactory
+    from trilith.serving.replica.weights import WeightSource
 
 
 class Uncertainty(NamedTuple):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from trilith.base.arrays import I32, I64, U8, U64, Int
+from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel, seldom
 from trilith.model.kernels.fids import fid_of_text, integer_identity
-from trilith.ps.arrays import I32, I64, U8, U64, Int
-from trilith.ps.kernels.jit import brief_kernel, inlined, kernel, seldom
 from trilith.serving.kernels.wire import CANDIDATES, INTEGER, NOTHING, SIZE, TEXT, read_cells
 
 _LOW_HALF = 0xFFFFFFFF
@@ -68,6 +68,7 @@ def _fids_of_cells(
 REFUSED, UNUSUAL = -2, -1
 
 
+@called_with(read_only="body")
 @kernel
 def read_features(
     body: U8,
@@ -99,6 +100,7 @@ def read_features(
     )
 
 
+@called_with(read_only="body")
 @brief_kernel
 def read_few_features(
     body: U8,

@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U8, U16, U32, U64, Int
+from trilith.base.arrays import F32, I64, U8, U16, U32, U64, Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.jit import inlined
 
 # Words of the header. Readers look at the first four; the others are the writer's.
 INDEX = 0  # generation (24 bits; the last one is the area) | lines (40 bits)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
-from trilith.ps.arrays import F64
+from trilith.base.arrays import F64
+from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import kernel
 
 _ROOT_HALF = math.sqrt(0.5)
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U8, U16, U32, U64, Int
+from trilith.base.arrays import F32, I64, U8, U16, U32, U64, Int
+from trilith.base.jit.decorators import brief_kernel, inlined, kernel, seldom
 from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
-from trilith.ps.kernels.jit import brief_kernel, inlined, kernel, seldom
 from trilith.serving.kernels.intrinsics import (
     fence_acquire,
     float_of_bits,

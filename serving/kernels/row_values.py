@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U8, Int
+from trilith.base.arrays import F32, I64, U8, Int
+from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.admit import has_admission
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import inlined
 from trilith.ps.kernels.rows import copy_floats
 from trilith.serving.kernels.intrinsics import float_of_bits
 from trilith.serving.kernels.layout import FLOAT16, FLOAT32, INT8, SCALE_BYTES, RowArrays, RowFormat

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I64, U64, Bool, Int
+from trilith.base.arrays import F32, I64, U64, Bool, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.intrinsics import add_16_floats, copy_16_floats, load, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.serving.kernels.intrinsics import fence_acquire, load_acquire
 from trilith.serving.kernels.layout import PLACES, RowArrays, RowFormat, area_of, fid_in, slot_of
 

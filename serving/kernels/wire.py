@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import I32, I64, U8, Int
+from trilith.base.arrays import I32, I64, U8, Int
+from trilith.base.jit.decorators import brief_kernel, called_with, inlined, seldom
 from trilith.ps.kernels.intrinsics import load_bytes
-from trilith.ps.kernels.jit import brief_kernel, inlined, seldom
 
 # Places in an outline: how many candidates there are; where model and request_id lie; the time, if there is one;
 # whether unknown features are ignored; where `packed` lies, if the request is.
@@ -130,6 +130,7 @@ def _count_values(body: U8, at: Int, end: Int) -> Int:
     return np.int64(-1)
 
 
+@called_with(read_only="body")
 @brief_kernel
 def read_outline(body: U8, out: I64) -> bool:
     """Read what surrounds the features, into out: int64[OUTLINE]. body: uint8[m]. False: refused."""

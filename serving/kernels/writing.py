@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import U32, U64, Int
+from trilith.base.arrays import U32, U64, Int
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.serving.kernels.intrinsics import (
     fence_release,
     match_entries,

@@ -14,7 +14,7 @@ import numpy as np
 from trilith.model.extras import import_extra
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
     from trilith.serving.recommend.catalog import Items
 
 # The share of the groups that is searched: with 1 / 24, a fifth of the best is missed.

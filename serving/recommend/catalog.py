@@ -14,12 +14,12 @@ from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.kernels.search import TILE, best_products
-from trilith.serving.row_store import RowChanges, TableStore
+from trilith.serving.replica.row_store import RowChanges, TableStore
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from trilith.ps.arrays import F32, F64, I64, U64, Bool
+    from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.serving.recommend.factors import ItemFactors
 
 

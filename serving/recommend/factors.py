@@ -27,10 +27,10 @@ from trilith.ps.features import ATTRIBUTES
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.model.batch import Inputs
     from trilith.model.features import Feature, FeatureSpec
-    from trilith.ps.arrays import F32, F64, I64, U64, Bool
-    from trilith.serving.predictor import Predictor
+    from trilith.serving.predict.predictor import Predictor
 
 # How far along an axis taste is measured: about as far as learned vectors reach.
 _STEP = np.float32(0.25)

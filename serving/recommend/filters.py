@@ -18,8 +18,8 @@ from trilith.serving.recommend.factors import attributes_of_items, remainder_of
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.arrays import F64, Bool
     from trilith.model.features import Feature, FeatureSpec
-    from trilith.ps.arrays import F64, Bool
     from trilith.serving import predict_pb2 as pb
 
     Values = np.ndarray[Any, Any]

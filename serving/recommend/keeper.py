@@ -20,13 +20,13 @@ from trilith.ps.name_codec import MOST_NAME_BYTES, have_whole_names
 from trilith.serving.recommend.approximate import Groups
 from trilith.serving.recommend.catalog import Catalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names
-from trilith.serving.row_store import RowChanges
+from trilith.serving.replica.row_store import RowChanges
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, U64, Bool
-    from trilith.serving.predictor import Predictor
-    from trilith.serving.row_store import RowReader
-    from trilith.serving.weights import WeightSource
+    from trilith.base.arrays import F32, U64, Bool
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.replica.row_store import RowReader
+    from trilith.serving.replica.weights import WeightSource
 
 logger = logging.getLogger(__name__)
 

@@ -24,14 +24,14 @@ from trilith.serving.recommend.keeper import CatalogKeeper, read_rows
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.clock import Clock
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import F32, I64, U64
-    from trilith.ps.clock import Clock
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.config import RecommendSettings
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.predict.query import Query
     from trilith.serving.prediction import Prediction
-    from trilith.serving.predictor import Predictor
-    from trilith.serving.query import Query
     from trilith.serving.recommend.filters import Filter
 
 logger = logging.getLogger(__name__)

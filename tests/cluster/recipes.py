@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from typer.testing import CliRunner, Result
 
-from tests.cluster.processes import ROOT
-from trilith.cluster.cli.app import app
+from tests.e2e.processes import ROOT
+from trilith.cli.app import app
 
 if TYPE_CHECKING:
     from pathlib import Path

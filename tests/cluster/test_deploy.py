@@ -10,19 +10,20 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from typer.testing import CliRunner
 
-from tests.cluster.jobs import write_job
-from tests.cluster.processes import start
-from tests.cluster.served_models import is_ready, learned, plan_of, source_of
-from tests.cluster.serving import serving
 from tests.conditions import until
+from tests.e2e.jobs import write_job
+from tests.e2e.processes import start
+from tests.e2e.served_models import is_ready, learned, plan_of, source_of
+from tests.e2e.serving import serving
 from tests.ports import free_port
 from tests.web import DEADLINE_S, Web
-from trilith.cluster.cli import signals
-from trilith.cluster.cli.app import app
+from trilith.base.clock import SystemClock
+from trilith.base.watched_files import WatchedFiles
+from trilith.cli import signals
+from trilith.cli.app import app
 from trilith.cluster.coordinator.operations.snapshot import pin
-from trilith.cluster.job import load_job, resolve
-from trilith.ps.clock import SystemClock
-from trilith.ps.net.watched_files import WatchedFiles
+from trilith.ingest.events_service.client import EventsClient
+from trilith.job import load_job, resolve
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.lease import current_holder
 from trilith.ps.store.lease_record import read_leases
@@ -30,7 +31,6 @@ from trilith.ps.store.names import LAST_GOOD, block_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.snapshots import delete_snapshot
 from trilith.serving.client import PredictClient
-from trilith.worker.events_service.client import EventsClient
 
 pytestmark = pytest.mark.system
 

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from trilith.cluster.figures import seconds
+from trilith.base.formatting import seconds
 from trilith.cluster.verdict import judge, latest_half
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.metrics.summary import together

@@ -12,10 +12,10 @@ import yaml
 from tests.deploy import recipes
 from tests.deploy.recipes import DEPLOY, TOKENS, instructions, objects, of_pod
 from tests.ray_cluster import shipped_settings
-from trilith.cluster.cli.app import app
-from trilith.cluster.job import parse_job, resolve
-from trilith.cluster.job.open_source import NoSource
-from trilith.cluster.job.resolve_runtime import Spread
+from trilith.cli.app import app
+from trilith.job import parse_job, resolve
+from trilith.job.open_source import NoSource
+from trilith.job.resolve_runtime import Spread
 
 # So long a stop waits for a store that is slow (docs/operations.md).
 SAVING_S = 60

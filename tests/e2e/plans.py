@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from trilith.cluster.learning import TrainSection
-from trilith.cluster.operation import AdminSection
-from trilith.cluster.plan import Plan
+from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.job.operator_sections import AdminSection
+from trilith.job.plan import Plan
+from trilith.job.train_section import TrainSection
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import (
@@ -30,15 +31,14 @@ from trilith.ps.store.settings import StoreSection
 from trilith.ps.table import SlotPolicy, TableSpec
 from trilith.serving.config import ServingConfig
 from trilith.worker.metrics.progressive import MetricsSpec
-from trilith.worker.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.worker.stream.replay import ReplaySpec
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from trilith.ingest.stream.events import Source
     from trilith.ps.admission import Admission
     from trilith.worker.batch_loop import Grain
-    from trilith.worker.stream.events import Source
 
 TABLE = "embedding"
 FEATURES = FeatureSpec(

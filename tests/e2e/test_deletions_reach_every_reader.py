@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from tests.serving.log_feed import LogFeed
+from trilith.base.clock import ManualClock
 from trilith.ps.block.block import Block, Cursor
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.clock import ManualClock
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard import Shard, ShardSpec
@@ -23,15 +23,15 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
-from trilith.serving.follower import Follower
-from trilith.serving.replica import Replica
-from trilith.serving.row_store import TableStore
+from trilith.serving.replica.follower import Follower
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import TableStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
     from trilith.ps.store.location import Location
 
 TTL_S = 100

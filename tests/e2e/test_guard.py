@@ -13,24 +13,24 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.stored_model import load_stored_model
-from trilith.ps.clock import SystemClock
+from trilith.ingest.arrow import where
+from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.ingest.stream.events import quiet_chunk
 from trilith.serving.client import PredictClient
-from trilith.worker.arrow import where
+from trilith.tools.stored_model import load_stored_model
 from trilith.worker.guard import observer
 from trilith.worker.guard.settings import GuardSection
-from trilith.worker.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.worker.stream.events import quiet_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
+    from trilith.base.arrays import F32
     from trilith.cluster.coordinator.reports import GuardStatus
-    from trilith.cluster.plan import Plan
-    from trilith.ps.arrays import F32
-    from trilith.worker.stream.events import EventChunk
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.job.plan import Plan
 
 pytestmark = pytest.mark.system
 

@@ -22,12 +22,15 @@ import yaml
 from tests.e2e.ray_up.cluster import ROOT, Cluster, build_wheel, lend_compiled_kernels, missing_here
 from tests.e2e.ray_up.machines import CannotIsolateError
 from tests.ray_cluster import SETTINGS, shipped_settings
+from trilith.base import PACKAGE_ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 PASSED = Path(__file__).parent / "ray_up" / "passed.txt"
-PACKAGES = ("ps", "model", "worker", "serving", "cluster")
+PACKAGES = [
+    path.name for path in PACKAGE_ROOT.iterdir() if path.is_symlink() and path.name != "proto"
+]
 RECORDS = 20_000
 JOB: dict[str, Any] = {
     "job": "small",

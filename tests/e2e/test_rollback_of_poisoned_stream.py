@@ -11,22 +11,22 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.cluster.admin.commands import run as admin
+from tests.cli.admin.commands import run as admin
 from tests.cluster.fleet.local.operated import bases_read, caught_up, result, rows_of
 from tests.conditions import until
 from tests.e2e.plans import FEATURES, TABLE, Job, plan_of
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ps.clock import SystemClock
+from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.serving.client import PredictClient
-from trilith.worker.sources.synthetic import ClickStreamSpec, SyntheticClicks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
+    from trilith.ingest.stream.events import EventChunk
     from trilith.ps.block.block import TableDelta
-    from trilith.worker.stream.events import EventChunk
 
 POISONED = (12_000, 20_000)
 END = 32_000

@@ -10,18 +10,18 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from tests.cluster.guarded import SERVICES, GuardedJob
-from tests.cluster.jobs import write_job
-from tests.cluster.processes import begin_over
+from tests.e2e.guarded import SERVICES, GuardedJob
+from tests.e2e.jobs import write_job
+from tests.e2e.processes import begin_over
 from tests.faults.closed_loop import wait_ready
 from tests.ports import free_port
+from trilith.cli.app import app
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminError
-from trilith.cluster.cli.app import app
+from trilith.ingest.errors import AppendError
+from trilith.ingest.events_service.client import EventsClient
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import RequestRefusedError
-from trilith.worker.errors import AppendError
-from trilith.worker.events_service.client import EventsClient
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,7 +60,7 @@ def test_a_token_opens_one_service_and_no_secret_gets_out(tmp_path: Path) -> Non
     with (tmp_path / "said.txt").open("wb") as said:
         output = said.fileno()
         process = begin_over(
-            (0, output, output), "trilith.cluster.cli", "serve", file, "--plain", **job.environment
+            (0, output, output), "trilith.cli", "serve", file, "--plain", **job.environment
         )
     outputs: list[str] = []
     try:

@@ -12,26 +12,26 @@ import pytest
 from tests.cluster.fleet.local.operated import Operated, caught_up, some_checkpoint
 from tests.conditions import until
 from tests.e2e.plans import FEATURES, Job, plan_of
+from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.model.batch import Batch, Inputs
 from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import ManualClock, SystemClock
-from trilith.serving import part_exchange
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import ServingError
-from trilith.serving.predictor import Predictor
-from trilith.serving.query import Query
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.predict.query import Query
+from trilith.serving.sharded import part_exchange
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from trilith.cluster.plan import Plan
-    from trilith.ps.arrays import F32
-    from trilith.ps.clock import Clock
+    from trilith.base.arrays import F32
+    from trilith.base.clock import Clock
+    from trilith.job.plan import Plan
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.serving.requests import FeatureValue
     from trilith.worker.stream.micro_batch import MicroBatch

@@ -15,7 +15,7 @@ from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 PROCESSES = 3
 CALLERS = 2

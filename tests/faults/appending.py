@@ -7,12 +7,12 @@ import signal
 import threading
 from typing import TYPE_CHECKING, Any, Self
 
-from tests.worker.log.logs import read
-from trilith.worker.events_service.client import EventsClient
-from trilith.worker.events_service.sender import SenderSettings
-from trilith.worker.events_service.server import EventsServer
-from trilith.worker.log.writer import LogSettings
-from trilith.worker.sources.log_source import LogSource
+from tests.ingest.log.logs import read
+from trilith.ingest.events_service.client import EventsClient
+from trilith.ingest.events_service.sender import SenderSettings
+from trilith.ingest.events_service.server import EventsServer
+from trilith.ingest.log.writer import LogSettings
+from trilith.ingest.sources.log_source import LogSource
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection

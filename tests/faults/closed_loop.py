@@ -8,26 +8,26 @@ from collections import Counter
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Self
 
-from tests.cluster.counted import counted
-from tests.cluster.processes import begin
 from tests.conditions import until
+from tests.e2e.counted import counted
+from tests.e2e.processes import begin
 from tests.ports import free_port
+from trilith.api.client import Client
+from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.offline.store import OfflineStore
-from trilith.cluster.checkpoint_model import read_model
 from trilith.cluster.coordinator.stream_state import state_in
-from trilith.cluster.demo.job import JOB_TEXT
-from trilith.cluster.demo.site import Site, Taste
-from trilith.cluster.face.client import Client
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.job_document import parse_document
-from trilith.ps.clock import SystemClock
+from trilith.ingest.sources.log_source import LogSource
+from trilith.ingest.stream.events import NOT
+from trilith.job import load_job, resolve
+from trilith.job.checkpoint_model import read_model
+from trilith.job.document import parse_document
 from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.worker.sources.log_source import LogSource
-from trilith.worker.stream.events import NOT
+from trilith.tools.demo.job import JOB_TEXT
+from trilith.tools.demo.site import Site, Taste
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

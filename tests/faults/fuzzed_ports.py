@@ -21,11 +21,11 @@ from tests.e2e.plans import Job, plan_of
 from tests.ps.net import served
 from tests.ps.shards import make
 from tests.serving.world import make_world
+from trilith.base.clock import SystemClock
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ps.clock import SystemClock
-from trilith.worker.events_service.server import EventsServer
+from trilith.ingest.events_service.server import EventsServer
 
 if TYPE_CHECKING:
     from trilith.cluster.admin.target import AdminTarget

@@ -14,11 +14,11 @@ import pyarrow as pa
 from tests.faults.mutations import bytes_changed, head_changed, values_changed
 from tests.ps.shards import make_push
 from trilith.cluster.admin import admin_pb2 as admin
+from trilith.ingest import events_pb2 as events
 from trilith.ps.block.block import Cursor
 from trilith.ps.net import connection, messages
 from trilith.serving import predict_pb2 as predict
 from trilith.serving.requests import named_request, packed_request
-from trilith.worker import events_pb2 as events
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

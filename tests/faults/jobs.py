@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from tests.cluster.jobs import TORCH
+from tests.e2e.jobs import TORCH
 from trilith.model.fids import fid
 from trilith.ps.stream import title_of
 

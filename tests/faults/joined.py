@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from tests.faults.joining import SPECS, join
 from tests.faults.killing import DEADLINE_S
-from tests.worker.joiner.reference import examples_in, expected, records
-from tests.worker.joiner.streams import streams
-from trilith.ps.clock import SystemClock
-from trilith.worker.log.streams import LogStreams
-from trilith.worker.sources.log_source import LogSource
+from tests.ingest.joiner.reference import examples_in, expected, records
+from tests.ingest.joiner.streams import streams
+from trilith.base.clock import SystemClock
+from trilith.ingest.log.streams import LogStreams
+from trilith.ingest.sources.log_source import LogSource
 
 if TYPE_CHECKING:
     from collections import Counter

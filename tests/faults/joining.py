@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tests.faults.marks import die_before
-from trilith.ps.clock import SystemClock
-from trilith.worker.joiner.joiner import Joiner
-from trilith.worker.joiner.process import JoinPlan, run_joiner
-from trilith.worker.joiner.records import AFTER_ALL
-from trilith.worker.joiner.spec import JoinSpec, LabelSpec
-from trilith.worker.log.streams import LogStreams
-from trilith.worker.sources.log_source import LogSource
+from trilith.base.clock import SystemClock
+from trilith.ingest.joiner.joiner import Joiner
+from trilith.ingest.joiner.process import JoinPlan, run_joiner
+from trilith.ingest.joiner.records import AFTER_ALL
+from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+from trilith.ingest.log.streams import LogStreams
+from trilith.ingest.sources.log_source import LogSource
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -38,7 +38,7 @@ def join(
     crash_at: tuple[Mark, int] | None = None,
     idle_s: float = NEVER_S,
 ) -> None:
-    """Join the streams in a folder; follow: for ever, else to their end. idle_s: see worker.joiner.inputs.Inputs."""
+    """Join the streams in a folder; follow: for ever, else to their end. idle_s: see ingest.joiner.inputs.Inputs."""
     if crash_at is not None:
         die_before(*crash_at)
     events = Path(folder)

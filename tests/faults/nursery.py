@@ -9,11 +9,11 @@ from pathlib import Path
 from tests.faults import joining
 from tests.faults.jobs import write_job, write_stream
 from tests.faults.trainee import prepare
+from tests.ingest.joiner.reference import records
+from tests.ingest.joiner.streams import streams
 from tests.unsynced import sync_nothing
-from tests.worker.joiner.reference import records
-from tests.worker.joiner.streams import streams
-from trilith.cluster.job import load_job, resolve
-from trilith.worker.events_service.server import EventsServer
+from trilith.ingest.events_service.server import EventsServer
+from trilith.job import load_job, resolve
 
 __all__ = ["EventsServer"]
 

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.faults.killing import DEADLINE_S, begin_life, kill
+from tests.ingest.sources.changing_logs import ChangingLogs
 from tests.seeds import seed_of
-from tests.worker.sources.changing_logs import ChangingLogs
-from trilith.cluster.cli.exit_codes import Exit
+from trilith.cli.exit_codes import Exit
 from trilith.model.fids import fid
 
 if TYPE_CHECKING:

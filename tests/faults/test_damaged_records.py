@@ -18,17 +18,17 @@ import pytest
 
 from tests.seeds import seed_of
 from tests.worker.streams import consistent
-from trilith.worker.errors import SourceError
-from trilith.worker.sources.columnar import ArrowReader, ParquetReader
-from trilith.worker.sources.delimited import DelimitedReader
-from trilith.worker.sources.delimited_text import DelimitedFormat
-from trilith.worker.sources.files import find_files
-from trilith.worker.sources.jsonl import JsonLinesReader
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.delimited_text import DelimitedFormat
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.worker.sources.reader import Reader
+    from trilith.ingest.sources.reader import Reader
 
 ALL = "TRILITH_FAULTS" in os.environ
 # Of these, every second one is mutated.

@@ -13,10 +13,10 @@ import pytest
 
 from tests.faults.jobs import write_job, write_stream
 from tests.faults.killing import train_whole
-from trilith.cluster.job import load_job, resolve
+from trilith.base.clock import SystemClock
+from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError, StoreError
+from trilith.job import load_job, resolve
 from trilith.ps.block.block import Cursor
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import CorruptFileError, FileMissingError, NoCheckpointError, StoreError
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.lease import acquire_lease

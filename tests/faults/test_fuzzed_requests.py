@@ -21,7 +21,7 @@ from tests.faults.fuzzed_requests import PORTS, Fuzzed, fuzzed
 from tests.processes import Forked, is_running
 from tests.ps.net.served import TOKEN
 from tests.seeds import seed_of
-from trilith.ps.errors import CorruptMessageError, ShardFaultError
+from trilith.base.errors import CorruptMessageError, ShardFaultError
 from trilith.ps.faults import error_of
 from trilith.ps.net import connection
 from trilith.ps.net.wire import Kind, Message

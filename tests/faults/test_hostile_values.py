@@ -14,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from trilith.ingest.stream.events import EventChunk, reject_rows
 from trilith.model.arrow import Lists
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec, OffsetClock
@@ -23,7 +24,6 @@ from trilith.model.labels import LabelSpec
 from trilith.model.values import unified
 from trilith.ps.stream import Span
 from trilith.worker.metrics.groups import encode
-from trilith.worker.stream.events import EventChunk, reject_rows
 
 if TYPE_CHECKING:
     from trilith.model.arrow import Column

@@ -23,7 +23,7 @@ from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.cluster.demo.site import Taste
+    from trilith.tools.demo.site import Taste
 
 
 ALL = "TRILITH_FAULTS" in os.environ

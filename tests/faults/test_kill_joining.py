@@ -48,7 +48,7 @@ def test_a_killed_joiner_writes_each_example_once_with_its_labels(
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("mark", marks_in("worker/joiner/process.py"), ids=str)
+@pytest.mark.parametrize("mark", marks_in("ingest/joiner/process.py"), ids=str)
 @pytest.mark.parametrize("occurrence", [1, 2, 5] if ALL else [2])
 def test_a_joiner_that_dies_before_any_step_goes_on_where_it_was(
     tmp_path: Path, mark: Mark, occurrence: int, record_property: Callable[[str, object], None]
@@ -63,4 +63,4 @@ def test_a_joiner_that_dies_before_any_step_goes_on_where_it_was(
 
 
 def test_the_protocol_has_its_steps_marked() -> None:
-    assert [mark.number for mark in marks_in("worker/joiner/process.py")] == [1, 2, 3]
+    assert [mark.number for mark in marks_in("ingest/joiner/process.py")] == [1, 2, 3]

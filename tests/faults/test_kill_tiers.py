@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.cluster.tiers import WEEKLY, learn_base, over_base, write_weekly
+from tests.e2e.tiers import WEEKLY, learn_base, over_base, write_weekly
 from tests.faults import tiers
 from tests.faults.killing import begin, read_outcome
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.model.tiers import TieredModel
-from trilith.ps.clock import SystemClock
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.cluster.bases import StoredBase, StoredBases
-    from trilith.cluster.plan import Plan
+    from trilith.job.bases import StoredBase, StoredBases
+    from trilith.job.plan import Plan
     from trilith.model.model import Model
 
 ALL = "TRILITH_FAULTS" in os.environ

@@ -16,7 +16,7 @@ from tests.faults.trainee import equal_counts
 from tests.more import more
 from tests.seeds import seed_of
 from tests.worker.replay import Example, Replay
-from trilith.cluster.job import load_job, resolve
+from trilith.job import load_job, resolve
 
 if TYPE_CHECKING:
     from collections.abc import Callable

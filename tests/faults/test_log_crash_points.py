@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.faults.marks import Mark, die_before, marks_in
-from tests.worker.log.logs import numbered, read, writer
-from trilith.worker.log.segment import segments
+from tests.ingest.log.logs import numbered, read, writer
+from trilith.ingest.log.segment import segments
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-STEPS = marks_in("worker/log/writer.py", "worker/log/active_segment.py")
+STEPS = marks_in("ingest/log/writer.py", "ingest/log/active_segment.py")
 # Steps 2 and 3 of opening a log are about what its last writer left.
 CUTTING = STEPS[2:4]
 APPENDS = 30

@@ -18,13 +18,13 @@ import grpc
 import pytest
 
 from tests.cluster.fleet.counting import ITEM_SLOT, counts, newest, write_job
-from tests.cluster.processes import start
-from tests.cluster.test_http_loop import records_of
 from tests.conditions import until
+from tests.e2e.processes import start
+from tests.e2e.test_http_loop import records_of
 from tests.ports import free_port
 from tests.web import DEADLINE_S, Web
 from trilith import Client
-from trilith.cluster.job import load_job, resolve
+from trilith.job import load_job, resolve
 from trilith.serving import predict_pb2_grpc as pb_grpc
 from trilith.serving.requests import named_request
 

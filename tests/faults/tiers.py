@@ -8,9 +8,9 @@ import signal
 import threading
 from pathlib import Path
 
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import load_job, resolve
-from trilith.ps.clock import SystemClock
+from trilith.job import load_job, resolve
 
 # Between two batches, so that checkpoints lie among them.
 _PAUSE_S = 0.004

@@ -14,20 +14,20 @@ import numpy as np
 
 from tests.cluster.fleet.local.operated import rows_of
 from tests.faults.marks import Mark, die_before
-from trilith.cluster.cli.exit_codes import Exit
+from trilith.base.clock import SystemClock
+from trilith.cli.exit_codes import Exit
 from trilith.cluster.coordinator import checkpoint_store
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.warmup import warm_up
-from trilith.ps.clock import SystemClock
+from trilith.ingest.errors import SourceError
+from trilith.job import load_job, resolve
+from trilith.job.warmup import warm_up
 from trilith.ps.features import STATISTICS
 from trilith.ps.store.upkeep import UpkeepPolicy
 from trilith.ps.stream import title_of
-from trilith.worker.errors import SourceError
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import Checkpoint
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.ps.store.manifest import Skips
     from trilith.worker.heartbeat import DesiredWorkerState
 

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.section import key, section
 from trilith.model.features import DenseFeature
-from trilith.ps.section import key, section
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.features.rows import Rows
-    from trilith.ps.arrays import F32
 
 
 @section

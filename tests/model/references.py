@@ -13,9 +13,9 @@ from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.lookup import LookupBuilder
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F64
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
-    from trilith.ps.arrays import F64
 
 Options = Mapping[str, Any]
 Params = dict[str, "npt.NDArray[np.float64]"]

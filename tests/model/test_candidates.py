@@ -13,8 +13,8 @@ from trilith.model.models import build_model
 from trilith.model.normalised import normalised
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32
 
 FIELDS = 5
 LAYOUT = FeatureSpec(

@@ -14,8 +14,8 @@ from trilith.model.errors import ModelError
 from trilith.model.explanation import Explanation, explain
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32
 
 
 def explained(model: Model, inputs: Inputs, layout: str, orders: int) -> Explanation:

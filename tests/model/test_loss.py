@@ -14,7 +14,7 @@ from trilith.ps.gradients import check_gradient
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 LOGITS = np.array([-200, -90, -20, -1, 0, 0.5, 20, 90, 200], np.float32)
 

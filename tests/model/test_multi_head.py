@@ -15,9 +15,9 @@ from trilith.model.models import build_model
 
 if TYPE_CHECKING:
     from tests.model.references import Params
+    from trilith.base.arrays import F64
     from trilith.model.batch import Inputs
     from trilith.model.model import Model
-    from trilith.ps.arrays import F64
 
 HEADS = ("click", "dwell", "buy")
 DIM, SIZE = 3, 9

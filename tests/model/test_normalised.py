@@ -19,7 +19,7 @@ from trilith.ps.optimizers import BASE_RATE, AdaGrad
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.ps.arrays import F32, F64
+    from trilith.base.arrays import F32, F64
 
 LAYOUT = FeatureLayout((), ("x", "raw"), ("x",))
 

@@ -13,7 +13,7 @@ from trilith.model.features.statistics import ALL_SLOT, Statistics
 from trilith.ps.kernels.tallies import LAST, MOST_COUNT
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, U64
+    from trilith.base.arrays import F32, U64
 
 TICK = 700_000_000
 

@@ -15,8 +15,8 @@ from trilith.ps.dense import DenseSpec, DenseStore
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import F32
 
 FIRST, SECOND = 1_798_054_175_591_725, 1_798_054_999_999_999
 WEIGHTS = {FIRST: 0.25, SECOND: -3.0}

@@ -21,6 +21,11 @@ from hypothesis import strategies as st
 
 from tests.worker.command import opened
 from tests.worker.learning import TABLE, LonelyWorker
+from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, Numeric
@@ -30,16 +35,11 @@ from trilith.ps.dense import DenseSpec
 from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
-from trilith.worker.sources.columnar import ArrowReader, ParquetReader
-from trilith.worker.sources.delimited import DelimitedReader
-from trilith.worker.sources.file_source import FileSource
-from trilith.worker.sources.files import find_files
-from trilith.worker.sources.jsonl import JsonLinesReader
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.worker.sources.reader import Reader
+    from trilith.ingest.sources.reader import Reader
 
 FEATURES = FeatureSpec(
     (Categorical("user", "user", 1), Categorical("item", "item", 2), Numeric("price", "price"))

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 
+from tests.ingest.joiner.reference import Action, Impression, examples_in, expected, records
+from tests.ingest.joiner.streams import ListSink
 from tests.more import more
 from tests.seeds import seed_of
-from tests.worker.joiner.reference import Action, Impression, examples_in, expected, records
-from tests.worker.joiner.streams import ListSink
-from trilith.ps.clock import ManualClock
+from trilith.base.clock import ManualClock
+from trilith.ingest.joiner import inputs
+from trilith.ingest.joiner import process as process_module
+from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
+from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+from trilith.ingest.stream.events import EventChunk, quiet_chunk
 from trilith.ps.stream import Span
-from trilith.worker.joiner import inputs
-from trilith.worker.joiner import process as process_module
-from trilith.worker.joiner.process import JoinerProcess, JoinPlan
-from trilith.worker.joiner.spec import JoinSpec, LabelSpec
-from trilith.worker.stream.events import EventChunk, quiet_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ps.shards import SPEC, make, make_push
+from trilith.base.errors import BlockGapError, ForeignBlockError, SpecError
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.block.block import Block, Cursor
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.block.log import BlockLog
-from trilith.ps.errors import BlockGapError, ForeignBlockError, SpecError
 from trilith.ps.table import SlotPolicy
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from trilith.model.features import Bucketised, Categorical, FeatureSpec, MultiVa
 from trilith.model.features.rows import Rows
 from trilith.model.labels import LabelSpec
 from trilith.model.values import unified
-from trilith.serving.inputs import input_fields
-from trilith.serving.query import QueryRules, read_query
+from trilith.serving.predict.inputs import input_fields
+from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request, packed_request
 
 if TYPE_CHECKING:

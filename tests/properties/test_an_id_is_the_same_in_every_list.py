@@ -10,21 +10,21 @@ import pyarrow as pa
 import pytest
 
 from tests.more import more
+from trilith.ingest import events_pb2
+from trilith.ingest.arrow import concatenated
+from trilith.ingest.events_service.over_http import _feedback_lines
+from trilith.ingest.events_service.payload import columns_of, read_records
+from trilith.ingest.events_service.python_records import plain_record
+from trilith.ingest.joiner.keys import keys_of
 from trilith.model.explode import ExplodeSpec
 from trilith.model.features import Categorical, FeatureSpec, MultiValued
 from trilith.model.fids import fid
-from trilith.serving import json_messages
-from trilith.serving.direct import DirectReader, WireRequest
-from trilith.serving.inputs import input_fields
-from trilith.serving.over_http import _predict_message
-from trilith.serving.query import QueryRules, read_query
+from trilith.serving.predict.direct import DirectReader, WireRequest
+from trilith.serving.predict.inputs import input_fields
+from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request, packed_request
-from trilith.worker import events_pb2
-from trilith.worker.arrow import concatenated
-from trilith.worker.events_service.over_http import _feedback_lines
-from trilith.worker.events_service.payload import columns_of, read_records
-from trilith.worker.events_service.python_records import plain_record
-from trilith.worker.joiner.keys import keys_of
+from trilith.serving.server import json_messages
+from trilith.serving.server.over_http import _predict_message
 
 URL = "https://shop.example/" + "a-long-path/" * 300
 # Each ID as a string, with its other spellings.

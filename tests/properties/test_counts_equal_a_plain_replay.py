@@ -19,7 +19,7 @@ from tests.worker.counted import (
     replay_of,
 )
 from tests.worker.replay import AFTER_SLOT
-from trilith.ps.errors import ShardUnavailableError
+from trilith.base.errors import ShardUnavailableError
 from trilith.ps.shard import Shard
 
 if TYPE_CHECKING:

@@ -14,13 +14,13 @@ import pyarrow as pa
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.sources.passes import SourcePass, name_in_pass, name_in_source, pass_of
 from trilith.model.event_time import EventTimeSpec
 from trilith.ps.stream import Positions, oldest
-from trilith.worker.sources.delimited import DelimitedReader
-from trilith.worker.sources.file_source import FileSource
-from trilith.worker.sources.files import find_files
-from trilith.worker.sources.ordered import OrderedReader
-from trilith.worker.sources.passes import SourcePass, name_in_pass, name_in_source, pass_of
 from trilith.worker.stream.reader import StreamReader
 
 COLUMNS = ["ts", "id"]

@@ -12,16 +12,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from tests.cluster.exported import export, exported_predict
-from tests.cluster.jobs import TORCH
 from tests.cluster.recipes import run
-from tests.cluster.shop import BEFORE, FIRST_S, ITEM, USER, described, shop_job, stored, train
+from tests.e2e.exported import export, exported_predict
+from tests.e2e.jobs import TORCH
+from tests.e2e.shop import BEFORE, FIRST_S, ITEM, USER, described, shop_job, stored, train
 from tests.more import more
 from tests.seeds import seed_of
 from tests.web import Web
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
 from trilith.serving.client import PredictClient
-from trilith.serving.query import QueryRules, read_query
+from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request
 from trilith.serving.starting import http_url, start_server
 

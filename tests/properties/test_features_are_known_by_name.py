@@ -12,16 +12,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.cluster.jobs import job_text
+from tests.e2e.jobs import job_text
+from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import parse_job, resolve
-from trilith.ps.clock import ManualClock
+from trilith.job import parse_job, resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import F32
     from trilith.worker.stream.micro_batch import MicroBatch
 
 pytestmark = pytest.mark.system

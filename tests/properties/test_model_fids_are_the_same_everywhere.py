@@ -17,7 +17,7 @@ from trilith.model.missing import USUAL
 from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
 
 SLOTS = st.integers(0, 2**16 - 1)
 INTEGERS = st.one_of(

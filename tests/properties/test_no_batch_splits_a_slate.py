@@ -15,7 +15,7 @@ from trilith.worker.stream.reader import StreamReader
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
     from trilith.ps.stream import Span
     from trilith.worker.stream.micro_batch import MicroBatch
 

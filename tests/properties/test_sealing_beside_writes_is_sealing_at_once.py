@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from tests.ps.fids import fids_of, gradients
 from tests.ps.shards import make, make_push
+from trilith.base.errors import SealInProgressError
 from trilith.ps.block.codec import encode_block
 from trilith.ps.dense import DenseSpec, DenseStore
-from trilith.ps.errors import SealInProgressError
 from trilith.ps.initializers import Initializer
 from trilith.ps.messages import ExamplePush
 from trilith.ps.optimizers import AdaGrad, FtrlProximal

@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from tests.ps.fids import fids_of, gradients, same_bucket, same_line_and_tag, same_lines
-from trilith.ps.errors import TableFullError
+from trilith.base.errors import TableFullError
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.index import REMOVED
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, U64
+    from trilith.base.arrays import F32, U64
 
 WIDTH = 3
 CAPACITY_ROWS = 6_000

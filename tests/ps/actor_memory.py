@@ -9,9 +9,9 @@ from contextlib import suppress
 import numpy as np
 
 from tests.ps.mallinfo import freed_bytes
+from trilith.base.errors import NotLeadingError
 from trilith.ps.actor import ShardActor, ShardActorSpec
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import NotLeadingError
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.net.access import DataAccess
 from trilith.ps.optimizers import Sgd

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.jit.decorators import kernel
 from trilith.ps.admission import AdmissionFilter, AdmitAfter
 from trilith.ps.kernels.admit import admits
-from trilith.ps.kernels.jit import kernel
 from trilith.ps.kernels.sketch import sketch_add
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I64, U64, Bool
+    from trilith.base.arrays import I64, U64, Bool
 
 
 @kernel

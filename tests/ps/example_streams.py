@@ -15,7 +15,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 INPUTS = 2
 

@@ -11,7 +11,7 @@ from trilith.ps.messages import RowGradients
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from trilith.ps.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64
 
 _MASK = (1 << 64) - 1
 _MULTIPLY = (0xFF51AFD7ED558CCD, 0xC4CEB9FE1A85EC53)

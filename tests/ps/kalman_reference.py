@@ -25,7 +25,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, F64
+    from trilith.base.arrays import F32, F64
 
 
 FIELDS, INPUTS = 3, 2

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from trilith.ps.arrays import F64
+from trilith.base.arrays import F64
 from trilith.ps.optimizers import (
     AdaGrad,
     Adam,

@@ -16,7 +16,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 
 SPEC = ShardSpec(

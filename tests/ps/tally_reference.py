@@ -11,7 +11,7 @@ import numpy as np
 from trilith.ps.kernels.tallies import TICK_S
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U32
+    from trilith.base.arrays import U32
     from trilith.ps.statistics import Tally
 
 NEVER_S = 1 << 24

@@ -9,6 +9,8 @@ import pytest
 
 from tests.ps.admission_filters import add, admit, counting
 from tests.ps.fids import fids_of
+from trilith.base.errors import SpecError
+from trilith.base.jit.decorators import kernel
 from trilith.ps.admission import (
     Admission,
     AdmissionFilter,
@@ -16,12 +18,10 @@ from trilith.ps.admission import (
     AdmitAll,
     AdmitWithProbability,
 )
-from trilith.ps.errors import SpecError
 from trilith.ps.kernels.admit import has_admission, poisson_admits
-from trilith.ps.kernels.jit import kernel
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import Bool
+    from trilith.base.arrays import Bool
 
 
 @pytest.mark.parametrize("occurrences", [2, 3, 15, 16, 255, 256, 1000, 65_535])

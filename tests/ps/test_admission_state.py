@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 
 from tests.ps.admission_filters import add, counting
 from tests.ps.fids import fids_of
+from trilith.base.errors import CorruptBlockError, ShapeError, SpecError
 from trilith.ps.admission import AdmissionFilter, AdmitAfter, AdmitAll, AdmitWithProbability
 from trilith.ps.block.block import FilterDelta
-from trilith.ps.errors import CorruptBlockError, ShapeError, SpecError
 from trilith.ps.kernels.sketch import KEYS
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import I64, U64
+    from trilith.base.arrays import I64, U64
 
 
 def exported(admission: AdmissionFilter) -> FilterDelta:

@@ -10,15 +10,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trilith.ps.buckets import bucket_of, dense_owner, even_shard_map
-from trilith.ps.client import RoutingClient
-from trilith.ps.errors import (
+from trilith.base.errors import (
     NonFiniteGradientError,
     PositionGapError,
     ShapeError,
     SpecError,
     UnknownTableError,
 )
+from trilith.ps.buckets import bucket_of, dense_owner, even_shard_map
+from trilith.ps.client import RoutingClient
 from trilith.ps.handle import Done
 from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients
 from trilith.ps.stream import Positions, Span
@@ -26,7 +26,7 @@ from trilith.ps.stream import Positions, Span
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.ps.arrays import F32, U64
+    from trilith.base.arrays import F32, U64
     from trilith.ps.handle import Pending
 
 T = TypeVar("T")

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from tests.ps.variable import Variable
+from trilith.base.errors import NonFiniteGradientError, ShapeError, SpecError
 from trilith.ps.dense import DenseSpec, DenseStore
-from trilith.ps.errors import NonFiniteGradientError, ShapeError, SpecError
 from trilith.ps.optimizers import AdaGrad, Adam, Sgd
 
 SPECS = (

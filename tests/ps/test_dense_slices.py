@@ -7,12 +7,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from trilith.base.errors import NonFiniteGradientError, ShapeError, SpecError
 from trilith.ps import dense_slices
 from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense import DenseSpec
 from trilith.ps.dense_slices import MIN_SLICED_SIZE, Slice, join_deltas, join_on_read, slice_of
-from trilith.ps.errors import NonFiniteGradientError, ShapeError, SpecError
 from trilith.ps.messages import Origin, Push
 from trilith.ps.optimizers import OPTIMIZERS, AdaGrad, Adam, RunningMean
 from trilith.ps.shard import Shard, ShardSpec

@@ -10,14 +10,14 @@ import pytest
 
 from tests.ps.example_streams import INPUTS, Stream, shard_of
 from tests.ps.fids import fids_of
-from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import (
+from trilith.base.errors import (
     NonFiniteGradientError,
     PsError,
     ShapeError,
     SpecError,
     UnknownTableError,
 )
+from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.messages import ExamplePush
 from trilith.ps.optimizers import Sgd
@@ -28,7 +28,7 @@ from trilith.ps.table import TableSpec
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 
 WRONG: dict[str, tuple[Callable[[ExamplePush], ExamplePush], type[PsError]]] = {

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ps.kalman_reference import FIELDS, INPUTS, Filter, Log, shard_of
+from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import ShapeError, SpecError
 from trilith.ps.kernels.losses import (
     FAKE_NEGATIVE_CALIBRATION,
     FAKE_NEGATIVE_WEIGHTED,

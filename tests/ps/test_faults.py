@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 import pytest
 
-from trilith.ps.faults import shortened
+from trilith.base.rpc.metadata import shortened
 
 
 @pytest.mark.parametrize("sign", ["a", "%", "\n", "é", "😀"])

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from trilith.ps.errors import NonFiniteGradientError
+from trilith.base.errors import NonFiniteGradientError
 from trilith.ps.gradients import GRADIENT_LIMIT, check_gradient
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 floats = hnp.arrays(
     np.float32, hnp.array_shapes(max_dims=2, max_side=20), elements=st.floats(width=32)

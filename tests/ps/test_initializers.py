@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from tests.ps.fids import mix64
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
+from trilith.base.jit.decorators import kernel
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.initialize import init_weights
-from trilith.ps.kernels.jit import kernel
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, U64
+    from trilith.base.arrays import F32, U64
 
 
 @kernel

@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 
 from tests.ps.fids import fids_of, gradients, same_line_and_tag, same_lines
+from trilith.base.errors import ShapeError, TableFullError
 from trilith.ps.block.block import TableDelta, TableTally
-from trilith.ps.errors import ShapeError, TableFullError
 from trilith.ps.kernels import index
 from trilith.ps.optimizers import AdaGrad, Sgd
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
 
 SPEC = TableSpec("t", 5, AdaGrad(), capacity_rows=60_000)
 

@@ -11,9 +11,9 @@ import pytest
 from tests.ps.example_streams import INPUTS, Stream, learn, shard_of
 from tests.ps.fids import fids_of
 from tests.ps.logistic_reference import Reference
+from trilith.base.errors import TableFullError
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import TableFullError
 from trilith.ps.messages import ExamplePush
 from trilith.ps.optimizers import Sgd
 from trilith.ps.shard import Shard, ShardSpec
@@ -21,7 +21,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 
 def check(shard: Shard, stream: Stream, reference: Reference, found: F32, *, values: bool) -> None:

@@ -16,7 +16,7 @@ from trilith.ps.memories import added, latest
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 # A tick and an order, from few enough to meet again. They identify an event, and so its value.
 Entry = tuple[int, int]

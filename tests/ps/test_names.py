@@ -25,7 +25,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, U64
+    from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block
 
 PLAIN = TableSpec("rows", 1, Sgd(), slots=(SlotPolicy(1, ttl_s=10), SlotPolicy(2)))

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests.ps.variable import Variable
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import (
     HYPER_WIDTH,

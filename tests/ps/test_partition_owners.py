@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ps.shards import make, make_push, push_of, started
-from trilith.ps.errors import StaleGenerationError
+from trilith.base.errors import StaleGenerationError
 from trilith.ps.stream import Span
 
 

@@ -20,7 +20,7 @@ from trilith.ps.table import Table, TableSpec
 from trilith.ps.table.recycling import LEAST_BYTES, RecycledMemory
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U8
+    from trilith.base.arrays import U8
 
 SIZE = 4 * LEAST_BYTES
 

@@ -9,8 +9,7 @@ import pytest
 
 from tests.ps.block.equality import assert_same
 from tests.ps.shards import SPEC, make, make_push, push_of, started
-from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import (
+from trilith.base.errors import (
     NonFiniteGradientError,
     PositionGapError,
     PsError,
@@ -19,6 +18,7 @@ from trilith.ps.errors import (
     TableFullError,
     UnknownTableError,
 )
+from trilith.ps.dense import DenseSpec
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import Sgd
 from trilith.ps.shard import Shard, ShardSpec

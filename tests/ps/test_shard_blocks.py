@@ -12,9 +12,7 @@ from hypothesis import strategies as st
 
 from tests.ps.block.equality import assert_same
 from tests.ps.shards import make, make_push, started
-from trilith.ps.block.block import Block, Cursor, DenseDelta
-from trilith.ps.block.log import BlockLog
-from trilith.ps.errors import (
+from trilith.base.errors import (
     BlockGapError,
     ForeignBlockError,
     PsError,
@@ -22,6 +20,8 @@ from trilith.ps.errors import (
     SpecError,
     UnknownTableError,
 )
+from trilith.ps.block.block import Block, Cursor, DenseDelta
+from trilith.ps.block.log import BlockLog
 from trilith.ps.messages import Push
 from trilith.ps.stream import Span
 

@@ -10,15 +10,15 @@ import pytest
 
 from tests.ps.fids import fids_of, gradients
 from tests.ps.tables import counting
+from trilith.base.errors import ShapeError
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.errors import ShapeError
 from trilith.ps.initializers import Initializer
 from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import AdaGrad, Adam, Sgd
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
 
 
 def test_nothing_is_nothing() -> None:

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.ps.tally_reference import Event, Events
-from trilith.ps.errors import SpecError
+from trilith.base.errors import SpecError
 from trilith.ps.kernels.tallies import add_tallies
 from trilith.ps.statistics import LARGEST_NUMBER, Tally, parts_of, unused_table
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import U32
+    from trilith.base.arrays import U32
 
 WINDOWS = ((10,), (10, 60), (12, 30, 3_600))
 COLUMNS = ((), ("rating",), ("rating", "price"))

@@ -10,7 +10,7 @@ from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import apply_variable, init_variable
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
     from trilith.ps.optimizers import Optimizer
 
 

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from trilith.worker.sources.log_source import LogSource
+from trilith.ingest.sources.log_source import LogSource
 
 
 def unpacked(release: str, folder: Path) -> dict[str, Any]:

@@ -10,8 +10,8 @@ import numpy as np
 import trilith
 from trilith import Tls
 from trilith.cluster.admin.client import from_admin
+from trilith.ingest.events_service.client import EventsClient
 from trilith.serving.client import PredictClient
-from trilith.worker.events_service.client import EventsClient
 
 # For servers on other machines.
 ENCRYPTED = Tls(ca=Path("ca.crt"))

@@ -12,22 +12,22 @@ import pyarrow.parquet as pq
 import pytest
 
 import trilith
-from tests.cluster.admin.commands import run as admin
+from tests.cli.admin.commands import run as admin
 from tests.cluster.recipes import rows, run
 from tests.conditions import until
 from tests.released.archives import records_of, unpacked
 from tests.released.jobs import LEARNED, RECORDED, RELEASES, REPEATED
 from tests.released.loops import ITEMS, USERS, happened, send_traffic
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.plan import Learned
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
+from trilith.ingest.log.streams import LogStreams
+from trilith.job import load_job, resolve
+from trilith.job.plan import Learned
 from trilith.ps.features import LIVE
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.whole_shard import read_whole_shard
-from trilith.serving.served_blocks import served_blocks
-from trilith.worker.log.streams import LogStreams
+from trilith.serving.replica.served_blocks import served_blocks
 
 if TYPE_CHECKING:
     from pathlib import Path

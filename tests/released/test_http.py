@@ -8,11 +8,11 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.cluster.serving import serving
 from tests.conditions import until
+from tests.e2e.serving import serving
 from tests.released.archives import records_of, unpacked
 from tests.released.exchanges import exchange, is_ready
-from trilith.cluster.job import load_job, resolve
+from trilith.job import load_job, resolve
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,7 +11,7 @@ from trilith.ps.block.block import Block, DenseDelta, TableDelta
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.arrays import F32, U32, U64
+    from trilith.base.arrays import F32, U32, U64
 
 MODEL = "ctr"
 TABLE = "rows"

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from trilith.serving.server import PredictServer
+    from trilith.serving.server.server import PredictServer
 
 
 @pytest.fixture

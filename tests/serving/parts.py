@@ -13,22 +13,22 @@ import numpy as np
 from tests.processes import Forked
 from tests.serving.world import DEADLINE_S, NOW_US, SEED, SPEC, TABLE, TABLE_SPEC, fids_of
 from tests.serving.world import MODEL as NAME
+from trilith.base.clock import ManualClock
+from trilith.base.rpc.tokens import OwnToken
 from trilith.model.models.registry import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.clock import ManualClock
-from trilith.ps.net.tokens import OwnToken
 from trilith.ps.store.rows import bucket_ranges, in_buckets
 from trilith.serving.config import ServingConfig
-from trilith.serving.other_parts import OtherParts
-from trilith.serving.part import NO_BUCKETS, Part
-from trilith.serving.part_client import PartClient
-from trilith.serving.predictor import Predictor
-from trilith.serving.replica import Replica
-from trilith.serving.row_store import TableStore
-from trilith.serving.rows_service import RowsServer
-from trilith.serving.served_blocks import served_blocks
-from trilith.serving.shard_set import owner_of
-from trilith.serving.version_rules import SpreadingVersions
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import TableStore
+from trilith.serving.replica.served_blocks import served_blocks
+from trilith.serving.replica.shard_set import owner_of
+from trilith.serving.sharded.other_parts import OtherParts
+from trilith.serving.sharded.part import NO_BUCKETS, Part
+from trilith.serving.sharded.part_client import PartClient
+from trilith.serving.sharded.rows_service import RowsServer
+from trilith.serving.sharded.version_rules import SpreadingVersions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -10,8 +10,8 @@ import numpy as np
 from tests.conditions import until
 from tests.serving.learning import EVERY, make_specs
 from tests.serving.world import CONTEXT, SPEC, TABLE, TWO, make_model
+from trilith.base.clock import SystemClock
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import SystemClock
 from trilith.serving.config import ServingConfig
 from trilith.serving.errors import PredictError
 from trilith.serving.heartbeat import DesiredReplicaState
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.ps.shard_spec import ShardSpec
     from trilith.serving.client import PredictClient
     from trilith.serving.heartbeat import ReplicaHeartbeat
-    from trilith.serving.impressions import ImpressionSink
+    from trilith.serving.server.impressions import ImpressionSink
 
 
 class FakeCoordinator:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from trilith.ps.net.tls import Tls
+from trilith.base.rpc.tls import Tls
 from trilith.serving.config import ServingConfig
 from trilith.serving.errors import ConfigError
 

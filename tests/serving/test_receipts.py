@@ -13,17 +13,17 @@ import pytest
 from tests.conditions import until
 from tests.serving.slow_link import slow_link
 from tests.serving.world import DEADLINE_S, make_world
-from trilith.ps.net.tokens import TokenSource
+from trilith.base.rpc.tokens import TokenSource
 from trilith.serving import predict_pb2 as pb
 from trilith.serving import predict_pb2_grpc as pb_grpc
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings, ServingConfig
 from trilith.serving.errors import PredictError, TooLateError
-from trilith.serving.impressions import ImpressionSink
 from trilith.serving.receipts import RECEIPT_KEY, RECEIPT_TIMEOUT_S, AwaitedReceipts
 from trilith.serving.requests import named_request
-from trilith.serving.server import PredictServer
-from trilith.serving.service import ReceiptsService
+from trilith.serving.server.impressions import ImpressionSink
+from trilith.serving.server.server import PredictServer
+from trilith.serving.server.service import ReceiptsService
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -22,17 +22,18 @@ from tests.serving.replica_processes import (
     wait_for,
 )
 from tests.serving.world import CONTEXT, DEADLINE_S, TABLE, TABLE_SPEC, TWO
-from trilith.ps.errors import JobBusyError
+from trilith.base.errors import JobBusyError
 from trilith.ps.optimizers import AdaGrad
 from trilith.serving.actor import ReplicaActor
-from trilith.serving.answering_processes import AnsweringProcesses
-from trilith.serving.client import PredictClient, RetrySettings
+from trilith.serving.client import PredictClient
+from trilith.serving.client.predict_client import RetrySettings
 from trilith.serving.config import ImpressionSettings, ServingConfig
 from trilith.serving.errors import NoReplicaError, PredictError
-from trilith.serving.evidence import evidence_of
 from trilith.serving.exploration.policies import Explore, Thompson
 from trilith.serving.heartbeat import DesiredReplicaState
-from trilith.serving.impressions import ImpressionSink
+from trilith.serving.multiprocess.answering_processes import AnsweringProcesses
+from trilith.serving.replica.evidence import evidence_of
+from trilith.serving.server.impressions import ImpressionSink
 
 if TYPE_CHECKING:
     from pathlib import Path

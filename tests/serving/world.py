@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.conditions import until
+from trilith.base.clock import ManualClock
 from trilith.model.features import (
     Bucketised,
     Categorical,
@@ -19,19 +20,18 @@ from trilith.model.features import (
 )
 from trilith.model.models.registry import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.clock import ManualClock
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import TableSpec
 from trilith.ps.table.table import Table
-from trilith.serving.predictor import Predictor
-from trilith.serving.replica import Replica
-from trilith.serving.row_store import TableStore
-from trilith.serving.server import PredictServer
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import TableStore
+from trilith.serving.server.server import PredictServer
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import U64
     from trilith.model.model import Model
-    from trilith.ps.arrays import U64
     from trilith.serving.client import PredictClient
     from trilith.serving.config import ServingConfig
 

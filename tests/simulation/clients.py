@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.ps.errors import JobBusyError, ShardUnavailableError
+from trilith.base.errors import JobBusyError, ShardUnavailableError
 from trilith.ps.net.selection import Selection, selected
 
 if TYPE_CHECKING:
@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
     from tests.simulation.cluster import Cluster, Seat
     from tests.simulation.network import Call
+    from trilith.base.arrays import F32, U64
     from trilith.ps.alignment import Report, Window
-    from trilith.ps.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import Push, PushReceipt
     from trilith.ps.net.data import Call as DataCall

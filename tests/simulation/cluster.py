@@ -16,12 +16,12 @@ from tests.simulation.scheduler import Process
 from tests.simulation.store import URL, MemoryStore
 from tests.simulation.stream import Stream, plan_for
 from tests.simulation.threads import Event, Future, WaitQueue
+from trilith.base.errors import JobBusyError, PsError, SpecError, StoreInUseError
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.coordinator import checkpoint_store
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
-from trilith.ps.errors import JobBusyError, PsError, SpecError, StoreInUseError
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.server.unattended import UnattendedEpochs
@@ -31,7 +31,7 @@ from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 from trilith.ps.store.tasks import run_in_place
 from trilith.ps.store.upkeep import UpkeepPolicy
 from trilith.serving import replica_process
-from trilith.serving.request_counts import RequestCounts
+from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

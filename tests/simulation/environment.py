@@ -19,8 +19,8 @@ import pytest
 
 from tests.simulation import threads
 from tests.simulation.scheduler import Scheduler, describe
-from trilith.ps import clock, priority
-from trilith.ps.net.allocator import trim_heap
+from trilith.base import clock, priority
+from trilith.base.allocator import trim_heap
 from trilith.ps.store.lease_record import LeaseHolder
 
 if TYPE_CHECKING:

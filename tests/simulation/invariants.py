@@ -11,9 +11,9 @@ import pytest
 
 from tests.simulation.clients import ShardClient
 from tests.simulation.stream import TABLE, counts_in, expected_counts, specs_for
+from trilith.base.errors import StoreError
 from trilith.cluster.coordinator import barrier
 from trilith.cluster.coordinator.leaders import Leaders
-from trilith.ps.errors import StoreError
 from trilith.ps.server.concurrent_shard import ConcurrentShard
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.inventory import names_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tests.simulation.threads import Future
-from trilith.ps.errors import PsError, ShardUnavailableError
+from trilith.base.errors import PsError, ShardUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

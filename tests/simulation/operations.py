@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.simulation.invariants import BARRIER, DURABLE
-from trilith.ps.errors import PsError
+from trilith.base.errors import PsError
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.names import BASES, MANIFESTS
 

@@ -12,7 +12,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.invariants import BARRIER, CONVERGES, FINISHED, PROGRESS, checked
 from tests.simulation.operations import Operator
 from tests.simulation.scheduler import InvariantError
-from trilith.ps.errors import PsError
+from trilith.base.errors import PsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -6,7 +6,7 @@ import io
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from trilith.ps.errors import FileMissingError, StoreUnavailableError
+from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.ps.store.location import FileInfo, Listing, Location, check_name
 
 if TYPE_CHECKING:

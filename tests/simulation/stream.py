@@ -11,9 +11,10 @@ import numpy as np
 import pyarrow as pa
 
 from tests.simulation.store import URL
-from trilith.cluster.learning import TrainSection
-from trilith.cluster.plan import Plan
-from trilith.cluster.stream import open_stream
+from trilith.ingest.stream.events import EventChunk
+from trilith.job.plan import Plan
+from trilith.job.stream import open_stream
+from trilith.job.train_section import TrainSection
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec
@@ -27,7 +28,6 @@ from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.stream.events import EventChunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

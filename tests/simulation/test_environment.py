@@ -9,7 +9,7 @@ import pytest
 
 from tests.simulation.environment import simulation
 from tests.simulation.scheduler import InvariantError
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
 from trilith.ps.server.fair_lock import FairLock
 
 

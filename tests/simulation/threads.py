@@ -10,7 +10,7 @@ from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any, Self
 
 from tests.simulation.scheduler import describe
-from trilith.ps.errors import PsError
+from trilith.base.errors import PsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

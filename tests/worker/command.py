@@ -8,16 +8,16 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from tests.worker.elsewhere import PATIENCE_S
+from trilith.base.clock import SystemClock
+from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
+from trilith.ingest.sources.passes import SourcePass, name_in_pass, skips_in_pass
 from trilith.model.models.registry import build_model
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import JobBusyError
 from trilith.worker.batch_loop import WorkerSettings
 from trilith.worker.heartbeat import Assignment, DesiredWorkerState
 from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.metrics.progressive import MetricsSpec
-from trilith.worker.sources.passes import SourcePass, name_in_pass, skips_in_pass
 from trilith.worker.stream.preparation import prepare
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.skip_ranges import drop_skipped
@@ -26,9 +26,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from tests.worker.elsewhere import Shards
+    from trilith.base.clock import Clock
+    from trilith.ingest.stream.events import Source
     from trilith.model.assemble import ExampleSpec
     from trilith.model.model import Model
-    from trilith.ps.clock import Clock
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from trilith.worker.state import WorkerState
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.event_keys import UniqueEvents
-    from trilith.worker.stream.events import Source
 
 BEAT_S = 0.01
 

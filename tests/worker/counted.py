@@ -10,26 +10,26 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from tests.cluster.jobs import job_text
+from tests.e2e.jobs import job_text
 from tests.worker.learning import LonelyWorker
 from tests.worker.replay import Example, Replay
 from tests.worker.streams import ListSource, order_of
-from trilith.cluster.job import parse_job, resolve
-from trilith.cluster.stream import open_stream
+from trilith.base.clock import ManualClock
+from trilith.base.errors import ShardUnavailableError
+from trilith.ingest.stream.events import EventChunk
+from trilith.job import parse_job, resolve
+from trilith.job.stream import open_stream
 from trilith.model.features.statistics import Statistics
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import ShardUnavailableError
 from trilith.ps.features import STATISTICS
 from trilith.ps.shard import Shard
 from trilith.worker.metrics.progressive import MetricsSpec
-from trilith.worker.stream.events import EventChunk
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.cluster.plan import Plan
-    from trilith.ps.arrays import F32, U32
+    from trilith.base.arrays import F32, U32
+    from trilith.job.plan import Plan
     from trilith.ps.handle import ShardHandle
     from trilith.worker.batch_loop import Passes
     from trilith.worker.stream.preparation import Prepared

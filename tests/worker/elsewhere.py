@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
-from trilith.ps.errors import NotLeadingError, ShardUnavailableError
+from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ps.messages import Pulled
 from trilith.ps.routing_table import Leader, RoutingTable
 from trilith.ps.shard import Shard
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     import numpy as np
 
-    from trilith.ps.arrays import F32, U64
+    from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block
     from trilith.ps.handle import Pending
     from trilith.ps.messages import Push, PushReceipt

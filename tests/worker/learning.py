@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.clock import ManualClock
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, MultiValued, Numeric
@@ -15,7 +16,6 @@ from trilith.model.labels import LabelSpec
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.registry import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import ManualClock
 from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad

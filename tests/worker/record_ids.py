@@ -8,13 +8,13 @@ import pyarrow as pa
 
 from tests.worker.learning import TABLE
 from tests.worker.streams import TIMED, ListSource
+from trilith.ingest.stream.events import EventChunk
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.labels import LabelSpec
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table import TableSpec
-from trilith.worker.stream.events import EventChunk
 
 ONE_ID = ExampleSpec(FeatureSpec((Categorical("id", "id", 1),)), LabelSpec("click"), OffsetClock())
 # The same, with partitions merged by time: batches have records of several.

@@ -21,9 +21,9 @@ from trilith.ps.kernels.tallies import TICK_S
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from trilith.base.arrays import F32, U32
     from trilith.model.features.statistic import Counted, Statistic
     from trilith.model.features.statistics import Statistics
-    from trilith.ps.arrays import F32, U32
 
 AFTER_SLOT = 65_535
 IDENTITY = (1 << 48) - 1

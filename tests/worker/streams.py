@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import EventChunk, Rejected
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.ps.stream import Span
-from trilith.worker.errors import SourceError
-from trilith.worker.stream.events import EventChunk, Rejected
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:

@@ -22,14 +22,14 @@ from tests.worker.learning import (
 from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
-from trilith.serving.row_store import stores_of
-from trilith.serving.shard_tables import ShardTables
+from trilith.serving.replica.row_store import stores_of
+from trilith.serving.replica.shard_tables import ShardTables
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.metrics.progressive import MetricsSpec
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import F32
     from trilith.ps.block.block import Block
     from trilith.ps.shard import Shard
 

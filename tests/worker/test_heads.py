@@ -11,12 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.worker.learning import FEATURES, TABLE, learn, prepared, records
+from trilith.base.clock import ManualClock
 from trilith.model.heads import Head, HeadsLoss
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
 from trilith.model.normalised import normalised
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import ManualClock
 from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad
@@ -26,7 +26,7 @@ from trilith.worker.learners import BatchLearner
 from trilith.worker.stages import Stages
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 BATCHES = prepared(*(records(at, at + 40) for at in range(0, 200, 40)))
 SIZE = 200

@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.seeds import seed_of
+from trilith.base.clock import ManualClock
+from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import JobBusyError
 from trilith.ps.routing_table import Leader, RoutingTable
 from trilith.worker.deltas import delta_of, with_delta
 from trilith.worker.guard.observation import Observation, Observed, ObservedColumns

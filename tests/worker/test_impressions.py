@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilith.base.clock import ManualClock
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.explode import ExplodeSpec
@@ -20,7 +21,6 @@ from trilith.model.labels import LabelSpec
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.registry import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import ManualClock
 from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad
@@ -36,7 +36,7 @@ from trilith.worker.stream.preparation import prepare
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 EXPLODE = ExplodeSpec(
     {"item": "shown", "price": "prices"}, repeated=("user",), positive_at="clicked", max_items=20

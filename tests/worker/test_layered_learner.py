@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, unusable
+from trilith.base.clock import ManualClock
+from trilith.base.errors import SpecError
 from trilith.model.models import build_model
 from trilith.model.normalised import normalised
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import ManualClock
 from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import SpecError
 from trilith.ps.initializers import Initializer
 from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd

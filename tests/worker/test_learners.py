@@ -22,26 +22,26 @@ from tests.worker.learning import (
     records,
     unusable,
 )
+from trilith.base.clock import ManualClock
+from trilith.base.errors import StaleGenerationError, TableFullError
+from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Batch, FidColumn, Gradients, Inputs
 from trilith.model.features import Categorical, FeatureLayout, FeatureSpec, FidField
 from trilith.model.loss import sigmoid
 from trilith.model.models.counting import Counting
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import ManualClock
 from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import StaleGenerationError, TableFullError
 from trilith.ps.optimizers import Sgd
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
-from trilith.worker.errors import WorkerError
 from trilith.worker.example_learners import ExampleLearner
 from trilith.worker.stages import Stages
 from trilith.worker.stream.preparation import Prepared
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import F32
     from trilith.model.features import Pooling
-    from trilith.ps.arrays import F32
     from trilith.ps.messages import ExamplePush
     from trilith.worker.learners import Learner
 

@@ -12,19 +12,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.worker.learning import LonelyWorker, make_shard, prepared, records, spoilt
-from trilith.ps.errors import TableFullError
+from trilith.base.errors import TableFullError
+from trilith.ingest.sources.passes import name_in_pass
 from trilith.worker.errors import MetricsError
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.quarantine import Quarantine
-from trilith.worker.sources.passes import name_in_pass
 from trilith.worker.step import Learned
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import F32
     from trilith.worker.stream.micro_batch import MicroBatch
 
 pytestmark = pytest.mark.system

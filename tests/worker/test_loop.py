@@ -12,7 +12,7 @@ from tests.more import more
 from tests.worker.command import Command, opened, worker, working
 from tests.worker.counts import BATCH, assert_counted_once, examples_known, shards_of
 from tests.worker.record_ids import ONE_ID, TIMED_ID, Ids
-from trilith.ps.errors import PositionGapError, StaleGenerationError
+from trilith.base.errors import PositionGapError, StaleGenerationError
 
 if TYPE_CHECKING:
     from tests.worker.elsewhere import Process, Shards

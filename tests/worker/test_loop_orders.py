@@ -14,10 +14,10 @@ from tests.worker.command import Command, opened, worker, working
 from tests.worker.counts import BATCH, assert_counted_once, examples_known, shards_of
 from tests.worker.elsewhere import PATIENCE_S, Shards
 from tests.worker.record_ids import ONE_ID, Ids
+from trilith.base.clock import SystemClock
+from trilith.base.errors import PositionGapError, ShardUnavailableError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.stream import open_stream, passes
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import PositionGapError, ShardUnavailableError
+from trilith.job.stream import open_stream, passes
 from trilith.ps.shard import Shard
 from trilith.worker.actor import WorkerActor
 from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import numpy as np
 
     from tests.worker.elsewhere import Connection
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.ps.block.block import Block
     from trilith.ps.messages import Push, PushReceipt
     from trilith.ps.routing_table import Leader

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 from tests.worker.learning import learn
+from trilith.base.clock import ManualClock
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec
@@ -17,7 +18,6 @@ from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
 from trilith.model.normalised import normalised
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import ManualClock
 from trilith.ps.dense import DenseSpec
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.shard import Shard, ShardSpec
@@ -29,7 +29,7 @@ from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64, I64
+    from trilith.base.arrays import F64, I64
 
 RATES = np.array([0.05, 0.2, 0.4])
 FEATURES = FeatureSpec((Categorical("item", "item", 1),))

@@ -17,15 +17,15 @@ from tests.worker.command import opened
 from tests.worker.learning import SECOND_US, TABLE, LonelyWorker
 from tests.worker.record_ids import COUNT, ONE_ID, TIMED_ID, identity
 from tests.worker.streams import ListSource
+from trilith.base.errors import ShardUnavailableError
+from trilith.ingest.sources.passes import name_in_source
+from trilith.ingest.stream.events import EventChunk
 from trilith.model.models.registry import build_model
-from trilith.ps.errors import ShardUnavailableError
 from trilith.ps.features import EVENTS
 from trilith.ps.learned_events import events_table
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.worker.metrics.progressive import MetricsSpec
-from trilith.worker.sources.passes import name_in_source
 from trilith.worker.stream.event_keys import UniqueEvents
-from trilith.worker.stream.events import EventChunk
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -23,13 +23,13 @@ from tests.worker.learning import (
     unusable,
 )
 from tests.worker.learning import make_shard as learning_shard
-from trilith.cluster.plan import spread
+from trilith.base.clock import SystemClock
+from trilith.base.errors import ShardUnavailableError
+from trilith.job.plan import spread
 from trilith.model.models.counting import Counting
 from trilith.model.models.registry import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import SystemClock
 from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import ShardUnavailableError
 from trilith.ps.optimizers import AdaGrad, Sgd
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
@@ -41,9 +41,9 @@ from trilith.worker.stream.micro_batch import joined
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from trilith.base.arrays import F32
     from trilith.model.batch import Gradients, Inputs
     from trilith.model.model import Model
-    from trilith.ps.arrays import F32
     from trilith.worker.learners import Learner, Outcome
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import Prepared

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilith.ingest.stream.events import Rejected
 from trilith.ps.stream import Span
 from trilith.worker.quarantine import OTHER_REASONS, Quarantine, QuarantineState
-from trilith.worker.stream.events import Rejected
 
 if TYPE_CHECKING:
     import pytest

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from tests.worker.command import opened
 from tests.worker.learning import EXAMPLES, FEATURES, TABLE, LonelyWorker, records
 from tests.worker.record_ids import COUNT, ONE_ID, TIMED_ID, Ids, identity
+from trilith.base.clock import ManualClock
+from trilith.base.errors import ShardUnavailableError
 from trilith.model.models.registry import build_model
-from trilith.ps.clock import ManualClock
 from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import ShardUnavailableError
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard import Shard, ShardSpec
@@ -28,12 +28,12 @@ from trilith.worker.stream.preparation import prepare
 from trilith.worker.stream.skip_ranges import drop_skipped
 
 if TYPE_CHECKING:
+    from trilith.ingest.stream.events import Source
     from trilith.model.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.block.block import Block
     from trilith.ps.messages import Push, PushReceipt
     from trilith.ps.store.manifest import Skips
-    from trilith.worker.stream.events import Source
 
 pytestmark = pytest.mark.system
 

@@ -25,7 +25,7 @@ from trilith.ps.optimizers import BASE_RATE
 from trilith.worker.step import step_of
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, F64
+    from trilith.base.arrays import F32, F64
     from trilith.worker.step import Step
     from trilith.worker.stream.preparation import Prepared
 

@@ -11,13 +11,13 @@ import pytest
 from tests.worker.command import Command, opened, worker, working
 from tests.worker.counts import BATCH, shards_of
 from tests.worker.record_ids import ONE_ID, Ids
-from trilith.ps.clock import ManualClock
-from trilith.worker.stream.events import quiet_chunk
+from trilith.base.clock import ManualClock
+from trilith.ingest.stream.events import quiet_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.worker.stream.events import EventChunk
+    from trilith.ingest.stream.events import EventChunk
 
 pytestmark = pytest.mark.system
 

@@ -16,14 +16,14 @@ from hypothesis import strategies as st
 
 from tests.worker.learning import EXAMPLES, SECOND_US, LonelyWorker, make_shard, records, spoilt
 from tests.worker.streams import ListSource
+from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.stream_state import begun_afresh
-from trilith.ps.clock import ManualClock
+from trilith.ingest.stream.events import EventChunk
 from trilith.ps.stream import Span
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.quarantine import Quarantine, QuarantineState
 from trilith.worker.state import _HEADER, WorkerState
-from trilith.worker.stream.events import EventChunk
 from trilith.worker.stream.preparation import prepare
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.skip_ranges import drop_skipped

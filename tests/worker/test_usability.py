@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilith.ingest.errors import UnusableDataError
+from trilith.ingest.stream.events import Rejected
 from trilith.model.features.rows import NOT_TEXT
-from trilith.worker.errors import UnusableDataError
 from trilith.worker.ledger import SPOILER
-from trilith.worker.stream.events import Rejected
 from trilith.worker.usability import WINDOW_RECORDS, Usability, advice_for
 
 LABEL = "label 'click' is not 0 and 1, -1 and 1, or true and false"

@@ -1,1 +1,1 @@
-"""The events service: appends records that other processes send to the streams of an embedded log."""
+"""The documented import path of `EventsClient`. The events service is in `ingest.events_service`."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 # A visitor may stay for so many windows.
 _STAY = 6

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.worker.guard.observation import MISSING, ObservedColumns, Sums
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64, I64, Bool
+    from trilith.base.arrays import F64, I64, Bool
     from trilith.worker.guard.observation import Observation
 
 # Of the whole stream; then come those of each column.

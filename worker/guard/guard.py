@@ -20,7 +20,7 @@ from trilith.worker.guard.settings import GuardSection
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
     from trilith.worker.guard.figures import Figures
     from trilith.worker.guard.observation import ObservedColumns
 

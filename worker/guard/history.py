@@ -16,7 +16,7 @@ from trilith.worker.guard.season import HOUR_US, HOURS, Season, hours_near, medi
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
     from trilith.worker.guard.figures import Figures, FigureSet
     from trilith.worker.guard.observation import Observation
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 # It is forgotten within weeks.
 _FORGOTTEN_S = 14 * 86_400.0

@@ -10,8 +10,8 @@ import numpy as np
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import F64
     from trilith.model.features import FeatureLayout
-    from trilith.ps.arrays import F64
     from trilith.worker.metrics.spec import MetricsSpec
 
 # Values of a column are counted by hash, or by magnitude, in so many buckets; the last is for those that lack.

@@ -23,8 +23,8 @@ from trilith.worker.guard.observation import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from trilith.base.arrays import F32, F64, I32, I64, U64, Bool
     from trilith.model.batch import Batch, FidColumn
-    from trilith.ps.arrays import F32, F64, I32, I64, U64, Bool
     from trilith.worker.guard.settings import GuardSection
 
 # Examples are looked at as long as that takes less than a hundredth of the time: so many a second, of which a

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.worker.guard.largest import Largest
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
     from trilith.worker.guard.season import Season
 
 # Examples may come so many times as rarely, or as often, as is usual (logarithms). A stream that stops has none.

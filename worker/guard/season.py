@@ -9,7 +9,7 @@ import numpy as np
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 HOUR_US = 3_600_000_000
 HOURS, _DAYS, _RECENT = 24, 7, 12

@@ -2,8 +2,8 @@
 
 from typing import Annotated, Literal
 
+from trilith.base.section import NO_KEYS, Duration, Text, at_most, key, section
 from trilith.model.checks import ColumnCheckSection
-from trilith.ps.section import NO_KEYS, Duration, Text, at_most, key, section
 
 
 @section

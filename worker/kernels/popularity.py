@@ -6,9 +6,9 @@ import math
 
 import numpy as np
 
-from trilith.ps.arrays import F32, I32, I64, U32, U64, Bool, Int
+from trilith.base.arrays import F32, I32, I64, U32, U64, Bool, Int
+from trilith.base.jit.decorators import called_with, inlined, kernel
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.jit import inlined, kernel
 from trilith.ps.kernels.tallies import LAST, TallyLayout, count, reach
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
@@ -61,6 +61,7 @@ def _bin(logarithm: float) -> int:
     return min(max(int(logarithm * _PER_STEP), 0), BINS - 1)
 
 
+@called_with(matrices="scores", cubes="histogram")
 @kernel
 def score_by_clicks(
     places: I64,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps.arrays import F32, F64, I64, U64, Bool, Int
-from trilith.ps.kernels.jit import kernel
+from trilith.base.arrays import F32, F64, I64, U64, Bool, Int
+from trilith.base.jit.decorators import called_with, kernel
 
 
 @kernel
@@ -23,6 +23,7 @@ def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None
         numbers[i] = number
 
 
+@called_with(matrices="sums")
 @kernel
 def rank_impressions(
     scores: F32, clicked: Bool, begins: I64, ideal: F64, unit: float, sums: I64
@@ -75,6 +76,7 @@ def rank_impressions(
             sums[i, 4] = np.int64(np.rint(0.5 * won * n / (clicks * (n - clicks)) * unit))
 
 
+@called_with(matrices="others sums")
 @kernel
 def compare_impressions(others: F32, clicked: Bool, begins: I64, unit: float, sums: I64) -> None:
     """What each impression adds to the sums of other scores than the model's: sums, int64[m, 1 + k].

@@ -6,9 +6,9 @@ import math
 
 import numpy as np
 
-from trilith.ps.arrays import F64, I64, Bool, Int
+from trilith.base.arrays import F64, I64, Bool, Int
+from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.intrinsics import load, store
-from trilith.ps.kernels.jit import kernel
 
 
 @kernel

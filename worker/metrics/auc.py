@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, F64, I64, Bool
+    from trilith.base.arrays import F32, F64, I64, Bool
 
 
 def exact_auc(scores: F32 | F64, labels: Bool, weights: I64 | None = None) -> float | None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
-    from trilith.ps.arrays import F64, I64
+    from trilith.base.arrays import F64, I64
 
     Columns = dict[str, npt.NDArray[Any]]
 

@@ -13,7 +13,7 @@ from trilith.worker.metrics.windows import EventTimeWindows
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 
 _FIRST = np.zeros(1, np.int64)

@@ -18,8 +18,8 @@ from trilith.worker.metrics.sums import ScoreSums
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.arrays import F64, I64, Bool
-    from trilith.worker.arrow import ArrowArray
+    from trilith.base.arrays import F64, I64, Bool
+    from trilith.ingest.arrow import ArrowArray
     from trilith.worker.metrics.summary import MetricSummary
 
     # One value per example: an Arrow column, or numbers, or strings.

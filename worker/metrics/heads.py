@@ -12,7 +12,7 @@ from trilith.worker.metrics.progressive import ProgressiveMetrics
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64
     from trilith.worker.metrics.groups import GroupKeys
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.metrics.summary import WindowSummary

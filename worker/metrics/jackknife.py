@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F64
+    from trilith.base.arrays import F64
 
 
 def sums_without_each(values: F64) -> F64:

@@ -17,7 +17,7 @@ from trilith.worker.metrics.sums import WEIGHT_ONE
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F64, I64
+    from trilith.base.arrays import F64, I64
     from trilith.worker.metrics.summary import MetricSummary
 
 _LEAST = 1e-12

@@ -20,7 +20,7 @@ from trilith.worker.metrics.sums import WEIGHT_ONE, pack, unpack
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F32, I32, I64, U32, U64, Bool, Int
+    from trilith.base.arrays import F32, I32, I64, U32, U64, Bool, Int
 
 # The scores, in order, as people read them.
 RULES = ("clicks of the last hour", "click rate of the last hour")

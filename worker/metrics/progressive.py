@@ -23,7 +23,7 @@ from trilith.worker.metrics.windows import EventTimeWindows
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F32, F64, I64, U64
+    from trilith.base.arrays import F32, F64, I64, U64
     from trilith.worker.metrics.freshness import Freshness
     from trilith.worker.metrics.groups import GroupKeys
     from trilith.worker.metrics.summary import MetricSummary, RankingSummary, WindowSummary

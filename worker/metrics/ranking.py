@@ -32,7 +32,7 @@ from trilith.worker.metrics.sums import SUM_UNIT, pack, unpack
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.arrays import F32, I64, U64, Bool
+    from trilith.base.arrays import F32, I64, U64, Bool
 
 # The window of an example that came too late for its own, or where there are no windows.
 NO_WINDOW = int(np.iinfo(np.int64).min)

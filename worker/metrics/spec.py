@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Self
 
-from trilith.ps.section import Duration, Text, key, section
+from trilith.base.section import Duration, Text, key, section
 from trilith.worker.errors import MetricsError
 
 

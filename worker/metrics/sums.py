@@ -15,7 +15,7 @@ from trilith.worker.metrics.summary import summarise
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.arrays import F32, F64, I64, Bool
+    from trilith.base.arrays import F32, F64, I64, Bool
     from trilith.worker.metrics.summary import MetricSummary
 
 # Logits are clipped to this magnitude, probabilities to 1.1e-7 from 0 and 1, which is about the

@@ -16,7 +16,7 @@ from trilith.worker.metrics.sums import WEIGHT_ONE, ScoreSums, SettledSums
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.arrays import F32, F64, I64, Bool
+    from trilith.base.arrays import F32, F64, I64, Bool
 
 _FIRST = np.zeros(1, np.int64)
 

@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import close_stream
 from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
-from trilith.worker.errors import SourceError
 from trilith.worker.stream.batching import examples_before
-from trilith.worker.stream.events import close_stream
 from trilith.worker.stream.micro_batch import joined
 from trilith.worker.stream.slates import cuts_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
+    from trilith.base.arrays import I64
     from trilith.ps.alignment import Window
-    from trilith.ps.arrays import I64
     from trilith.worker.stream.batching import Sizes
     from trilith.worker.stream.micro_batch import MicroBatch
 

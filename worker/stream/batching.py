@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.worker.errors import SourceError
-from trilith.worker.stream.events import close_stream
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import close_stream
 from trilith.worker.stream.micro_batch import joined
 from trilith.worker.stream.slates import cuts_of
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.ps.arrays import I64
+    from trilith.base.arrays import I64
     from trilith.worker.stream.micro_batch import MicroBatch
 
     # How many examples each of n records becomes, at least 1: int64[n].

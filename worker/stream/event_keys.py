@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
+from trilith.ingest.stream.hashing import mixed
 from trilith.model.fids import column_fids, identify_nothing
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.values import identifiers
 from trilith.ps.learned_events import MARK_BITS, encoded_events
-from trilith.worker.stream.negatives import mixed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from trilith.base.arrays import F32, I64, U32, U64
     from trilith.model.missing import MissingTexts
-    from trilith.ps.arrays import F32, I64, U32, U64
     from trilith.worker.stream.micro_batch import MicroBatch
 
 _US = 1_000_000

@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.worker.arrow import concatenated
-from trilith.worker.errors import BrokenPartitionsError, SourceError
-from trilith.worker.stream.events import close_stream
+from trilith.ingest.arrow import concatenated
+from trilith.ingest.errors import BrokenPartitionsError, SourceError
+from trilith.ingest.stream.events import close_stream
 from trilith.worker.stream.micro_batch import MicroBatch, Misfit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from trilith.ps.arrays import I32, I64
-    from trilith.worker.stream.event_times import TimedChunk
+    from trilith.base.arrays import I32, I64
+    from trilith.ingest.stream.event_times import TimedChunk
 
     # Waits a little for more records of a live stream; False: nobody wants more.
     Wait = Callable[[], bool]
@@ -67,7 +67,7 @@ def merged(
     place: how many records of the stream come before. Partitions of the same hours are read side by side.
     Where they are more than most_open, the files of the others are closed between two looks, and about
     waiting_records of these together wait in memory. A partition that cannot be read to its end is left there, and the
-    others go on. Raises worker.errors.SourceError for it, once they have ended.
+    others go on. Raises ingest.errors.SourceError for it, once they have ended.
 
     wait: of a live stream, which keeps all files open and tells of a broken partition at once. It is called where all feeds are
     quiet, after None was yielded: there is no more at present. on_broken: told of a partition that a live stream goes on without.

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.ingest.arrow import concatenated, where
+from trilith.ingest.stream.events import Rejected, row_text
 from trilith.ps.stream import Span
-from trilith.worker.arrow import concatenated, where
-from trilith.worker.stream.events import Rejected, row_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     import pyarrow as pa
 
-    from trilith.ps.arrays import I32, I64, Bool
+    from trilith.base.arrays import I32, I64, Bool
     from trilith.ps.stream import Positions, Spans
 
 
@@ -34,7 +34,7 @@ class MicroBatch:
 
     A place counts the records of the stream that come before. Every place is a row, or a misfit, or
     skipped; once records are exploded, it may be several rows. places: int64[n], the place of each row,
-    ascending. event_ts_us: int64[n], negative if a record's own is not believed (worker.stream.events.replaced).
+    ascending. event_ts_us: int64[n], negative if a record's own is not believed (ingest.stream.events.replaced).
     origins: int32[end - begin], the number in `partitions` of the partition that each record is of;
     None: all are of the first. offsets: by number, where the partition stands before the first.
     skipped: how many records were dropped on purpose (worker.stream.skip_ranges). slates: int64[n], the place at which
@@ -184,7 +184,7 @@ class MicroBatch:
     def reject(
         self, reasons: Mapping[int, str], values: Mapping[int, str] | None = None
     ) -> MicroBatch:
-        """With some records turned into misfits; see worker.stream.events.reject_rows.
+        """With some records turned into misfits; see ingest.stream.events.reject_rows.
 
         Of several rows of a record the first with a reason tells it, and all go.
         """

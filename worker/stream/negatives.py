@@ -11,18 +11,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
+from trilith.ingest.stream.hashing import mixed, uniform
 from trilith.model.assemble import select
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import I64, U64
     from trilith.model.batch import Batch
     from trilith.model.calibration import NegativeSampling
-    from trilith.ps.arrays import F64, I64, U64, Int
     from trilith.worker.stream.micro_batch import MicroBatch
-
-# As in worker.kernels.draws, for whole columns.
-_WEYL = np.uint64(0x9E3779B97F4A7C15)
-_MULTIPLIER_1 = np.uint64(0xBF58476D1CE4E5B9)
-_MULTIPLIER_2 = np.uint64(0x94D049BB133111EB)
 
 
 def sampled(
@@ -56,18 +52,3 @@ def keys_of_rows(records: MicroBatch) -> U64:
         salts[numbers == number] = xxh3_64_intdigest(partition.encode())
     within = np.arange(len(at)) - np.searchsorted(at, at)
     return mixed(mixed(salts, offsets.view(np.uint64)), within.view(np.uint64))
-
-
-def mixed(keys: U64, salts: U64 | Int) -> U64:
-    """uint64[n], hashes of (key, salt): SplitMix64, as worker.kernels.draws.mixed."""
-    z = keys + _WEYL * (np.atleast_1d(salts).astype(np.uint64) + np.uint64(1))
-    z = (z ^ (z >> np.uint64(30))) * _MULTIPLIER_1
-    z = (z ^ (z >> np.uint64(27))) * _MULTIPLIER_2
-    hashes: U64 = z ^ (z >> np.uint64(31))
-    return hashes
-
-
-def uniform(keys: U64, salts: U64 | Int) -> F64:
-    """float64[n] in [0, 1), by (key, salt)."""
-    numbers: F64 = (mixed(keys, salts) >> np.uint64(11)).astype(np.float64) / (1 << 53)
-    return numbers

@@ -6,13 +6,13 @@ import errno
 import logging
 from typing import TYPE_CHECKING
 
-from trilith.worker.errors import SourceError
-from trilith.worker.stream.events import close_stream, quiet_chunk
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import close_stream, quiet_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from trilith.worker.stream.events import EventChunk
+    from trilith.ingest.stream.events import EventChunk
 
 logger = logging.getLogger(__name__)
 

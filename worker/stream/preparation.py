@@ -3,29 +3,33 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.types as pt
 
+from trilith.ingest.stream.events import (
+    NO_TIME,
+    NOT,
+    SHOWN,
+    counted_as,
+    only_counted,
+    replaced,
+)
 from trilith.model.assemble import concatenated, select
 from trilith.model.event_time import OffsetClock
 from trilith.model.names import id_texts
 from trilith.model.slates import are_adjacent
 from trilith.model.values import shown
-from trilith.worker.stream.events import ACTED, NO_TIME, NOT, SHOWN, TALLY, replaced
 from trilith.worker.stream.negatives import sampled
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
+    from trilith.base.arrays import F64, I64, Bool
+    from trilith.base.clock import Clock
     from trilith.model.assemble import ExampleSpec
     from trilith.model.batch import Batch, Lookup
     from trilith.model.explode import ExplodeSpec
-    from trilith.ps.arrays import F64, I64, Bool
-    from trilith.ps.clock import Clock
     from trilith.worker.stream.event_keys import EventKeys, UniqueEvents
     from trilith.worker.stream.micro_batch import MicroBatch
 
@@ -233,21 +237,6 @@ def _read_before_counted(seen: Seen) -> Seen:
     )
 
 
-def only_counted(columns: pa.RecordBatch) -> Bool | None:
-    """Which rows are there to be counted, and teach nothing: bool[n]; None: nobody says so of any."""
-    at = columns.schema.get_field_index(TALLY)
-    if at < 0 or not pt.is_string(columns.column(at).type):
-        return None
-    return _says(columns, SHOWN) | _says(columns, ACTED)
-
-
-def _says(columns: pa.RecordBatch, how: str) -> Bool:
-    """Which rows are to be counted in a way: bool[n]."""
-    equal: Any = pc.equal(columns.column(TALLY), pa.scalar(how))
-    found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
-    return found
-
-
 def _with_tallies(
     seen: Seen | None, good: MicroBatch, tallies: MicroBatch, examples: ExampleSpec
 ) -> Seen | None:
@@ -260,10 +249,10 @@ def _with_tallies(
         usable = np.ones(len(tallies.places), np.bool_)
         usable[[bad.row for bad in found.bad_rows]] = False
         tallies = tallies.only(np.flatnonzero(usable))
-    groups, views = tallies.slate_starts, _says(tallies.columns, SHOWN)
+    groups, views = tallies.slate_starts, counted_as(tallies.columns, SHOWN)
     learned = np.full(len(good.places), -1)
     counted = Seen(found.batch, groups, tallies.places, learned, views=views)
-    if seen is not None and len(own := np.flatnonzero(~_says(good.columns, NOT))):
+    if seen is not None and len(own := np.flatnonzero(~counted_as(good.columns, NOT))):
         learned[own] = np.arange(len(own))
         counted = Seen(
             concatenated([select(seen.batch, own), found.batch]),

@@ -16,14 +16,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.event_time import OffsetClock
-from trilith.ps.clock import SystemClock
-from trilith.ps.stream import oldest
-from trilith.worker.errors import SourceError
-from trilith.worker.stream.aligned import TICKS_PER_PASS, Cutting, aligned
-from trilith.worker.stream.batching import batches, batches_of_slates
-from trilith.worker.stream.event_times import BEFORE_ALL, Context, readable_times, timed
-from trilith.worker.stream.events import (
+from trilith.base.clock import SystemClock
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.event_times import BEFORE_ALL, Context, readable_times, timed
+from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
     Rejected,
     close_stream,
@@ -31,6 +27,10 @@ from trilith.worker.stream.events import (
     preview,
     replaced,
 )
+from trilith.model.event_time import OffsetClock
+from trilith.ps.stream import oldest
+from trilith.worker.stream.aligned import TICKS_PER_PASS, Cutting, aligned
+from trilith.worker.stream.batching import batches, batches_of_slates
 from trilith.worker.stream.merge import Feed, merged
 from trilith.worker.stream.micro_batch import MicroBatch, Misfit
 from trilith.worker.stream.passing_faults import read_on
@@ -39,14 +39,14 @@ from trilith.worker.stream.slates import with_slates
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 
+    from trilith.base.arrays import I64
+    from trilith.base.clock import Clock
+    from trilith.ingest.stream.event_times import TimedChunk
+    from trilith.ingest.stream.events import EventChunk, LiveSource, Source
     from trilith.model.event_time import EventTimeSpec
-    from trilith.ps.arrays import I64
-    from trilith.ps.clock import Clock
     from trilith.ps.stream import Positions
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.batching import Sizes
-    from trilith.worker.stream.event_times import TimedChunk
-    from trilith.worker.stream.events import EventChunk, LiveSource, Source
     from trilith.worker.stream.slates import SlateKeys
 
 # How long a quiet live stream waits before it looks whether anybody still wants more.
@@ -61,7 +61,7 @@ class StreamReader:
     """Reads partitions of a source in the order of event time, batch_size examples at a time.
 
     columns: the names of those that whoever reads wants, for batches without rows. max_jump_us: see
-    worker.stream.event_times.timed. sizes: how many examples a record becomes; None: one.
+    ingest.stream.event_times.timed. sizes: how many examples a record becomes; None: one.
     at_once: how many batches may come as one (worker.stream.batching). is_over: asked while a live stream is quiet,
     whether it is to end: nobody wants more. on_broken: see worker.stream.merge.merged. slate_keys: identifies the slates, which no
     batch splits; None: each record is one. size_at: see worker.stream.batching.batches_of_slates. windows: aligns the stream with those of other workers, which may be
@@ -125,7 +125,7 @@ class StreamReader:
         has and another lacks.
 
         Records that some shard has and that cannot be read any more are misfits of their own. Raises
-        worker.errors.SourceError for partitions that cannot be read to their end, after all others.
+        ingest.errors.SourceError for partitions that cannot be read to their end, after all others.
         """
         failures: list[SourceError] = []
         ranks = self._ranks(partitions, standings)

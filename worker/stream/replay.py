@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 
 from xxhash import xxh3_64_intdigest
 
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.stream.events import close_stream
 from trilith.model.assemble import concatenated
 from trilith.ps.stream import Span
-from trilith.worker.errors import SourceError, SourceSpecError
-from trilith.worker.stream.events import close_stream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.worker.arrow import where
-from trilith.worker.stream.events import close_stream
+from trilith.ingest.arrow import where
+from trilith.ingest.stream.events import close_stream
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator
 
     from trilith.ps.store.manifest import Skips
     from trilith.worker.stream.micro_batch import MicroBatch
@@ -31,40 +31,6 @@ def drop_skipped(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBa
             yield _without(records, skips) if skips else records
     finally:
         close_stream(stream)
-
-
-def union(*skips: Skips) -> Skips:
-    """The union of ranges, ascending; those that touch or overlap are joined, empty ones go."""
-    gathered: dict[str, list[tuple[int, int]]] = {}
-    for each in skips:
-        for partition, ranges in each.items():
-            gathered.setdefault(partition, []).extend((b, e) for b, e in ranges if b < e)
-    return {partition: _joined(ranges) for partition, ranges in gathered.items() if ranges}
-
-
-def difference(skips: Skips, other: Skips) -> Skips:
-    """The parts of the ranges in skips that no range of other covers, ascending."""
-    left: dict[str, list[tuple[int, int]]] = {}
-    for partition, ranges in union(skips).items():
-        for begin, end in ranges:
-            at = begin
-            for taken_from, taken_to in _joined(other.get(partition, ())):
-                if taken_to <= at or taken_from >= end:
-                    continue
-                left.setdefault(partition, []).append((at, taken_from))
-                at = taken_to
-            left.setdefault(partition, []).append((at, end))
-    return union({partition: tuple(ranges) for partition, ranges in left.items()})
-
-
-def _joined(ranges: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
-    joined: list[tuple[int, int]] = []
-    for begin, end in sorted(ranges):
-        if joined and begin <= joined[-1][1]:
-            joined[-1] = (joined[-1][0], max(joined[-1][1], end))
-        else:
-            joined.append((begin, end))
-    return tuple(joined)
 
 
 def _without(records: MicroBatch, skips: Skips) -> MicroBatch:

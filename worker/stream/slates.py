@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import close_stream
 from trilith.model.slates import SLATE_REACH, slate_starts
-from trilith.worker.errors import SourceError
-from trilith.worker.stream.events import close_stream
 from trilith.worker.stream.micro_batch import joined
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.ps.arrays import I64, U64
+    from trilith.base.arrays import I64, U64
     from trilith.worker.stream.micro_batch import MicroBatch
 
     # Returns a key for each record; see model.slates.slate_keys.

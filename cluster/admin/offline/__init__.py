@@ -1,6 +1,6 @@
 """Work on a store without its job: reading it at any time, changing it while no job runs.
 
-cluster.admin.cli ──► store (which job writes to it? what is in it?) ──► ps.store
+cli.admin ──► store (which job writes to it? what is in it?) ──► ps.store
                         └──► changes (each under the store's lease): reshard, prune, export
 """
 

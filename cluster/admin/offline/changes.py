@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.reports import PruneReport, ReshardReport
 from trilith.ps.block.block import Cursor
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import SpecError
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.lease import acquire_lease
@@ -22,7 +22,7 @@ from trilith.ps.store.retention import prune as prune_store
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
     from trilith.ps.store.lease import Lease
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest

@@ -12,22 +12,22 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
 from trilith.cluster.admin.offline.parquet_export import file_names
-from trilith.cluster.checkpoint_model import read_model
-from trilith.cluster.errors import JobFileError
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.job.open_source import NoSource
+from trilith.job import load_job, resolve
+from trilith.job.checkpoint_model import read_model
+from trilith.job.errors import JobFileError
+from trilith.job.open_source import NoSource
 from trilith.model.canonical import canonical_text
 from trilith.model.errors import ModelError
 from trilith.model.graph import GraphInputs
 from trilith.model.loss import loss_of
 from trilith.ps.admission import AdmitAll
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import SpecError
-from trilith.serving.part import NO_BUCKETS
+from trilith.serving.sharded.part import NO_BUCKETS
 
 if TYPE_CHECKING:
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 

@@ -21,18 +21,18 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from trilith.base.errors import SpecError
+from trilith.base.units import format_duration
 from trilith.ps.counted_ids import counted_ids
-from trilith.ps.errors import SpecError
 from trilith.ps.features import BESIDE_WEIGHTS, NAME_TABLES, STATISTICS
 from trilith.ps.name_codec import stored_names
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
 from trilith.ps.store.inspection import alive_rows
-from trilith.ps.wording import format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.ps.arrays import I64, U64, Bool
+    from trilith.base.arrays import I64, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.store.location import FileWriter, Location
     from trilith.ps.store.manifest import Manifest

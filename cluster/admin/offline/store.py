@@ -6,11 +6,11 @@ import socket
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
+from trilith.base.clock import SystemClock
+from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError
+from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion
 from trilith.cluster.coordinator.reports import checkpoint_of
-from trilith.ps.addresses import host_of, is_loopback
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import CorruptFileError, NoCheckpointError, SpecError
 from trilith.ps.features import fid_of, slot_of
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.identity import read_identity
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from trilith.base.clock import Clock
     from trilith.cluster.admin.offline.reports import VerifyReport
     from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, ReshardReport
-    from trilith.ps.clock import Clock
     from trilith.ps.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot
     from trilith.ps.store.diff import CheckpointDiff

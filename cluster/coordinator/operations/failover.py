@@ -5,17 +5,17 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.barrier import standstill
-from trilith.cluster.coordinator.operations.snapshot import STANDSTILL_S
-from trilith.cluster.coordinator.reports import FailoverReport
-from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.ps.errors import (
+from trilith.base.errors import (
     JobBusyError,
     NoStoreError,
     OperationCancelledError,
     PsError,
     SpecError,
 )
+from trilith.cluster.coordinator.barrier import standstill
+from trilith.cluster.coordinator.operations.snapshot import STANDSTILL_S
+from trilith.cluster.coordinator.reports import FailoverReport
+from trilith.cluster.coordinator.under_way import NOBODY
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator

@@ -21,6 +21,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import FileMissingError, NoCheckpointError, PsError
 from trilith.cluster.coordinator.barrier import standstill
 from trilith.cluster.coordinator.job import Hold
 from trilith.cluster.coordinator.operations.rollback import roll_back
@@ -28,10 +29,10 @@ from trilith.cluster.coordinator.operations.snapshot import STANDSTILL_S, commit
 from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.pace import beat_s, review_s
 from trilith.cluster.coordinator.reports import GuardStatus
-from trilith.ps.errors import FileMissingError, NoCheckpointError, PsError
+from trilith.ingest.errors import WorkerError
 from trilith.ps.store.names import GUARD, LAST_GOOD
 from trilith.ps.store.snapshots import delete_snapshot
-from trilith.worker.errors import GuardError, WorkerError
+from trilith.worker.errors import GuardError
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
 from trilith.worker.guard.observation import ObservedColumns
 from trilith.worker.guard.windows import StreamWindows

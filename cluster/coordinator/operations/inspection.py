@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
+from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.ps.buckets import bucket_of, even_shard_map
-from trilith.ps.errors import ShardUnavailableError
 from trilith.ps.row_order import order_key
 
 if TYPE_CHECKING:

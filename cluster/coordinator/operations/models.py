@@ -7,14 +7,14 @@ import socket
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
+from trilith.base.errors import JobBusyError, SpecError
+from trilith.base.redaction import printable_url
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.model_choice import check_servers
 from trilith.cluster.coordinator.model_scores import model_scores
 from trilith.cluster.coordinator.reports import ServedModel, Trainer
 from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.ps.errors import JobBusyError, SpecError
-from trilith.ps.redaction import printable_url
-from trilith.serving.inputs import input_fields
+from trilith.serving.predict.inputs import input_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import TrainerState
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.ps.store.serving_record import ModelSource, ServingRecord
-    from trilith.serving.served_models import FollowedModel, ModelsReport, ModelStatus
+    from trilith.serving.server.served_models import FollowedModel, ModelsReport, ModelStatus
 
 # A replica switches as soon as it is told.
 _SWITCH_S = 30.0

@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import ShardUnavailableError, SpecError
 from trilith.cluster.coordinator.barrier import standstill
 from trilith.cluster.coordinator.leaders import Occupant, ShardLeader
 from trilith.cluster.coordinator.operations.snapshot import (
@@ -18,7 +19,6 @@ from trilith.cluster.coordinator.reports import ReshardReport
 from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.ps.block.block import Cursor
 from trilith.ps.buckets import MAX_SHARDS
-from trilith.ps.errors import ShardUnavailableError, SpecError
 from trilith.ps.routing_table import Leader
 
 if TYPE_CHECKING:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import IncompatibleModelError, SpecError, StoreUnavailableError
 from trilith.cluster.coordinator.barrier import standstill
 from trilith.cluster.coordinator.job import without_worker_state
 from trilith.cluster.coordinator.operations.snapshot import (
@@ -16,12 +17,11 @@ from trilith.cluster.coordinator.reports import RollbackReport
 from trilith.cluster.coordinator.skip_ranges import skips_from
 from trilith.cluster.coordinator.stream_state import state_in
 from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.ps.errors import IncompatibleModelError, SpecError, StoreUnavailableError
+from trilith.ingest.stream.offset_ranges import difference
 from trilith.ps.store.description import describe
 from trilith.ps.store.differences import differences
 from trilith.ps.store.history import all_fids
 from trilith.ps.stream import stage_at
-from trilith.worker.stream.skip_ranges import difference
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore

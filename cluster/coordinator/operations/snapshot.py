@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
 from trilith.cluster.coordinator.barrier import standstill
 from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, checkpoint_of
 from trilith.cluster.coordinator.under_way import NOBODY
-from trilith.ps.errors import JobBusyError, NoCheckpointError, SpecError
 from trilith.ps.store.names import LAST_GOOD, is_snapshot_name
 from trilith.ps.store.snapshots import create_snapshot as pin_snapshot
 from trilith.ps.store.upkeep import PAUSE_TIMEOUT_S
 
 if TYPE_CHECKING:
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.job import Job
     from trilith.cluster.coordinator.under_way import Waiting
-    from trilith.ps.clock import Clock
     from trilith.ps.store.catalog import Catalog
     from trilith.ps.store.manifest import Manifest
 

@@ -10,9 +10,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_together
-from trilith.ps.errors import ShardUnavailableError
 from trilith.ps.net.access import DataAccess
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.local_shard import LocalShard
@@ -23,11 +23,11 @@ from trilith.ps.store.tasks import run_in_place
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.cluster.fleet.job_processes import AppendRecords
-    from trilith.cluster.plan import Plan
-    from trilith.ps.clock import Clock
+    from trilith.job.plan import Plan
     from trilith.ps.net.feed import Connect
     from trilith.ps.routing_table import Leader
     from trilith.ps.shard_spec import ShardSpec

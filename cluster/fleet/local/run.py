@@ -7,6 +7,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Self
 
+from trilith.base.errors import StoreError, StoreUnavailableError
+from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.errors import RunError, UnsavedError
 from trilith.cluster.fleet.closed_loop import ClosedLoop
@@ -15,19 +17,17 @@ from trilith.cluster.fleet.job_processes import stop_together
 from trilith.cluster.fleet.local.local_fleet import LocalFleet
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import Incidents
-from trilith.ps.errors import StoreError, StoreUnavailableError
-from trilith.ps.net.tracing import start_tracing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from trilith.base.clock import Clock
     from trilith.cluster.admin.job_target import JobTarget
     from trilith.cluster.fleet.job_ports import Service
     from trilith.cluster.fleet.lobby import Lobby
     from trilith.cluster.fleet.local.waiting import WaitingProcess
-    from trilith.cluster.plan import Plan
     from trilith.cluster.progress import RunProgress
-    from trilith.ps.clock import Clock
+    from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.ledger import BatchObserver
@@ -153,7 +153,7 @@ class LocalRun:
     def start_servers(self) -> None:
         """Restore the shards and listen: the admin service, the events service, and the replicas.
 
-        Raises cluster.admin.errors.AdminStartError, worker.errors.EventsStartError,
+        Raises cluster.admin.errors.AdminStartError, ingest.errors.EventsStartError,
         serving.errors.ServerStartError, StoreError; what was started is then stopped by close().
         """
         if self.fleet.replicas and self._loop is not None:
@@ -190,7 +190,7 @@ class LocalRun:
     def run(self, stop: threading.Event | None = None, *, hold: bool = False) -> RunProgress:
         """Learn until the stream ends or stop is set; with hold, go on serving until stop is set.
 
-        Raises worker.errors.SourceError where the source cannot be read to its end (what came before
+        Raises ingest.errors.SourceError where the source cannot be read to its end (what came before
         has been learned, published and saved), FencedError where another process has taken over the
         store, UnsavedError where not all could be saved in the end, and what features and shards raise.
         """

@@ -11,13 +11,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from trilith.cluster.admin.errors import AdminStartError
-from trilith.cluster.checkpoint_model import load_checkpoint
-from trilith.cluster.errors import ClusterError, RunError
-from trilith.cluster.fleet.job_processes import make_replica, stop_together
-from trilith.cluster.plan import Learned
-from trilith.model.errors import ModelError
-from trilith.ps.errors import (
+from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
     NoCheckpointError,
@@ -28,6 +22,14 @@ from trilith.ps.errors import (
     StoreInUseError,
     StoreUnavailableError,
 )
+from trilith.cluster.admin.errors import AdminStartError
+from trilith.cluster.errors import RunError
+from trilith.cluster.fleet.job_processes import make_replica, stop_together
+from trilith.ingest.events_service.relay import EventsRelay
+from trilith.job.checkpoint_model import load_checkpoint
+from trilith.job.errors import ClusterError
+from trilith.job.plan import Learned
+from trilith.model.errors import ModelError
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.routing_table import RoutingTable
 from trilith.ps.store.catalog import Catalog
@@ -37,26 +39,25 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.store.serving_record import read_serving_record
 from trilith.ps.store.snapshots import is_held
 from trilith.serving.errors import ServerStartError
-from trilith.serving.evidence import keeps_evidence
 from trilith.serving.heartbeat import DesiredReplicaState
-from trilith.serving.served_models import ServedModels
-from trilith.serving.store_replication import StoreReplication
-from trilith.worker.events_service.relay import EventsRelay
+from trilith.serving.replica.evidence import keeps_evidence
+from trilith.serving.replica.store_replication import StoreReplication
+from trilith.serving.server.served_models import ServedModels
 
 if TYPE_CHECKING:
     import threading
     from collections.abc import Callable
 
+    from trilith.base.clock import Clock
     from trilith.cluster.fleet.job_processes import AppendRecords
-    from trilith.cluster.plan import Plan
-    from trilith.ps.clock import Clock
+    from trilith.job.plan import Plan
     from trilith.ps.net.feed import Connect
     from trilith.ps.net.feed_source import BlockSource
     from trilith.ps.routing_table import Leader
     from trilith.ps.store.manifest import Manifest
     from trilith.serving.heartbeat import Coordination, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess
-    from trilith.serving.served_models import FollowedModel
+    from trilith.serving.server.served_models import FollowedModel
 
 _Run = TypeVar("_Run")
 

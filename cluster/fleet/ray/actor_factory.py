@@ -13,32 +13,32 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.cluster.fleet.ray.actors import make_events
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.events_actor import EventsActor
 from trilith.cluster.fleet.ray.shard_actor import JobShardActor, settle
-from trilith.cluster.job.open_events import events_address
-from trilith.cluster.warmup import warm_up
+from trilith.ingest.events_service.client import EventsClient
+from trilith.job.open_events import events_address
+from trilith.job.warmup import warm_up
 from trilith.ps.actor import ShardActorSpec
-from trilith.ps.clock import SystemClock
 from trilith.ps.net.remote import RemoteShard
-from trilith.ps.net.tracing import start_tracing
 from trilith.ps.store.opening import open_location
 from trilith.serving.actor import ReplicaActor
-from trilith.serving.port_claims import shared_within
+from trilith.serving.server.port_claims import shared_within
 from trilith.worker.actor import WorkerActor
-from trilith.worker.events_service.client import EventsClient
 
 if TYPE_CHECKING:
     import pyarrow as pa
     from ray.actor import ActorHandle
 
+    from trilith.base.clock import Clock
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.cluster.plan import Learned, Plan
-    from trilith.ps.clock import Clock
+    from trilith.job.plan import Learned, Plan
     from trilith.ps.net.access import DataAccess
     from trilith.ps.routing_table import Leader
     from trilith.serving.config import ServingConfig

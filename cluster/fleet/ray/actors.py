@@ -21,7 +21,7 @@ from trilith.cluster.fleet.ray.names import (
     events_name,
 )
 from trilith.cluster.fleet.ray.placement import find_room, node_of
-from trilith.cluster.operation import NeedsSection
+from trilith.job.operator_sections import NeedsSection
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
-from trilith.ps.errors import PortableError, ShardUnavailableError
+from trilith.base.errors import PortableError, ShardUnavailableError
 
 if TYPE_CHECKING:
     from ray import ObjectRef

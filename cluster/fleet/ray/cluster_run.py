@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from ray.exceptions import RayError
 
+from trilith.base.errors import PsError, ShardUnavailableError
 from trilith.cluster.errors import ReplacedError, RunError, UnsavedError
 from trilith.cluster.fleet.ray.actors import find_coordinator
 from trilith.cluster.fleet.ray.calls import call
@@ -15,7 +16,6 @@ from trilith.cluster.fleet.ray.ending import end_run
 from trilith.cluster.fleet.ray.internals import actor_id
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
 from trilith.cluster.fleet.ray.replacing import is_being_replaced
-from trilith.ps.errors import PsError, ShardUnavailableError
 
 if TYPE_CHECKING:
     import threading
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
     from ray.actor import ActorHandle
 
+    from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.report import JobGlance, JobResult
     from trilith.cluster.fleet.ray.shipping import Shipped
     from trilith.cluster.progress import RunProgress
-    from trilith.ps.clock import Clock
 
 _LOOK_S = 0.25
 _LOOK_DEADLINE_S = 10.0

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Any
 
 from ray.exceptions import GetTimeoutError, RayError
 
+from trilith.base.errors import JobBusyError, ShardUnavailableError
 from trilith.cluster.fleet.ray.actors import end_hung, find_coordinator
 from trilith.cluster.fleet.ray.calls import call, said
 from trilith.cluster.fleet.ray.internals import begun_actors
 from trilith.cluster.fleet.ray.names import coordinator_name
 from trilith.cluster.fleet.ray.watch import Patience
-from trilith.ps.errors import JobBusyError, ShardUnavailableError
 from trilith.worker.heartbeat_deltas import DeltaSender
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
+    from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.internals import ActorProcess
-    from trilith.ps.clock import Clock
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
 

@@ -11,6 +11,16 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
+from trilith.base.clock import SystemClock
+from trilith.base.errors import (
+    JobBusyError,
+    PortableError,
+    PsError,
+    StoreError,
+    StoreUnavailableError,
+)
+from trilith.base.redaction import printable_url
+from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.pace import review_s
 from trilith.cluster.errors import ProcessStartError
@@ -23,20 +33,10 @@ from trilith.cluster.fleet.ray.ray_fleet import RayFleet
 from trilith.cluster.fleet.ray.report import JobGlance, JobResult, stages_of
 from trilith.cluster.fleet.ray.shard_actor import settle
 from trilith.cluster.fleet.running_job import RunningJob
-from trilith.cluster.plan import Learned
 from trilith.cluster.status_page.incidents import Incidents
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import (
-    JobBusyError,
-    PortableError,
-    PsError,
-    StoreError,
-    StoreUnavailableError,
-)
-from trilith.ps.net.tracing import start_tracing
-from trilith.ps.redaction import printable_url
+from trilith.ingest.errors import SourceError
+from trilith.job.plan import Learned
 from trilith.ps.store.description import describe
-from trilith.worker.errors import SourceError
 from trilith.worker.heartbeat_deltas import DeltaReceiver
 
 if TYPE_CHECKING:

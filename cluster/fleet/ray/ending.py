@@ -5,19 +5,19 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.ray.actors import end, find_actor, names_of
 from trilith.cluster.fleet.ray.calls import call
 from trilith.cluster.fleet.ray.names import events_name
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
 from trilith.cluster.fleet.ray.placement import release, replica_rooms, rooms_held, wait_released
-from trilith.ps.errors import ShardUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.old_replicas import FoundReplica
-    from trilith.ps.clock import Clock
 
 _LOOK_S = 0.25
 _ASK_S = 10.0

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING
 
 from ray.exceptions import RayError
 
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.ray.actors import find_coordinator, held_here
 from trilith.cluster.fleet.ray.shard_actor import settle
-from trilith.ps.clock import SystemClock
-from trilith.worker.errors import EventsStartError
+from trilith.ingest.errors import EventsStartError
 
 if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.worker.joiner.standing import JoinStanding
+    from trilith.ingest.joiner.standing import JoinStanding
 
 logger = logging.getLogger(__name__)
 

@@ -13,17 +13,17 @@ import ray
 from ray.exceptions import GetTimeoutError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from trilith.base.rpc.addresses import host_of, is_loopback, joined
 from trilith.cluster.errors import ClusterTooSmallError, RunError
 from trilith.cluster.fleet.ray.placement import free_resources, resources_text
 from trilith.cluster.fleet.ray.probe import first_line, node_name
-from trilith.ps.addresses import host_of, is_loopback, joined
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.cluster.operation import NeedsSection
-    from trilith.cluster.plan import Plan
-    from trilith.worker.events_service.settings import EventsServiceSection
+    from trilith.ingest.events_service.settings import EventsServiceSection
+    from trilith.job.operator_sections import NeedsSection
+    from trilith.job.plan import Plan
 
 _ASK_S = 30.0
 _ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104  # compared, not bound

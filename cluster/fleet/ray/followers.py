@@ -6,7 +6,7 @@ import threading
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
 
 # A command looks four times a second; one that has not for so long is gone.
 _GONE_S = 2.0

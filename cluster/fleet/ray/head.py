@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
 
 _LOOK_S = 2.0
 _DIAL_S = 2.0
@@ -21,7 +21,7 @@ _SAY_S = 5.0
 _RECONNECT, _RECONNECT_DEFAULT_S = "RAY_gcs_rpc_server_reconnect_timeout_s", 60
 # The command ends after this share of that time, before Ray ends it.
 _WAITED_SHARE = 0.75
-# The run failed (cluster.cli.exit_codes); nothing that Ray is in the middle of can be waited for.
+# The run failed (cli.exit_codes); nothing that Ray is in the middle of can be waited for.
 _EXIT = 1
 _SHOW_CURSOR = "\x1b[?25h"
 

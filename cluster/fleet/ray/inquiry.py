@@ -31,7 +31,7 @@ def inquire(store: str) -> dict[str, Any]:
         return f"{type(error).__name__}: {error}".partition("\n")[0]
 
     try:
-        from trilith.ps.fingerprint import code_fingerprint
+        from trilith.base.fingerprint import code_fingerprint
 
         found["fingerprint"] = code_fingerprint()
     except Exception as error:  # noqa: BLE001  # whatever it is, it is that machine's fault

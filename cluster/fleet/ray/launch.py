@@ -6,6 +6,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from trilith.base.clock import SystemClock
+from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.errors import (
     JobNotRunningError,
     JobRunningError,
@@ -14,20 +16,18 @@ from trilith.cluster.errors import (
 )
 from trilith.cluster.fleet.ray.connect import connected, uses_tls
 from trilith.cluster.fleet.ray.head import head_watched
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import ShardUnavailableError
 from trilith.ps.net.access import DataAccess
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any
 
+    from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.cluster_run import ClusterRun
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.report import JobResult
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.cluster.plan import Plan
-    from trilith.ps.clock import Clock
+    from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
 
 _ASK_S = 10.0

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from ray import ObjectRef
     from ray.actor import ActorHandle
 
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.job import Job
-    from trilith.ps.clock import Clock
 
 logger = logging.getLogger(__name__)
 

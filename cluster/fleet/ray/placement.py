@@ -15,6 +15,7 @@ from ray.util.placement_group import (
     remove_placement_group,
 )
 
+from trilith.base.clock import SystemClock
 from trilith.cluster.errors import ClusterTooSmallError
 from trilith.cluster.fleet.ray.internals import free_by_node, preferring
 from trilith.cluster.fleet.ray.names import (
@@ -26,15 +27,14 @@ from trilith.cluster.fleet.ray.names import (
     shard_group_name,
 )
 from trilith.cluster.fleet.ray.probe import node_name
-from trilith.ps.clock import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from ray.util.placement_group import PlacementGroup
 
-    from trilith.cluster.operation import Apart, ClusterSection, NeedsSection
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
+    from trilith.job.operator_sections import Apart, ClusterSection, NeedsSection
 
 _STRATEGY: dict[Apart, str] = {"required": "STRICT_SPREAD", "preferred": "SPREAD"}
 # Ray refuses a bundle of nothing.

@@ -5,16 +5,16 @@ from __future__ import annotations
 import platform
 from typing import TYPE_CHECKING, Any
 
+from trilith.base.fingerprint import code_fingerprint, describe
 from trilith.cluster.errors import NodeFault, UnfitNodesError
 from trilith.cluster.fleet.ray import inquiry
-from trilith.ps.fingerprint import code_fingerprint, describe
 from trilith.ps.store.identity import ensure_identity, read_identity
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
 
 _PROBE_S = 30.0
 

@@ -7,6 +7,7 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
+from trilith.base.errors import JobBusyError, PsError
 from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.cluster.errors import ClusterTooSmallError
 from trilith.cluster.fleet.ray.actors import end, make_member
@@ -30,21 +31,20 @@ from trilith.cluster.fleet.ray.ports import ActorPort
 from trilith.cluster.fleet.ray.room import awaited_for, free_text, room_text, wanted_text
 from trilith.cluster.fleet.ray.store_tasks import RayTasks
 from trilith.cluster.fleet.ray.watch import Member, Watch
-from trilith.cluster.operation import NeedsSection
-from trilith.ps.errors import JobBusyError, PsError
+from trilith.job.operator_sections import NeedsSection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from ray.actor import ActorHandle
 
+    from trilith.base.clock import Clock
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.placement import Room
-    from trilith.cluster.operation import ClusterSection
-    from trilith.ps.clock import Clock
+    from trilith.ingest.joiner.standing import JoinStanding
+    from trilith.job.operator_sections import ClusterSection
     from trilith.serving.heartbeat import ReplicaHeartbeat
-    from trilith.worker.joiner.standing import JoinStanding
 
 # For a page that is looked at again soon.
 _JOINED_S = 1.0

@@ -9,6 +9,7 @@ import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from trilith.base.errors import PsError, ShardUnavailableError
 from trilith.cluster.coordinator.recovery import check_plan
 from trilith.cluster.errors import NotReplacedError
 from trilith.cluster.fleet.ray.actors import find_actor, find_coordinator
@@ -23,7 +24,6 @@ from trilith.cluster.fleet.ray.placement import (
     rooms_of,
 )
 from trilith.cluster.fleet.ray.room import free_once_ended, lacking, may_grow, wanted_text
-from trilith.ps.errors import PsError, ShardUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.old_replicas import FoundReplica
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.cluster.operation import NeedsSection
-    from trilith.cluster.plan import Plan
+    from trilith.job.operator_sections import NeedsSection
+    from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
 
 _ASK_S = 10.0

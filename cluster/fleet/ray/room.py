@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.util.placement_group import placement_group_table
 
+from trilith.base.errors import JobBusyError
 from trilith.cluster.fleet.ray.internals import autoscaler_report, free_by_node, is_autoscaler_v2
 from trilith.cluster.fleet.ray.names import belongs_to
 from trilith.cluster.fleet.ray.placement import Room, free_resources
-from trilith.ps.errors import JobBusyError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from trilith.cluster.operation import NeedsSection
+    from trilith.job.operator_sections import NeedsSection
 
 # Ray counts in ten thousandths.
 _GRAIN = 1e-4

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import ray
 
+from trilith.base.log_format import configure_logging
+from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.ps.actor import ShardActor
-from trilith.ps.log_format import configure_logging
 from trilith.ps.server.warmup import warm_up
-from trilith.ps.switching import SWITCH_INTERVAL_S
 
 if TYPE_CHECKING:
     from trilith.ps.actor import ShardActorSpec

@@ -7,18 +7,18 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from trilith.cluster.job import parse_job, resolve
-from trilith.cluster.job.open_source import NoSource
-from trilith.cluster.job.resolve_access import token_variables
-from trilith.cluster.job.resolve_base import base_source
-from trilith.cluster.job.resolve_runtime import Spread
-from trilith.cluster.job_document import ErrorLocations, variables_of
-from trilith.cluster.plan import with_options
-from trilith.ps.local_path import local_path
+from trilith.base.local_path import local_path
+from trilith.job import parse_job, resolve
+from trilith.job.document import ErrorLocations, variables_of
+from trilith.job.open_source import NoSource
+from trilith.job.plan import with_options
+from trilith.job.resolve_access import token_variables
+from trilith.job.resolve_base import base_source
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name
 
 if TYPE_CHECKING:
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
 
 
 class Shipped(Protocol):
@@ -31,7 +31,7 @@ class Shipped(Protocol):
 
     def plan(self, *, source: bool, events_at: str | None = None) -> Plan:
         """The plan. source: whether the stream will be read here; else the plan's source is empty. events_at:
-        see cluster.job.resolve.
+        see job.resolve.
 
         Raises what resolve() raises.
         """
@@ -77,7 +77,7 @@ class JobText:
         keep_going: bool = False,
     ) -> JobText:
         """Of a file of this machine. Raises JobFileError for what cannot run on a cluster."""
-        from trilith.cluster.job import load_job
+        from trilith.job import load_job
 
         job = load_job(job_file)
         text = job_file.read_text(encoding="utf-8")

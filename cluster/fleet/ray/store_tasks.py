@@ -14,21 +14,21 @@ import ray
 from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+from trilith.base.allocator import trim_heap
+from trilith.base.errors import CodeMismatchError, StoreUnavailableError
+from trilith.base.fingerprint import code_fingerprint
+from trilith.base.priority import run_behind_training
+from trilith.base.stopwatch import Attention
 from trilith.cluster.fleet.ray.calls import raised, said
 from trilith.cluster.fleet.ray.names import shard_group_name
 from trilith.cluster.fleet.ray.placement import find_room
-from trilith.ps.attention import Attention
-from trilith.ps.errors import CodeMismatchError, StoreUnavailableError
-from trilith.ps.fingerprint import code_fingerprint
-from trilith.ps.net.allocator import trim_heap
-from trilith.ps.priority import run_behind_training
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
     from trilith.ps.store.identity import StoreIdentity
     from trilith.ps.store.location import Location
     from trilith.ps.store.tasks import OnWritten, StoreTask

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError, RayTaskError
 
+from trilith.base.stopwatch import Attention
 from trilith.cluster.fleet.ray.actors import end_hung
 from trilith.cluster.fleet.ray.calls import said
 from trilith.cluster.fleet.ray.internals import begun_actors, is_current_process
-from trilith.ps.attention import Attention
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from ray import ObjectRef
     from ray.actor import ActorHandle
 
-    from trilith.ps.clock import Clock
+    from trilith.base.clock import Clock
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from tests.ps.store.models import TABLES, commit, push, specs
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
 from trilith.ps.shard import Shard
 from trilith.ps.store.description import describe
 from trilith.ps.store.lease import acquire_lease

@@ -10,17 +10,17 @@ import pytest
 from tests.cluster.admin.job import DEADLINE_S, STATUS, TOKEN, RecordingJob
 from tests.ports import refusing
 from tests.serving.world import make_world
+from trilith.base.rpc.tokens import TokenSource
 from trilith.cluster.admin.client import from_admin
 from trilith.cluster.admin.errors import AdminRefusedError, AdminUnreachableError
 from trilith.cluster.admin.server import AdminServer
-from trilith.cluster.operation import AdminSection
-from trilith.ps.net.tokens import TokenSource
+from trilith.job.operator_sections import AdminSection
 from trilith.ps.status import ReplicaStatus
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import JobStatus
-    from trilith.serving.server import PredictServer
+    from trilith.serving.server.server import PredictServer
 
 pytestmark = pytest.mark.system
 

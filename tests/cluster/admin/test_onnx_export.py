@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from tests.cluster.exported import check_export, export, exported_predict
 from tests.cluster.recipes import rows, run
-from tests.cluster.shop import BEFORE, BRAND, FEATURES, ITEM, PRICE, USER, records, shop_job, train
+from tests.e2e.exported import check_export, export, exported_predict
+from tests.e2e.shop import BEFORE, BRAND, FEATURES, ITEM, PRICE, USER, records, shop_job, train
 
 pytestmark = pytest.mark.system
 

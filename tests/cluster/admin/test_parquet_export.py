@@ -13,14 +13,14 @@ import pyarrow.parquet as pq
 import pytest
 from typer.testing import CliRunner
 
-from tests.cluster.jobs import write_job
 from tests.cluster.recipes import run
-from trilith.cluster.admin.cli.app import app
+from tests.e2e.jobs import write_job
+from trilith.cli.admin.app import app
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.ps.arrays import F32, F64, I64
+    from trilith.base.arrays import F32, F64, I64
 
 pytestmark = pytest.mark.system
 

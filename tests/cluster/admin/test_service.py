@@ -27,19 +27,7 @@ from tests.cluster.admin.job import (
 )
 from tests.conditions import until
 from tests.ports import refusing
-from trilith.cluster.admin import admin_pb2 as pb
-from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
-from trilith.cluster.admin.client import AdminClient
-from trilith.cluster.admin.errors import (
-    AdminFaultError,
-    AdminStartError,
-    AdminTimeoutError,
-    AdminUnreachableError,
-)
-from trilith.cluster.admin.server import SERVICE, AdminServer
-from trilith.cluster.admin.service import MOST_OPERATIONS
-from trilith.cluster.operation import AdminSection
-from trilith.ps.errors import (
+from trilith.base.errors import (
     CorruptFileError,
     IncompatibleModelError,
     JobBusyError,
@@ -52,6 +40,18 @@ from trilith.ps.errors import (
     StoreUnavailableError,
     UnknownTableError,
 )
+from trilith.cluster.admin import admin_pb2 as pb
+from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
+from trilith.cluster.admin.client import AdminClient
+from trilith.cluster.admin.errors import (
+    AdminFaultError,
+    AdminStartError,
+    AdminTimeoutError,
+    AdminUnreachableError,
+)
+from trilith.cluster.admin.server import SERVICE, AdminServer
+from trilith.cluster.admin.service import MOST_OPERATIONS
+from trilith.job.operator_sections import AdminSection
 from trilith.ps.faults import KINDS
 from trilith.ps.store.serving_record import ModelSource
 

@@ -10,13 +10,13 @@ import pytest
 
 from tests.certificates import make_certificate
 from tests.cluster.admin.job import DEADLINE_S, STATUS, TOKEN, RecordingJob
+from trilith.base.errors import SpecError
+from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tokens import TokenSource
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminRefusedError, AdminStartError, AdminUnreachableError
 from trilith.cluster.admin.server import AdminServer
-from trilith.cluster.operation import AdminSection
-from trilith.ps.errors import SpecError
-from trilith.ps.net.tls import Tls
-from trilith.ps.net.tokens import TokenSource
+from trilith.job.operator_sections import AdminSection
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.coordinator.world import NEVER_S, TIMEOUT_S
 from tests.simulation.stream import specs_for
 from tests.simulation.threads import Event
-from trilith.ps.errors import (
+from trilith.base.errors import (
     BlockGapError,
     IncompatibleModelError,
     JobBusyError,

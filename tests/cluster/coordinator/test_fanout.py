@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.simulation.threads import Event, ThreadPoolExecutor
+from trilith.base.errors import ShardUnavailableError, SpecError
 from trilith.cluster.coordinator.fanout import Fanout
-from trilith.ps.errors import ShardUnavailableError, SpecError
 
 if TYPE_CHECKING:
     from tests.simulation.scheduler import Scheduler

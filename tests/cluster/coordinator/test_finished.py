@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.cluster.coordinator.world import NEVER_S
-from trilith.ps.errors import StoreError
+from trilith.base.errors import StoreError
 from trilith.ps.store.names import MANIFESTS
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
-from trilith.worker.errors import SourceError
+from trilith.ingest.errors import SourceError
 from trilith.worker.guard.settings import GuardSection
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from trilith.base.errors import JobBusyError, ShardUnavailableError, SpecError
 from trilith.cluster.coordinator.barrier import standstill
-from trilith.ps.errors import JobBusyError, ShardUnavailableError, SpecError
 from trilith.ps.store.catalog import Catalog
 
 if TYPE_CHECKING:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator import pace
 from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.ownership import SILENT_S
-from trilith.ps.clock import ManualClock
 from trilith.worker.heartbeat import WorkerHeartbeat
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.state import WorkerState

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.cluster.coordinator.world import NEVER_S
-from trilith.ps.errors import ShardUnavailableError
+from trilith.base.errors import ShardUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

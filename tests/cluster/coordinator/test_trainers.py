@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.trainers import REPLACED_WITHIN_S, TrainerSigns
-from trilith.ps.clock import ManualClock
 from trilith.ps.store.lease import LEASE_S, acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location

@@ -8,13 +8,8 @@ import pytest
 
 from tests.cluster.coordinator.world import NEVER_S, TIMEOUT_S
 from tests.simulation.threads import Event, ThreadPoolExecutor
+from trilith.base.errors import JobBusyError, NoCheckpointError, OperationCancelledError, SpecError
 from trilith.cluster.coordinator.under_way import TURN_S, Operations
-from trilith.ps.errors import (
-    JobBusyError,
-    NoCheckpointError,
-    OperationCancelledError,
-    SpecError,
-)
 from trilith.ps.store.serving_record import ModelSource, ServingRecord
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from trilith.base.errors import CodeMismatchError
+from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.status import useless
 from trilith.cluster.fleet import job_processes
-from trilith.ps.errors import CodeMismatchError
-from trilith.ps.fingerprint import code_fingerprint
-from trilith.worker.errors import SourceError
+from trilith.ingest.errors import SourceError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.ingest.stream.offset_ranges import union
 from trilith.model.fids import integer_fids, slot_prefix
 from trilith.ps.features import BESIDE_WEIGHTS, STATISTICS
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
-from trilith.worker.stream.skip_ranges import union
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from trilith.cluster.plan import Plan
-    from trilith.ps.arrays import I64, U64
+    from trilith.base.arrays import I64, U64
+    from trilith.job.plan import Plan
     from trilith.ps.block.block import TableDelta
     from trilith.ps.store.manifest import Manifest, Skips
     from trilith.ps.stream import Positions

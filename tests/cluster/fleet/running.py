@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
 from tests.conditions import until
 from tests.ports import free_port
+from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.job.resolve_runtime import Spread
-from trilith.ps.clock import SystemClock
+from trilith.job import load_job, resolve
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from ray.cluster_utils import Cluster
 
     from trilith.cluster.coordinator.reports import Checkpoint
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
     from trilith.ps.store.manifest import Manifest, Skips
 
 SHARDS = 2

@@ -9,8 +9,8 @@ import pytest
 pytest.importorskip("ray", reason="Ray is not installed")
 
 from tests.conditions import until
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.watch import Member, Watch
-from trilith.ps.clock import SystemClock
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle

@@ -12,11 +12,11 @@ import pytest
 
 from tests.cluster.fleet.counting import USER_SLOT, write_job
 from tests.cluster.fleet.running import PATIENCE_S, SHARDS, in_this_process, on_a_cluster
+from trilith.base.clock import SystemClock
+from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
 from trilith.cluster.admin.offline import OfflineStore
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.job import load_job, resolve
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import JobBusyError, NoCheckpointError, SpecError
+from trilith.job import load_job, resolve
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 

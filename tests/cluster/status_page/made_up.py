@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING
 
 from numpy.random import default_rng
 
+from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.reports import GuardStatus, JobStatus
 from trilith.cluster.status_page.history import EVERY_S, History
 from trilith.cluster.status_page.incidents import Incidents
 from trilith.cluster.status_page.snapshot import JobSnapshot, Wanted
-from trilith.ps.clock import ManualClock
+from trilith.ingest.joiner.records import JoinCounts
 from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus, TableStatus
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
-from trilith.serving.request_counts import LATENCY_BUCKETS_S, RequestCounts
+from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
 from trilith.worker.heartbeat import WorkerHeartbeat
-from trilith.worker.joiner.records import JoinCounts
 
 if TYPE_CHECKING:
     from numpy.random import Generator

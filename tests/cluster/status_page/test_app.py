@@ -14,13 +14,13 @@ from prometheus_client import CollectorRegistry
 
 from tests.certificates import Authority
 from tests.cluster.status_page.made_up import half_an_hour
+from trilith.base.clock import ManualClock
+from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tokens import Tokens, TokenSource
+from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.status_page.app import StatusApp
 from trilith.cluster.status_page.document import document
 from trilith.cluster.status_page.metrics import JobMetrics
-from trilith.ps.clock import ManualClock
-from trilith.ps.net.tls import Tls
-from trilith.ps.net.tokens import Tokens, TokenSource
-from trilith.ps.net.web_server import WebServer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,8 +13,8 @@ from trilith.cluster.coordinator.history import HistoryProgress
 from trilith.cluster.coordinator.reports import ServedModel, Trainer
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.metrics import JobMetrics
-from trilith.serving.request_counts import RequestCounts
-from trilith.worker.joiner.standing import JoinStanding
+from trilith.ingest.joiner.standing import JoinStanding
+from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,7 +10,7 @@ from numpy.random import default_rng
 
 from tests.cluster.status_page.made_up import half_an_hour, job_at
 from trilith.cluster.status_page.history import EVERY_S, History
-from trilith.serving.request_counts import LATENCY_BUCKETS_S, RequestCounts, together
+from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts, together
 
 if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot

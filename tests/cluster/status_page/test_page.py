@@ -16,17 +16,17 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.browser import LEAST_INK, Look, browser, ink, opened, photograph
 from tests.cluster.status_page.made_up import half_an_hour, in_trouble
 from tests.conditions import until
+from trilith.api.loop import Loop
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.coordinator.reports import Operation
-from trilith.cluster.demo.job import JOB_TEXT
-from trilith.cluster.demo.run import SPEED
-from trilith.cluster.demo.site import Site, Taste
-from trilith.cluster.face.loop import Loop
-from trilith.cluster.job import parse_job, resolve
 from trilith.cluster.status_page.app import StatusApp
 from trilith.cluster.status_page.document import document
-from trilith.cluster.warmup import warm_up
-from trilith.ps.clock import SystemClock
-from trilith.ps.net.web_server import WebServer
+from trilith.job import parse_job, resolve
+from trilith.job.warmup import warm_up
+from trilith.tools.demo.job import JOB_TEXT
+from trilith.tools.demo.run import SPEED
+from trilith.tools.demo.site import Site, Taste
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from numpy.random import default_rng
 
 from tests.cluster.status_page.made_up import BEGAN_US, WORKERS, job_at
-from trilith.ps.clock import ManualClock
+from trilith.base.clock import ManualClock
+from trilith.ingest.joiner.records import JoinCounts
+from trilith.ingest.joiner.standing import JoinWatch
 from trilith.worker.heartbeat_thread import heartbeat_of
-from trilith.worker.joiner.records import JoinCounts
-from trilith.worker.joiner.standing import JoinWatch
 from trilith.worker.stages import Stages
 
 if TYPE_CHECKING:

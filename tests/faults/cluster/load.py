@@ -7,7 +7,7 @@ import threading
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Self
 
-from trilith.ps.clock import SystemClock
+from trilith.base.clock import SystemClock
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
 

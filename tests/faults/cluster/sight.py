@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tests.faults.cluster.counting import JOB, REPLICAS, SHARDS, WORKERS
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.names import NAMESPACE, member_name, seat_name
-from trilith.ps.clock import SystemClock
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -23,10 +23,10 @@ from tests.ports import free_port
 from tests.seeds import seed_of
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
+from trilith.ingest.events_service.client import EventsClient
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
-from trilith.worker.events_service.client import EventsClient
 
 if TYPE_CHECKING:
     from collections.abc import Callable

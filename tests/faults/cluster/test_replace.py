@@ -17,11 +17,11 @@ from itertools import pairwise
 
 import pytest
 
-from tests.cluster import processes
 from tests.cluster.fleet.counting import ITEM_SLOT, counts, newest, write_job
-from tests.cluster.processes import start
-from tests.cluster.test_http_loop import records_of
 from tests.conditions import until
+from tests.e2e import processes
+from tests.e2e.processes import start
+from tests.e2e.test_http_loop import records_of
 from tests.faults import test_rolling_deploy
 from tests.faults.cluster.machines import kill
 from tests.faults.test_rolling_deploy import CONTEXT, SHOWN, Callers
@@ -30,7 +30,7 @@ from tests.web import DEADLINE_S, Web
 from trilith.cluster.admin.client import AdminClient, from_admin
 from trilith.cluster.fleet.ray.connect import connected
 from trilith.cluster.fleet.ray.internals import begun_actors
-from trilith.cluster.job import load_job, resolve
+from trilith.job import load_job, resolve
 from trilith.serving.client import PredictClient
 
 __all__ = ["start"]
@@ -99,8 +99,8 @@ def ports() -> dict[str, str]:
 @pytest.fixture
 def serve(cluster, start, tmp_path, monkeypatch):
     """Starts `trilith serve` on the job file as it is now. The test is connected, and nothing is left after it."""
+    from trilith.base.clock import SystemClock
     from trilith.cluster.fleet.ray.ending import end_all
-    from trilith.ps.clock import SystemClock
 
     monkeypatch.setattr(processes, "_DEADLINE_S", 900.0)
     monkeypatch.setattr(test_rolling_deploy, "REQUESTS_PER_S", 25)  # of each of four callers

@@ -12,11 +12,11 @@ import sys
 import time
 from pathlib import Path
 
+from trilith.base.rpc.tls import Tls
 from trilith.cluster.admin.client import from_admin
-from trilith.ps.net.tls import Tls
+from trilith.ingest.events_service.client import EventsClient
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.worker.events_service.client import EventsClient
 
 ITEMS = 3
 PAUSE_S = 0.1

@@ -11,12 +11,12 @@ from tests.faults.cluster.load import Load
 from tests.faults.cluster.machines import Machines
 from tests.faults.cluster.sight import Sight
 from tests.ports import free_port
+from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient, from_admin
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
-from trilith.ps.clock import SystemClock
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ps.block.equality import assert_same
+from trilith.base.errors import BlockError, CorruptBlockError, ForeignBlockError, ShapeError
 from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta, TableTally
 from trilith.ps.block.codec import MAGIC, VERSION, decode_block, encode_block
-from trilith.ps.errors import BlockError, CorruptBlockError, ForeignBlockError, ShapeError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

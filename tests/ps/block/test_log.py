@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from trilith.base.errors import BlockError, BlockGapError, ForeignBlockError, SpecError
 from trilith.ps.block.block import Block, Cursor, TableDelta
 from trilith.ps.block.log import BlockLog, block_bytes
-from trilith.ps.errors import BlockError, BlockGapError, ForeignBlockError, SpecError
 
 
 def make_block(epoch: int, generation: int = 0, rows: int = 10, base: bool = False) -> Block:

@@ -19,11 +19,11 @@ from tests.ps.store.blocks_by_hand import (
     random_chain,
     table_delta,
 )
+from trilith.base.errors import BlockGapError, ForeignBlockError, ShapeError, SpecError
 from trilith.ps.block.block import Block, Cursor, TableDelta
 from trilith.ps.block.header import as_base, fold, header_of
 from trilith.ps.block.merge import ChangeSet, merge_blocks
 from trilith.ps.buckets import bucket_of
-from trilith.ps.errors import BlockGapError, ForeignBlockError, ShapeError, SpecError
 from trilith.ps.kernels.routing import BUCKETS
 from trilith.ps.store import rows
 

@@ -8,7 +8,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from trilith.ps.net.allocator import keep_freed_memory, trim_heap
+from trilith.base.allocator import keep_freed_memory, trim_heap
 
 
 def take_and_free() -> bytes:

@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from tests.ps.store.models import commit, push, specs
+from trilith.base.clock import SystemClock
+from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import NotLeadingError, ShardUnavailableError
 from trilith.ps.net.selection import Selection, selected
 from trilith.ps.routing_table import Leader, RoutingTable
 from trilith.ps.shard import Shard

@@ -10,19 +10,19 @@ import numpy as np
 
 from tests.conditions import until
 from tests.ps.store.models import TABLES, all_fids
+from trilith.base.clock import ManualClock, SystemClock
 from trilith.ps.block.block import Cursor
 from trilith.ps.client import RoutingClient
-from trilith.ps.clock import ManualClock, SystemClock
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.feed_store import StoredBlocks
-from trilith.serving.follower import Follower, RetryDelays
-from trilith.serving.served_blocks import replica_of, served_selection
+from trilith.serving.replica.follower import Follower, RetryDelays
+from trilith.serving.replica.served_blocks import replica_of, served_selection
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from tests.ps.net.leaders import Leaders
-    from trilith.serving.replica import Replica
+    from trilith.serving.replica.replica import Replica
 
 
 DEADLINE_S = 60.0

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.ps.shards import make_push
+from trilith.base.clock import SystemClock
+from trilith.base.errors import NotLeadingError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import NotLeadingError
 from trilith.ps.messages import Pulled, Push
 from trilith.ps.net.data import LEADERS_CALLS
 from trilith.ps.net.data_server import ShardDataServer
@@ -20,11 +20,11 @@ from trilith.ps.net.remote import RemoteShard
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.ps.arrays import U64
+    from trilith.base.arrays import U64
+    from trilith.base.rpc.tls import Tls
     from trilith.ps.block.block import Block
     from trilith.ps.messages import PushReceipt
     from trilith.ps.net.data import Call
-    from trilith.ps.net.tls import Tls
     from trilith.ps.shard import Shard
     from trilith.ps.stream import Positions
 

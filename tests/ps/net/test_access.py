@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from tests.ps.net.served import TOKEN, ConcurrentShard, calls_of, remote
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import ShardUnavailableError, SpecError, TokenRefusedError
+from trilith.base.clock import SystemClock
+from trilith.base.errors import ShardUnavailableError, SpecError, TokenRefusedError
 from trilith.ps.net.access import DataAccess
 from trilith.ps.net.data_server import ShardDataServer
 

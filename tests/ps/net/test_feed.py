@@ -15,19 +15,19 @@ from tests.ps.net.readers import DEADLINE_S, Reader, assert_equal, reading
 from tests.ps.net.served import ConcurrentShard, remote, serve
 from tests.ps.store.models import TABLES, all_fids, push, specs
 from tests.seeds import seed_of
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import BlockError, SpecError
+from trilith.base.clock import ManualClock
+from trilith.base.errors import BlockError, SpecError
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.routing_table import Leader, RoutingTable
 from trilith.ps.shard import Shard
-from trilith.serving.follower import Follower
-from trilith.serving.served_blocks import replica_of
+from trilith.serving.replica.follower import Follower
+from trilith.serving.replica.served_blocks import replica_of
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.ps.block.block import Cursor
-    from trilith.serving.replica import Replica
+    from trilith.serving.replica.replica import Replica
 
 pytestmark = pytest.mark.system
 

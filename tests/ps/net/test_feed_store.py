@@ -9,11 +9,11 @@ import pytest
 
 from tests.conditions import until
 from tests.ps.net.readers import WAIT_S, assert_equal, reading, stored_blocks
-from trilith.ps.errors import BlockGapError, ForeignBlockError, PsError
+from trilith.base.errors import BlockGapError, ForeignBlockError, PsError
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.feed_source import FallbackSource
 from trilith.ps.shard import Shard
-from trilith.serving.follower import Follower
+from trilith.serving.replica.follower import Follower
 
 if TYPE_CHECKING:
     from tests.ps.net.leaders import Leaders

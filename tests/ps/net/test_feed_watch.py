@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.conditions import until
+from trilith.base.errors import NotLeadingError
 from trilith.ps.block.block import Block, Cursor
-from trilith.ps.errors import NotLeadingError
 from trilith.ps.net import feed_watch
 from trilith.ps.net.feed_watch import Watch
 

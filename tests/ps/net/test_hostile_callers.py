@@ -15,7 +15,7 @@ import pytest
 
 from tests.ps.net.served import DEADLINE_S, ConcurrentShard, remote, serve
 from tests.ps.shards import make, make_push
-from trilith.ps.errors import ShapeError
+from trilith.base.errors import ShapeError
 from trilith.ps.net import connection, data_server
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-import trilith.ps.errors as ps_errors
+import trilith.base.errors as ps_errors
+from trilith.base.errors import CorruptMessageError, PsError, ShapeError, StaleGenerationError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import CorruptMessageError, PsError, ShapeError, StaleGenerationError
 from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients
 from trilith.ps.net import messages
 from trilith.ps.net.messages import Asked
@@ -25,7 +25,7 @@ from trilith.ps.stream import Span
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
 
 _U63 = (1 << 63) - 1
 numbers = st.integers(0, _U63)

@@ -14,12 +14,12 @@ import grpc
 import pytest
 
 from tests.ps.net.served import DEADLINE_S
-from trilith.ps.machine import thread_names
-from trilith.ps.net.arrivals import REFUSAL
-from trilith.ps.net.backlog import Backlog
-from trilith.ps.net.grpc_server import GrpcServer, GrpcSettings
-from trilith.ps.net.stream_window import NetworkThreads
-from trilith.ps.net.tracing import _ServerTracing
+from trilith.base.machine import thread_names
+from trilith.base.rpc.arrivals import REFUSAL
+from trilith.base.rpc.backlog import Backlog
+from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
+from trilith.base.rpc.stream_window import NetworkThreads
+from trilith.base.rpc.tracing import _ServerTracing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -104,7 +104,7 @@ def test_threads_that_read_from_the_network_get_their_policy_back() -> None:
 def test_a_thread_that_has_ended_keeps_no_other_from_reading_in_batches(monkeypatch) -> None:
     ended, own = 2**22 + 1, threading.get_native_id()  # no id is so high
     names = dict.fromkeys((ended, own), "event_engine")
-    monkeypatch.setattr("trilith.ps.net.stream_window.thread_names", lambda: names)
+    monkeypatch.setattr("trilith.base.rpc.stream_window.thread_names", lambda: names)
     threads = NetworkThreads()
     threads.read_in_batches()
     policy = os.sched_getscheduler(own)

@@ -14,9 +14,7 @@ from hypothesis import strategies as st
 
 from tests.ps.net.served import DEADLINE_S, EVERYTHING, ConcurrentShard, calls_of, remote, serve
 from tests.ps.shards import SPEC, make, make_push
-from trilith.ps.buckets import specs_by_shard
-from trilith.ps.client import RoutingClient
-from trilith.ps.errors import (
+from trilith.base.errors import (
     NonFiniteGradientError,
     NotLeadingError,
     PositionGapError,
@@ -25,6 +23,8 @@ from trilith.ps.errors import (
     TableFullError,
     UnknownTableError,
 )
+from trilith.ps.buckets import specs_by_shard
+from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.shard import Shard
 from trilith.ps.stream import Span

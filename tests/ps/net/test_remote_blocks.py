@@ -12,9 +12,9 @@ import pytest
 
 from tests.ps.net.served import DEADLINE_S, ConcurrentShard, remote, serve
 from tests.ps.shards import SPEC, make, make_push
+from trilith.base.errors import BlockGapError, NotLeadingError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
-from trilith.ps.errors import BlockGapError, NotLeadingError
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.shard import Shard
 from trilith.ps.stream import Span

@@ -23,9 +23,9 @@ from tests.ps.net.served import (
     serve,
 )
 from tests.ps.shards import make_push
+from trilith.base.clock import SystemClock
+from trilith.base.errors import PsError, ShardFaultError, ShardUnavailableError, SpecError
 from trilith.ps.block.block import Cursor
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import PsError, ShardFaultError, ShardUnavailableError, SpecError
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
 from trilith.ps.routing_table import Leader, RoutingTable

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from tests.conditions import until
 from tests.ps.shards import SPEC, make_push
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import ShardUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import decode_block, encode_block
-from trilith.ps.clock import ManualClock, SystemClock
-from trilith.ps.errors import ShardUnavailableError
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.description import describe
 from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest

@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 
 from tests.ps.server.servers import World, push
 from tests.ps.shards import SPEC, make_push
-from trilith.ps.block.block import Cursor
-from trilith.ps.errors import (
+from trilith.base.errors import (
     BlockGapError,
     NotLeadingError,
     SpecError,
     StaleGenerationError,
     StaleTermError,
 )
+from trilith.ps.block.block import Cursor
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.shard import Shard
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from tests.ps.server.servers import World, caught_up, push
 from tests.ps.shards import SPEC, make_push
+from trilith.base.errors import SpecError, StaleGenerationError, StaleTermError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import SpecError, StaleGenerationError, StaleTermError
 from trilith.ps.shard import Shard
 
 if TYPE_CHECKING:

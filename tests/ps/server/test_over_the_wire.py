@@ -10,8 +10,8 @@ import pytest
 
 from tests.ps.server.servers import caught_up
 from tests.ps.shards import SPEC, make_push
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import NotLeadingError, StaleGenerationError
+from trilith.base.clock import SystemClock
+from trilith.base.errors import NotLeadingError, StaleGenerationError
 from trilith.ps.net.access import DataAccess
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard

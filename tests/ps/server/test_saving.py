@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.ps.server.servers import DEADLINE_S, World, caught_up, joined, push
+from trilith.base.errors import BlockGapError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import BlockGapError, StoreUnavailableError
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.store.verify import verify
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from tests.conditions import until
 from tests.ps.server.servers import DEADLINE_S, World, caught_up, joined, push
 from tests.ps.shards import SPEC, make_push
+from trilith.base.errors import BlockGapError, PsError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import BlockGapError, PsError
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.shard import Shard
 from trilith.ps.store.verify import verify

@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ps.shards import SPEC, make, make_push
+from trilith.base.errors import BlockGapError
 from trilith.ps.block.block import Block, Cursor
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.errors import BlockGapError
 from trilith.ps.server.saving import is_quiet
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.shard import Shard

@@ -11,7 +11,7 @@ import pytest
 
 from tests.more import more
 from tests.ps.store.s3_server import BUCKET, s3_server
-from trilith.ps.clock import ManualClock
+from trilith.base.clock import ManualClock
 from trilith.ps.store import base_reader
 from trilith.ps.store.opening import open_location
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
-from trilith.ps.errors import FileMissingError
+from trilith.base.errors import FileMissingError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

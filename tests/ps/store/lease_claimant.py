@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import StoreInUseError
+from trilith.base.clock import SystemClock
+from trilith.base.errors import StoreInUseError
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location

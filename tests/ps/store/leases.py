@@ -9,7 +9,7 @@ from trilith.ps.store.lease import Lease, acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 
 if TYPE_CHECKING:
-    from trilith.ps.clock import ManualClock
+    from trilith.base.clock import ManualClock
     from trilith.ps.store.location import Location
 
 LEASE_S = 30.0

@@ -16,15 +16,15 @@ from tests.ps.block.equality import assert_same
 from tests.ps.fids import mix64
 from tests.ps.store.blocks_by_hand import SHAPES, held_by, make_block, table_delta, write_base
 from tests.ps.store.folder import Folder, folder
-from trilith.ps.block.block import Cursor
-from trilith.ps.block.header import header_of
-from trilith.ps.errors import (
+from trilith.base.errors import (
     CorruptFileError,
     ForeignBlockError,
     ForeignFileError,
     ShapeError,
     StoreError,
 )
+from trilith.ps.block.block import Cursor
+from trilith.ps.block.header import header_of
 from trilith.ps.store import base_format
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.base_writer import BaseWriter

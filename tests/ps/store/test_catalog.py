@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.ps.store.manifests import chain, make_manifest
+from trilith.base.errors import CorruptFileError, NoCheckpointError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import CorruptFileError, NoCheckpointError
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.inventory import Inventory, names_of, newest_first
 from trilith.ps.store.manifest import (

@@ -21,9 +21,9 @@ from tests.ps.store.blocks_by_hand import (
     table_delta,
 )
 from tests.ps.store.folder import folder
+from trilith.base.errors import CorruptFileError, ShapeError, SpecError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.header import header_of
-from trilith.ps.errors import CorruptFileError, ShapeError, SpecError
 from trilith.ps.store import base_format
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.block_file import write_block

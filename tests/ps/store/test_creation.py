@@ -11,8 +11,8 @@ import pytest
 
 from tests.ps.store.leases import elsewhere, take
 from tests.ps.store.s3_dialects import Dialect, s3_dialect
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import StoreInUseError, StoreUnavailableError
+from trilith.base.clock import ManualClock
+from trilith.base.errors import StoreInUseError, StoreUnavailableError
 from trilith.ps.store.creation import SETTLE_S, ExclusiveCreation
 from trilith.ps.store.opening import open_location
 

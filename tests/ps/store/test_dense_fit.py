@@ -17,7 +17,7 @@ from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
     from trilith.ps.dense import Parts
 
 PARTS: Parts = (("a", 2), ("b", 1), ("c", 3))

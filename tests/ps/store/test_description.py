@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from trilith.base.errors import SpecError
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import SpecError
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, Sgd
 from trilith.ps.shard import ShardSpec

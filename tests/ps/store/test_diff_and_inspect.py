@@ -16,9 +16,9 @@ from tests.ps.admission_filters import add
 from tests.ps.store.blocks_by_hand import make_block, table_delta
 from tests.ps.store.folder import folder
 from tests.ps.store.models import Job, dense_of, rebased, rows_of, specs
+from trilith.base.errors import UnknownTableError
 from trilith.ps.admission import AdmissionFilter, AdmitAfter
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import UnknownTableError
 from trilith.ps.messages import Push
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.compaction import compact
@@ -35,7 +35,7 @@ from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32
+    from trilith.base.arrays import F32
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 

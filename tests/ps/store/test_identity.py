@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.ps.store.leases import take
-from trilith.ps.errors import CorruptFileError, ForeignFileError
+from trilith.base.errors import CorruptFileError, ForeignFileError
 from trilith.ps.store.envelope import Kind, seal_record
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.names import IDENTITY
 
 if TYPE_CHECKING:
-    from trilith.ps.clock import ManualClock
+    from trilith.base.clock import ManualClock
     from trilith.ps.store.location import Location
 
 pytestmark = pytest.mark.system

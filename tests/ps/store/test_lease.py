@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.ps.store.leases import LEASE_S, elsewhere, take
-from trilith.ps.clock import ManualClock, SystemClock
-from trilith.ps.errors import FencedError, StoreError, StoreInUseError, StoreUnavailableError
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import FencedError, StoreError, StoreInUseError, StoreUnavailableError
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.lease_record import LeaseHolder, lease_in_force, read_leases
 from trilith.ps.store.names import lease_name

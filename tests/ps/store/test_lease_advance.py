@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.ps.store.leases import elsewhere, take
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import FencedError, StoreUnavailableError
+from trilith.base.clock import ManualClock
+from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.ps.store.lease_record import read_leases
 from trilith.ps.store.opening import open_location
 

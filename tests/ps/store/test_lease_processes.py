@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.ps.store.leases import take
-from trilith.ps.clock import ManualClock, SystemClock
-from trilith.ps.errors import StoreInUseError
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import StoreInUseError
 from trilith.ps.store.lease_record import (
     LeaseHolder,
     _start_ticks,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from trilith.ps.errors import FileMissingError, SpecError, StoreError, StoreUnavailableError
+from trilith.base.errors import FileMissingError, SpecError, StoreError, StoreUnavailableError
 from trilith.ps.store.location import UNFINISHED, Location
 from trilith.ps.store.opening import open_location
 

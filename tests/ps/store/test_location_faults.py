@@ -15,7 +15,7 @@ import fsspec
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from trilith.ps.errors import FileMissingError, StoreUnavailableError
+from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.ps.store.location import UNFINISHED, Location
 from trilith.ps.store.opening import open_location
 
@@ -104,7 +104,7 @@ def run(code: str, *arguments: str) -> subprocess.CompletedProcess[str]:
 def test_a_file_that_may_not_grow_leaves_nothing(tmp_path: Path) -> None:
     code = """
 import resource, sys
-from trilith.ps.errors import StoreUnavailableError
+from trilith.base.errors import StoreUnavailableError
 from trilith.ps.store.opening import open_location
 resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
 store = open_location(sys.argv[1])

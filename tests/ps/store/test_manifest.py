@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.ps.store.manifests import chain, make_manifest
+from trilith.base.errors import CorruptFileError, ForeignFileError, StoreError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import CorruptFileError, ForeignFileError, StoreError
 from trilith.ps.store.envelope import MAGIC, VERSION, Kind, open_record, seal_record
 from trilith.ps.store.manifest import decode_manifest, encode_manifest, manifest_fields
 from trilith.ps.store.names import manifest_name

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from tests.ps.store.blocks_by_hand import write_base
 from tests.ps.store.folder import folder
 from tests.ps.store.models import Job, dense_of, pulled, push, rebased, rows_of, specs
+from trilith.base.errors import CorruptFileError, FileMissingError, SpecError, UnknownTableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.buckets import bucket_of, even_shard_map
 from trilith.ps.dense import DenseSpec
-from trilith.ps.errors import CorruptFileError, FileMissingError, SpecError, UnknownTableError
 from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard import Shard
 from trilith.ps.store import base_format

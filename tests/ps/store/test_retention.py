@@ -10,8 +10,8 @@ import xxhash
 
 from tests.more import more
 from tests.ps.store.manifests import chain, make_manifest
+from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError, StoreError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import CorruptFileError, NoCheckpointError, SpecError, StoreError
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.envelope import VERSION, Kind, seal_record
 from trilith.ps.store.location import UNFINISHED, Location

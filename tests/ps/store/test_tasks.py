@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.ps.store.models import Job, rows_of, specs
+from trilith.base.errors import CorruptFileError
 from trilith.ps.block.block import Cursor
-from trilith.ps.errors import CorruptFileError
 from trilith.ps.store.block_file import read_block, write_block
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.description import describe

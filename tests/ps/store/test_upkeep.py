@@ -11,9 +11,9 @@ import pytest
 from tests.conditions import until
 from tests.ps.shards import SPEC, make_push
 from tests.ps.store.models import commit
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
-from trilith.ps.clock import ManualClock, SystemClock
-from trilith.ps.errors import FencedError, StoreUnavailableError
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.store import compaction, upkeep
 from trilith.ps.store.catalog import Catalog

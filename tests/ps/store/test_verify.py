@@ -10,9 +10,9 @@ import xxhash
 
 from tests.ps.store.blocks_by_hand import SHAPES, make_block, table_delta
 from tests.ps.store.manifests import make_manifest
+from trilith.base.clock import ManualClock
+from trilith.base.errors import NoCheckpointError
 from trilith.ps.block.block import Cursor
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import NoCheckpointError
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.compaction import compact

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.ps.shards import SPEC, make_push
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import FencedError, StoreError, StoreInUseError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.header import header_of
-from trilith.ps.clock import ManualClock, SystemClock
-from trilith.ps.errors import FencedError, StoreError, StoreInUseError
 from trilith.ps.shard import Shard
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import Catalog

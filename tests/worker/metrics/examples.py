@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
 
 
 SECOND = 1_000_000

@@ -16,7 +16,7 @@ from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.metrics.summary import together
 
 if TYPE_CHECKING:
-    from trilith.ps.arrays import F32, I64
+    from trilith.base.arrays import F32, I64
     from trilith.worker.metrics.summary import MetricSummary
 
 SECOND = 1_000_000

@@ -17,7 +17,7 @@ from tests.worker.streams import (
     timed_source,
     whole,
 )
-from trilith.worker.errors import SourceError
+from trilith.ingest.errors import SourceError
 from trilith.worker.stream.batching import batches
 from trilith.worker.stream.micro_batch import joined
 from trilith.worker.stream.reader import StreamReader

@@ -11,14 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.worker.streams import TIMED, UNTIMED, ListSource, order_of, read, timed_source, whole
-from trilith.worker.errors import SourceError
-from trilith.worker.stream.events import quiet_chunk
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import quiet_chunk
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.worker.stream.events import EventChunk
+    from trilith.ingest.stream.events import EventChunk
     from trilith.worker.stream.micro_batch import MicroBatch
 
 HOUR = 3_600 * 1_000_000

@@ -9,14 +9,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.worker.streams import TIMED, ListSource, order_of, timed_source, whole
-from trilith.worker.errors import BrokenPartitionsError, SourceError
-from trilith.worker.stream.event_times import BEFORE_ALL, timed
+from trilith.ingest.errors import BrokenPartitionsError, SourceError
+from trilith.ingest.stream.event_times import BEFORE_ALL, timed
 from trilith.worker.stream.merge import Feed, merged
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from trilith.worker.stream.event_times import TimedChunk
+    from trilith.ingest.stream.event_times import TimedChunk
     from trilith.worker.stream.micro_batch import MicroBatch
 
 Times = dict[str, list[int | None]]

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 
 from tests.worker.learning import EXAMPLES, prepared, ready, records
 from tests.worker.streams import ListSource
+from trilith.base.clock import ManualClock
+from trilith.ingest.sources.drawn_negatives import DrawSection, with_negatives
 from trilith.model.batch import Inputs
 from trilith.model.calibration import NegativeSampling
 from trilith.model.loss import sigmoid
 from trilith.model.models.registry import build_model
 from trilith.model.normalised import normalised
-from trilith.ps.clock import ManualClock
-from trilith.worker.sources.drawn_negatives import DrawSection, with_negatives
 from trilith.worker.stream.micro_batch import joined
 from trilith.worker.stream.negatives import keys_of_rows
 from trilith.worker.stream.preparation import prepare
@@ -28,7 +28,7 @@ from trilith.worker.stream.preparation import prepare
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.worker.stream.events import EventChunk
+    from trilith.ingest.stream.events import EventChunk
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import Prepared
 

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from tests.worker.learning import EXAMPLES, records, unusable
 from tests.worker.streams import whole
+from trilith.base.clock import ManualClock
+from trilith.ingest.stream.events import NO_TIME
 from trilith.model.errors import FeatureError
 from trilith.model.event_time import OffsetClock
-from trilith.ps.clock import ManualClock
-from trilith.worker.stream.events import NO_TIME
 from trilith.worker.stream.preparation import TOO_FAR_AHEAD, prepare
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.worker.streams import order_of, read, reader_of, timed_source, whole
+from trilith.ingest.errors import SourceError
 from trilith.ps.progress import Progress
-from trilith.worker.errors import SourceError
 from trilith.worker.stream.reader import LOST
 
 if TYPE_CHECKING:

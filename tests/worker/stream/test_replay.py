@@ -12,17 +12,17 @@ from hypothesis import strategies as st
 
 from tests.e2e.plans import Job, plan_of
 from tests.worker.learning import LonelyWorker, make_shard, prepared, records
-from trilith.cluster import stream
-from trilith.ps.clock import ManualClock
+from trilith.base.clock import ManualClock
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.job import stream
 from trilith.ps.stream import Span
-from trilith.worker.errors import SourceError, SourceSpecError
 from trilith.worker.stream.replay import ReplaySpec, block_of, with_replays
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from trilith.ingest.stream.events import EventChunk
     from trilith.model.batch import Batch
-    from trilith.worker.stream.events import EventChunk
     from trilith.worker.stream.preparation import Prepared
 
 SHARE = 0.2

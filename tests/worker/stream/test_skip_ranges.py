@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.worker.streams import ListSource, read, reader_of, timed_source, whole
-from trilith.worker.stream.skip_ranges import difference, drop_skipped, union
+from trilith.ingest.stream.offset_ranges import difference, union
+from trilith.worker.stream.skip_ranges import drop_skipped
 
 if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tests.worker.streams import UNTIMED, ListSource
-from trilith.worker.stream.events import Unread, quiet_chunk
+from trilith.ingest.stream.events import Unread, quiet_chunk
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.worker.stream.events import EventChunk
+    from trilith.ingest.stream.events import EventChunk
 
 
 @dataclass

@@ -9,23 +9,23 @@ from typing import TYPE_CHECKING, Any
 
 from tests.conditions import until
 from tests.e2e.plans import plan_of
+from trilith.base.clock import ManualClock
+from trilith.base.errors import PsError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import PsError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from tests.e2e.plans import Job
+    from trilith.base.arrays import F32
     from trilith.cluster.coordinator.reports import Checkpoint
     from trilith.cluster.progress import RunProgress
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import F32
     from trilith.ps.block.block import TableDelta
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.resume import ResumeSpec
     from trilith.ps.stream import Positions
-    from trilith.serving.replica import Replica
+    from trilith.serving.replica.replica import Replica
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.stream.micro_batch import MicroBatch
 

@@ -9,10 +9,10 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
+from trilith.base.clock import ManualClock
 from trilith.cluster.fleet import closed_loop
 from trilith.cluster.fleet.closed_loop import ClosedLoop
-from trilith.ps.clock import ManualClock
-from trilith.worker.errors import SourceError
+from trilith.ingest.errors import SourceError
 
 
 @pytest.mark.system

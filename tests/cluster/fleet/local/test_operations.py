@@ -20,9 +20,9 @@ from tests.cluster.fleet.local.operated import (
 )
 from tests.conditions import until
 from tests.e2e.plans import TABLE, Job
-from trilith.cluster.cli.reporter import state_text
+from trilith.base.errors import JobBusyError, NoStoreError, NotLeadingError, SpecError
+from trilith.cli.reporter import state_text
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.errors import JobBusyError, NoStoreError, NotLeadingError, SpecError
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:

@@ -11,16 +11,16 @@ import pytest
 from tests.cluster.fleet.local.operated import Operated, positions
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
+from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ps.clock import ManualClock, SystemClock
-from trilith.worker.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
     from trilith.cluster.progress import RunProgress
-    from trilith.worker.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import EventChunk, Source
 
 pytestmark = pytest.mark.system
 

@@ -10,10 +10,10 @@ import pytest
 
 from tests.cluster.fleet.local.operated import Operated
 from tests.e2e.plans import Job, plan_of
+from trilith.base.clock import ManualClock
+from trilith.base.errors import IncompatibleModelError, NoCheckpointError, StoreInUseError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import IncompatibleModelError, NoCheckpointError, StoreInUseError
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec

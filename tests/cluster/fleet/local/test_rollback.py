@@ -19,8 +19,8 @@ from tests.cluster.fleet.local.operated import (
 )
 from tests.conditions import until
 from tests.e2e.plans import TABLE, Job
+from trilith.base.errors import SpecError
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.errors import SpecError
 
 if TYPE_CHECKING:
     from pathlib import Path

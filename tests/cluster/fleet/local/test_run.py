@@ -13,24 +13,24 @@ import pytest
 from tests.cluster.fleet.local.operated import caught_up, result, rows_of
 from tests.conditions import until
 from tests.e2e.plans import COUNTED, TABLE, Job, plan_of
+from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ps.clock import ManualClock, SystemClock
-from trilith.worker.errors import SourceError
-from trilith.worker.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from trilith.cluster.plan import Plan
+    from trilith.base.arrays import F32
+    from trilith.base.clock import Clock
     from trilith.cluster.progress import RunProgress
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.job.plan import Plan
     from trilith.model.batch import Batch
-    from trilith.ps.arrays import F32
     from trilith.ps.block.block import TableDelta
-    from trilith.ps.clock import Clock
     from trilith.ps.stream import Span
     from trilith.serving.replica_process import ReplicaProcess
-    from trilith.worker.stream.events import EventChunk, Source
     from trilith.worker.stream.micro_batch import MicroBatch
 
 pytestmark = pytest.mark.system

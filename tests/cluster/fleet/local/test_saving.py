@@ -12,13 +12,13 @@ import pytest
 from tests.cluster.fleet.local.operated import Operated, at_rest, standing_still
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.cluster.coordinator import checkpoints
 from trilith.cluster.coordinator.schedule import Interval
 from trilith.cluster.coordinator.stream_state import state_in
 from trilith.cluster.errors import UnsavedError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ps.clock import ManualClock, SystemClock
-from trilith.ps.errors import FencedError, StoreUnavailableError
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder

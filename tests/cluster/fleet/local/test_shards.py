@@ -17,7 +17,7 @@ from tests.cluster.fleet.local.operated import (
     standing_still,
 )
 from tests.e2e.plans import Job
-from trilith.ps.errors import NoStoreError, StoreUnavailableError
+from trilith.base.errors import NoStoreError, StoreUnavailableError
 from trilith.ps.store.writer import StoreWriter
 
 if TYPE_CHECKING:

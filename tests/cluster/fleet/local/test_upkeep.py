@@ -10,12 +10,12 @@ import pytest
 
 from tests.cluster.fleet.local.operated import Operated, result
 from tests.e2e.plans import Job, plan_of
+from trilith.base.clock import ManualClock
+from trilith.base.errors import StoreUnavailableError
 from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
 from trilith.cluster.coordinator.checkpoints import Checkpoints
 from trilith.cluster.coordinator.operations import resharding
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import StoreUnavailableError
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
@@ -24,7 +24,7 @@ from trilith.ps.store.settings import KeepSection
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.cluster.plan import Plan
+    from trilith.job.plan import Plan
 
 pytestmark = pytest.mark.system
 

@@ -18,28 +18,28 @@ import pytest
 
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
 from tests.cluster.fleet.running import PATIENCE_S
-from tests.cluster.guarded import GuardedJob, line_of
-from tests.cluster.processes import start
 from tests.conditions import until
+from tests.e2e.guarded import GuardedJob, line_of
+from tests.e2e.processes import start
 from tests.faults.closed_loop import joined, records, wait_ready
 from tests.faults.cluster.machines import hang, kill, pid_of
 from tests.ports import free_port
 from trilith.cluster.errors import ReplacedError
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
+from trilith.ingest.events_service.client import EventsClient
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.net.access import DataAccess
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
-from trilith.worker.events_service.client import EventsClient
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from ray.cluster_utils import Cluster
 
+    from trilith.base.clock import Clock
     from trilith.cluster.progress import RunProgress
-    from trilith.ps.clock import Clock
 
 __all__ = ["start"]
 

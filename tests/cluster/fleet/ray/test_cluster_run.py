@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from ray.exceptions import GetTimeoutError
 
-from tests.cluster.jobs import write_job
-from trilith.cluster.cli import on_cluster
+from tests.e2e.jobs import write_job
+from trilith.base.clock import ManualClock
+from trilith.base.errors import ShardUnavailableError
+from trilith.cli import on_cluster
 from trilith.cluster.errors import RunError, UnsavedError
 from trilith.cluster.fleet.ray import cluster_run, launch
 from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 from trilith.cluster.fleet.ray.old_replicas import FoundReplica
 from trilith.cluster.fleet.ray.report import JobGlance
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import ShardUnavailableError
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:

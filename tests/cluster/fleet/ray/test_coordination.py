@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from ray.exceptions import GetTimeoutError
 
+from trilith.base.clock import ManualClock
+from trilith.base.errors import JobBusyError, ShardUnavailableError
 from trilith.cluster.fleet.ray import coordination
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.internals import ActorProcess
 from trilith.cluster.fleet.ray.names import coordinator_name
-from trilith.ps.clock import ManualClock
-from trilith.ps.errors import JobBusyError, ShardUnavailableError
 from trilith.worker.heartbeat import WorkerHeartbeat
 from trilith.worker.heartbeat_deltas import DesiredDelta
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.ray.followers import Followers
-from trilith.ps.clock import ManualClock
 
 
 def test_who_looks_again_has_read_of_the_end() -> None:

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.cluster.jobs import write_job
 from tests.conditions import until
+from tests.e2e.jobs import write_job
 from tests.ports import free_port
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:

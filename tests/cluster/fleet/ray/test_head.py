@@ -8,8 +8,8 @@ import threading
 import pytest
 
 from tests.ports import refusing
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.head import head_watched
-from trilith.ps.clock import SystemClock
 
 pytestmark = pytest.mark.system
 

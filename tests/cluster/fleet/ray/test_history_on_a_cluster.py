@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.cluster.fleet.counting import counts, newest
-from tests.cluster.twice import RECORDS, job, write_log
+from tests.e2e.twice import RECORDS, job, write_log
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.job.resolve_runtime import Spread
-from trilith.ps.clock import SystemClock
+from trilith.job import load_job, resolve
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.stream import stage_at
 

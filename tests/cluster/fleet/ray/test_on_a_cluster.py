@@ -18,16 +18,18 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from tests.cluster import shop
-from tests.cluster.jobs import write_job
-from tests.cluster.tiers import WEEKLY, learn_base, write_weekly
 from tests.conditions import until
+from tests.e2e import shop
+from tests.e2e.jobs import write_job
+from tests.e2e.tiers import WEEKLY, learn_base, write_weekly
 from tests.more import more
 from tests.ray_cluster import NUM_CPUS
-from trilith.cluster.cli.app import app
+from trilith.base import PACKAGE_ROOT
+from trilith.base.clock import SystemClock
+from trilith.base.errors import ShardUnavailableError, UnknownTableError
+from trilith.cli.app import app
 from trilith.cluster.errors import (
     ClusterTooSmallError,
-    JobFileError,
     JobNotRunningError,
     JobRunningError,
     UnfitNodesError,
@@ -36,17 +38,16 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.connect import connected
 from trilith.cluster.fleet.ray.launch import running, stopping
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job import load_job, resolve
-from trilith.cluster.job.resolve_runtime import Spread
-from trilith.cluster.operation import NeedsSection
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import ShardUnavailableError, UnknownTableError
+from trilith.ingest.errors import UnusableDataError
+from trilith.job import load_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.job.operator_sections import NeedsSection
+from trilith.job.resolve_runtime import Spread
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
-from trilith.worker.errors import UnusableDataError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,7 +63,9 @@ pytestmark = pytest.mark.system
 REPOSITORY = Path(__file__).resolve().parents[4]
 # One process learns by example where it can; on a cluster steps are of batches.
 IN_BATCHES = {"batch_size": 256, "grain": "batch"}
-PACKAGES = ("ps", "model", "worker", "serving", "cluster")
+PACKAGES = [
+    path.name for path in PACKAGE_ROOT.iterdir() if path.is_symlink() and path.name != "proto"
+]
 PATIENCE_S = 90.0
 
 
@@ -437,7 +440,7 @@ def test_machines_that_cannot_take_part_are_named(
         altered / "trilith",
         ignore=lambda _, names: [n for n in names if n == "__pycache__" or "proto" in n],
     )
-    with (altered / "trilith" / "ps" / "errors.py").open("a") as module:
+    with (altered / "trilith" / "base" / "errors.py").open("a") as module:
         module.write("\n# Another release.\n")
     (tmp_path / "there").mkdir()
     monkeypatch.setitem(

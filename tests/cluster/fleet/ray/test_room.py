@@ -6,7 +6,7 @@ import pytest
 
 from trilith.cluster.fleet.ray.placement import Room
 from trilith.cluster.fleet.ray.room import Machine, find, fits, lacking, scales
-from trilith.cluster.operation import Apart, NeedsSection
+from trilith.job.operator_sections import Apart, NeedsSection
 
 
 def rooms(shards: int, processes: int = 2, apart: Apart = "preferred") -> list[Room]:

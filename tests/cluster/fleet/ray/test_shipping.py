@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.cluster.jobs import write_job
+from tests.e2e.jobs import write_job
 from trilith.cluster.fleet.ray.names import (
     belongs_to,
     coordinator_name,
@@ -20,7 +20,7 @@ from trilith.cluster.fleet.ray.names import (
     shard_group_name,
 )
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import Spread
 
 if TYPE_CHECKING:
     from pathlib import Path

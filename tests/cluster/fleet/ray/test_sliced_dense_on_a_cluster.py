@@ -7,14 +7,14 @@ import threading
 
 import pytest
 
-from tests.cluster import shop
-from tests.cluster.test_sliced_dense import NEVER, dense_in, sliced_in
 from tests.conditions import until
+from tests.e2e import shop
+from tests.e2e.test_sliced_dense import NEVER, dense_in, sliced_in
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.cluster.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import Spread
 from trilith.ps import dense_slices
-from trilith.ps.clock import SystemClock
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.ps.store.models import Job
+from trilith.base.clock import SystemClock
+from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.cluster.fleet.ray.connect import connected
 from trilith.ps.block.block import Cursor
-from trilith.ps.clock import SystemClock
-from trilith.ps.errors import FileMissingError, StoreUnavailableError
 from trilith.ps.store.identity import ensure_identity
 from trilith.ps.store.names import BASES
 from trilith.ps.store.opening import open_location

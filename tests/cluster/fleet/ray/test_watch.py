@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.conditions import until
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray import watch
 from trilith.cluster.fleet.ray.watch import Member, Watch
-from trilith.ps.clock import SystemClock
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -1,0 +1,50 @@
+"""All kernels, and the types of the arguments that they are called with."""
+
+from __future__ import annotations
+
+import inspect
+from importlib import import_module
+from typing import Any, get_args, get_type_hints
+
+import numba
+import numpy as np
+
+from trilith.base import PACKAGE_ROOT, arrays
+from trilith.base.jit.decorators import CALLS, KERNELS
+
+_typeof: Any = numba.typeof  # numba does not annotate it
+
+
+def all_kernels() -> dict[str, Any]:
+    """numba's dispatchers, by name: ps.kernels.pull.pull."""
+    for file in PACKAGE_ROOT.glob("*/kernels/[!_]*.py"):
+        import_module(f"trilith.{file.parents[1].name}.kernels.{file.stem}")
+    return dict(sorted(KERNELS.items()))
+
+
+def signatures_of(name: str) -> list[tuple[Any, ...]]:
+    """numba's types of the arguments, for each way in which one of all_kernels() is called."""
+    fn = KERNELS[name].py_func
+    hints = get_type_hints(fn, localns=vars(arrays))
+    return [
+        tuple(_typeof(_made_up(one, hints[one], call)) for one in inspect.signature(fn).parameters)
+        for call in CALLS.get(KERNELS[name], [{}])
+    ]
+
+
+def _made_up(name: str, hint: Any, call: dict[str, str]) -> object:
+    """A value for a parameter."""
+    if hint == arrays.Int:
+        return 0
+    if not get_args(hint):
+        if not issubclass(hint, tuple):
+            return hint()
+        fields = get_type_hints(hint, localns=vars(arrays))
+        return hint(*(_made_up(*field, {}) for field in fields.items()))
+    # An array: ndarray[shape, dtype[kind]], or NDArray[kind] where that is an alias of its own.
+    kind = get_args(hint)[-1]
+    is_in = {key for key, names in call.items() if name in names.split()}
+    dimensions = 3 if "cubes" in is_in else 2 if "matrices" in is_in else 1
+    array = np.zeros((2,) * dimensions, next(iter(get_args(kind)), kind))
+    array.flags.writeable = "read_only" not in is_in
+    return array

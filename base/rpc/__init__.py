@@ -1,0 +1,1 @@
+"""gRPC and HTTP servers, with TLS, tokens and health checks."""

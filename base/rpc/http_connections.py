@@ -1,0 +1,223 @@
+"""The connections of an HTTP server: so many at most, each with a deadline for whatever is awaited of its client.
+
+aiohttp reads and writes HTTP. It has neither limit, and takes its certificate once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import socket
+from contextlib import suppress
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+from trilith.base.rpc.listening import most_connections
+from trilith.base.rpc.slow_clients import BODY_S
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.web_server import Certificates
+
+logger = logging.getLogger(__name__)
+
+_LOOK_S, _LOOK_CLOSELY_S = 0.5, 0.005
+# After a connection that could not be taken, as where all files of the process are open.
+_PAUSE_S = 0.1
+# Taken before anything else gets its turn.
+_AT_ONCE = 64
+# A stop waits so long for the first request of a connection, which is on its way.
+_FIRST_REQUEST_S = 0.25
+
+
+class _State(Enum):
+    NEW = auto()
+    ARRIVING = auto()
+    ANSWERING = auto()
+    IDLE = auto()
+
+
+class Connection(asyncio.Protocol):
+    """Stands between a socket and the protocol that reads it. due_s: when it is ended."""
+
+    def __init__(self, owner: Connections, sock: socket.socket, inner: asyncio.Protocol) -> None:
+        self.inner = inner
+        self.state = _State.NEW
+        self.opened_s = owner.clock.monotonic_s()
+        self.due_s = self.opened_s + BODY_S
+        self._owner = owner
+        self._socket = sock
+        self._transport: asyncio.Transport | None = None
+
+    def awaits_request(self) -> None:
+        """A request has begun; all of it has the time of a body."""
+        if self.state is not _State.ARRIVING:
+            self.state, self.due_s = _State.ARRIVING, self._owner.clock.monotonic_s() + BODY_S
+
+    def arrived(self) -> None:
+        """Its request is whole."""
+        self.state, self.due_s = _State.ANSWERING, math.inf
+
+    def answered(self) -> None:
+        self.state, self.due_s = _State.IDLE, self._owner.clock.monotonic_s() + self._owner.idle_s
+        self._owner.renew(self)
+
+    def close(self) -> None:
+        """End it once what was written is sent."""
+        if self._transport is None:
+            self.abort()
+        elif not self._transport.is_closing():
+            self._transport.close()
+
+    def abort(self) -> None:
+        """End it now."""
+        self._owner.forget(self)
+        if self._transport is not None:
+            self._transport.abort()
+            return
+        with suppress(OSError):  # its handshake has just failed
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    @property
+    def is_sending(self) -> bool:
+        return self._transport is not None and self._transport.get_write_buffer_size() > 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport  # type: ignore[assignment]  # that of a stream
+        self.inner.connection_made(transport)
+
+    def data_received(self, data: bytes) -> None:
+        if self.state is not _State.ANSWERING:
+            self.awaits_request()
+        self.inner.data_received(data)
+
+    def eof_received(self) -> bool | None:
+        return self.inner.eof_received()
+
+    def pause_writing(self) -> None:
+        self.inner.pause_writing()
+
+    def resume_writing(self) -> None:
+        self.inner.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._owner.forget(self)
+        self.inner.connection_lost(exc)
+
+
+class Connections:
+    """Accepts them, and ends those that have had their time. In the thread of a running loop.
+
+    Where there are too many, a new one ends that which was answered longest ago.
+    """
+
+    def __init__(
+        self,
+        listeners: list[socket.socket],
+        protocol: Callable[[], asyncio.Protocol],
+        certificates: Certificates | None,
+        clock: Clock,
+        idle_s: float,
+    ) -> None:
+        """listeners: closed by close(). certificates: None: plain text. idle_s: the timeout between two requests."""
+        self.clock = clock
+        self.idle_s = idle_s
+        self._listeners = listeners
+        self._protocol = protocol
+        self._certificates = certificates
+        self._loop = asyncio.get_running_loop()
+        self._most = most_connections()
+        self._open: dict[asyncio.BaseProtocol, Connection] = {}
+        self._opening: set[asyncio.Task[None]] = set()
+        self._look()
+        for listener in listeners:
+            listener.setblocking(False)
+            self._listen(listener)
+
+    def of(self, protocol: asyncio.BaseProtocol) -> Connection | None:
+        """The connection that a protocol reads; None: it has ended."""
+        return self._open.get(protocol)
+
+    def renew(self, connection: Connection) -> None:
+        if self._open.pop(connection.inner, None) is not None:
+            self._open[connection.inner] = connection
+
+    def forget(self, connection: Connection) -> None:
+        self._open.pop(connection.inner, None)
+
+    async def close(self, grace_s: float) -> bool:
+        """Take no more, and end each once it has no request; whether all had none within grace_s."""
+        listeners, self._listeners = self._listeners, []
+        for listener in listeners:
+            self._loop.remove_reader(listener)
+            self._accept(listener, self._most)  # closing would reset those that wait
+            listener.close()
+        until_s = self._loop.time() + grace_s
+        while self._close_idle() and self._loop.time() < until_s:
+            await asyncio.sleep(_LOOK_CLOSELY_S)
+        left = list(self._open.values())
+        finished = all(one.state is not _State.ANSWERING for one in left)
+        for connection in left:
+            connection.abort()
+        await asyncio.sleep(_LOOK_CLOSELY_S)  # in which the loop closes their sockets
+        return finished
+
+    def _close_idle(self) -> bool:
+        """Whether any is left that is worth waiting for."""
+        new_since_s, is_any_left = self.clock.monotonic_s() - _FIRST_REQUEST_S, False
+        for one in list(self._open.values()):
+            if one.state is _State.IDLE or (one.state is _State.NEW and one.opened_s < new_since_s):
+                is_any_left |= one.is_sending
+                one.close()
+            else:
+                is_any_left = True
+        return is_any_left
+
+    def _listen(self, listener: socket.socket) -> None:
+        if listener in self._listeners:
+            self._loop.add_reader(listener, self._accept, listener, _AT_ONCE)
+
+    def _accept(self, listener: socket.socket, most: int) -> None:
+        for _ in range(most):
+            try:
+                sock, _ = listener.accept()
+            except BlockingIOError:
+                return
+            except OSError as error:
+                logger.debug("a connection was not taken: %s", error)
+                self._loop.remove_reader(listener)
+                self._loop.call_later(_PAUSE_S, self._listen, listener)
+                return
+            if len(self._open) >= self._most and not self._make_room():
+                sock.close()
+                continue
+            connection = Connection(self, sock, self._protocol())
+            self._open[connection.inner] = connection
+            task = self._loop.create_task(self._begin(connection, sock))
+            self._opening.add(task)
+            task.add_done_callback(self._opening.discard)
+
+    def _make_room(self) -> bool:
+        waiting = (one for one in self._open.values() if one.state is not _State.ANSWERING)
+        oldest = next(waiting, None)
+        if oldest is not None:
+            oldest.abort()
+        return oldest is not None
+
+    async def _begin(self, connection: Connection, sock: socket.socket) -> None:
+        context = None if self._certificates is None else self._certificates.current()
+        try:
+            await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=context)
+        except OSError as error:
+            logger.debug("a client did not agree on TLS: %s", error)
+            self.forget(connection)
+            sock.close()
+
+    def _look(self) -> None:
+        now_s = self.clock.monotonic_s()
+        for connection in [one for one in self._open.values() if one.due_s <= now_s]:
+            connection.abort()
+        self._loop.call_later(_LOOK_S, self._look)

@@ -1,0 +1,232 @@
+"""How a call gets from HTTP to an endpoint. The steps and their words are those of base.rpc.intake:
+
+1. Its token is looked up, before anything of its body is read.
+2. Its body arrives, within the size of a message and the room for all bodies under way.
+3. It is refused if it would wait for too long, or too many do; else it waits for a thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from dataclasses import dataclass
+from http import HTTPStatus
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, NoReturn
+
+import grpc
+from aiohttp import HttpVersion11
+from aiohttp.http import HttpProcessingError
+from aiohttp.web import RequestPayloadError
+
+from trilith.base.rpc.backlog import Backlog
+from trilith.base.rpc.http_calls import HttpError, decoding
+from trilith.base.rpc.json_bodies import as_utf8
+from trilith.base.rpc.metadata import said_token
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from aiohttp.web import BaseRequest
+
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.http_calls import Endpoint, HttpService
+
+TIMEOUT_HEADER = "Timeout-Ms"
+_LONGEST_TIMEOUT_MS = 86_400_000
+# A proxy or a tunnel adds at least one of these, unless it is configured not to.
+_PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
+# The bodies of calls under way have at most the bytes of so many of the largest.
+_LARGEST_AT_ONCE = 64
+# A body of so many bytes has room in any case: whoever holds large ones back keeps no usual request out.
+_SMALL_BYTES = 64 << 10
+# When a call is to be sent again that found no room.
+_ROOM_S = 0.05
+
+
+@dataclass(slots=True)
+class _Call:
+    """See base.rpc.http_calls.HttpCall. size: bytes of its body that have arrived."""
+
+    parameters: Mapping[str, str]
+    token: bytes
+    is_of_page: bool
+    is_forwarded: bool
+    deadline_s: float | None
+    clock: Clock
+    transport: asyncio.Transport | None
+    body: bytes = b""
+    charset: str | None = None
+    size: int = 0
+
+    def is_active(self) -> bool:
+        left_s = self.time_remaining()
+        is_there = self.transport is not None and not self.transport.is_closing()
+        return is_there and (left_s is None or left_s > 0)
+
+    def time_remaining(self) -> float | None:
+        return None if self.deadline_s is None else self.deadline_s - self.clock.monotonic_s()
+
+
+class HttpIntake:
+    """Takes the calls of one service in, in the thread of the server's loop. Endpoints run in threads of their own."""
+
+    def __init__(self, service: HttpService, clock: Clock) -> None:
+        self._service = service
+        self._clock = clock
+        self._queue: SimpleQueue[tuple[Endpoint, _Call, asyncio.Future[object]] | None] = (
+            SimpleQueue()
+        )
+        self._backlog = Backlog(clock, self._queue.qsize)
+        self._threads = self._calls = self._bytes = 0
+
+    async def answer(
+        self,
+        endpoint: Endpoint,
+        request: BaseRequest,
+        parameters: Mapping[str, str],
+        arrived: Callable[[], None],
+    ) -> object:
+        """What the endpoint answers. arrived: called once nothing more is awaited of the client. Raises HttpError, and what
+        the endpoint does.
+        """
+        headers = request.headers
+        said = headers.get("Authorization", "").encode(errors="surrogateescape")
+        token = said_token((("authorization", said),))
+        self._check_token(endpoint, token)  # 1
+        deadline_s = self._deadline_s(endpoint, headers.get(TIMEOUT_HEADER))
+        call = _Call(
+            parameters,
+            token,
+            "Origin" in headers,
+            any(name in headers for name in _PROXY_HEADERS),
+            deadline_s,
+            self._clock,
+            request.transport,
+        )
+        try:
+            if request.body_exists:
+                await self._read(endpoint, request, call)  # 2
+            arrived()
+            return await self._in_turn(endpoint, call)  # 3
+        finally:
+            self._bytes -= call.size
+
+    @property
+    def has_tokens(self) -> bool:
+        """Whether callers need a token."""
+        return self._service.tokens is not None
+
+    def close(self) -> None:
+        """End its threads, once they have done what waits."""
+        for _ in range(self._threads):
+            self._queue.put(None)
+        self._service.close()
+
+    def _check_token(self, endpoint: Endpoint, token: bytes) -> None:
+        tokens = self._service.tokens
+        refusal = None if tokens is None else tokens.refusal(token)
+        if refusal is not None:
+            code = "UNAUTHENTICATED" if refusal.retry_after_s is None else "RESOURCE_EXHAUSTED"
+            self._refuse(endpoint, HttpError(code, refusal.why, refusal.retry_after_s))
+
+    def _deadline_s(self, endpoint: Endpoint, said: str | None) -> float | None:
+        if said is None:
+            return None
+        if not (said.isdecimal() and len(said) < 10 and int(said) <= _LONGEST_TIMEOUT_MS):
+            why = f"{TIMEOUT_HEADER} is {said!r}; send whole milliseconds, of a day at most"
+            self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why))
+        return self._clock.monotonic_s() + int(said) / 1_000
+
+    async def _read(self, endpoint: Endpoint, request: BaseRequest, call: _Call) -> None:
+        if request.headers.get("Content-Encoding", "identity").lower() != "identity":
+            why, status = "the body is compressed; send it as it is", HTTPStatus(415)
+            self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why, status=status))
+        self._check_size(endpoint, request.content_length or 0)
+        parts: list[bytes] = []
+        try:
+            asks_first = request.headers.get("Expect", "").lower() == "100-continue"
+            if asks_first and request.version == HttpVersion11 and request.transport is not None:
+                request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            while part := await request.content.readany():
+                parts.append(part)
+                call.size += len(part)
+                self._bytes += len(part)
+                self._check_size(endpoint, call.size)
+                room = _LARGEST_AT_ONCE * self._service.max_message_bytes
+                if self._bytes > room and call.size > _SMALL_BYTES:
+                    why = "the requests under way have as many bytes as this server takes; try again in a moment"
+                    self._refuse(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
+        except (OSError, HttpProcessingError, RequestPayloadError) as error:
+            why = f"the body breaks off after {call.size} bytes: {error}"
+            self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why))
+        call.body = b"".join(parts)
+        # Parsing the header takes longer than this check.
+        call.charset = None if call.body.isascii() else request.charset
+
+    def _check_size(self, endpoint: Endpoint, size: int) -> None:
+        most = self._service.max_message_bytes
+        if size > most:
+            why = f"the request is larger than max ({size} vs. {most} bytes); split it"
+            self._refuse(endpoint, HttpError("RESOURCE_EXHAUSTED", why, status=HTTPStatus(413)))
+
+    async def _in_turn(self, endpoint: Endpoint, call: _Call) -> object:
+        left_s = call.time_remaining()
+        self._backlog.asked(math.inf if left_s is None else left_s)
+        if self._calls >= self._service.max_calls or self._backlog.is_too_long:
+            why = "this server has as much to do as it can; try again in a moment, or another one"
+            self._refuse(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
+        self._calls += 1
+        try:
+            if self._threads < min(self._calls, self._service.threads):
+                name = f"http-{self._service.name}"
+                threading.Thread(target=self._work, name=name, daemon=True).start()
+                self._threads += 1
+            answer = asyncio.get_running_loop().create_future()
+            self._queue.put((endpoint, call, answer))
+            return await answer
+        finally:
+            self._calls -= 1
+
+    def _work(self) -> None:
+        while self._work_once():
+            pass
+
+    def _work_once(self) -> bool:
+        """Answer the next call; False: there will be none. A thread that waits holds no body."""
+        due = self._queue.get()
+        if due is None:
+            return False
+        endpoint, call, answer = due
+        found: object
+        try:
+            if not call.is_active():
+                why = "the deadline passed before the call began; nothing was done"
+                self._refuse(endpoint, HttpError("DEADLINE_EXCEEDED", why))
+            if call.body:
+                with decoding(call.body):
+                    call.body = as_utf8(call.body, call.charset)
+            found = endpoint.work(call)
+            self._backlog.answered()
+        except Exception as error:  # noqa: BLE001  # raised to whoever awaits the answer
+            found = error
+        try:
+            answer.get_loop().call_soon_threadsafe(_settle, answer, found)
+        except RuntimeError:  # the server's grace is over, and its loop closed
+            return False
+        return True
+
+    def _refuse(self, endpoint: Endpoint, error: HttpError) -> NoReturn:
+        if self._service.refused is not None:
+            self._service.refused(endpoint.method, grpc.StatusCode[error.code])
+        raise error
+
+
+def _settle(answer: asyncio.Future[object], found: object) -> None:
+    if answer.cancelled():
+        return
+    if isinstance(found, Exception):
+        answer.set_exception(found)
+    else:
+        answer.set_result(found)

@@ -1,0 +1,255 @@
+"""The body of an HTTP server of ours: listening, health, the way to endpoints, errors as JSON, and a graceful stop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import uuid
+from contextlib import suppress
+from functools import cached_property
+from http import HTTPStatus
+from typing import TYPE_CHECKING
+
+import msgspec
+from aiohttp import web
+
+from trilith.base.errors import SpecError
+from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.http_calls import IDLE_S, Failure, Fault, HttpError
+from trilith.base.rpc.http_connections import Connections
+from trilith.base.rpc.http_intake import TIMEOUT_HEADER, HttpIntake
+from trilith.base.rpc.listening import PortUnavailableError, listeners
+from trilith.base.rpc.metadata import shortened
+from trilith.base.rpc.openapi import ALIVE, DOCUMENT, READY, Status, openapi_document
+from trilith.base.rpc.web_server import Certificates
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.http_calls import Endpoint, HttpService
+    from trilith.base.rpc.http_connections import Connection
+    from trilith.base.rpc.tls import Tls
+
+logger = logging.getLogger(__name__)
+
+# aiohttp logs a traceback for each client that does not speak HTTP, and tells that client as well.
+_UNHEARD = logging.getLogger(f"{__name__}.clients")
+_UNHEARD.disabled = True
+
+_BACKLOG = 1_024
+# What an end takes beyond the grace of the calls.
+_END_S = 2.0
+_STARTING = "this server is starting, and has no model yet; try again soon"
+
+# CORS. Any origin is safe for a service with tokens, because a browser never adds a bearer token by itself.
+_ANY_ORIGIN = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": "Retry-After"}
+_ALLOWED_HEADERS = f"Authorization, Content-Type, {TIMEOUT_HEADER}, *"
+_PREFLIGHT_CACHE_S = 7_200
+
+
+class HttpServer:
+    """Answers in threads of its own, from start() to stop(), which are one thread's business.
+
+    It is not ready until announce(). Without services it is one that starts, and says so to every call.
+    """
+
+    def __init__(
+        self, services: Sequence[HttpService], clock: Clock, tls: Tls | None = None
+    ) -> None:
+        """tls: None: plain text."""
+        self.port: int | None = None
+        self._services = services
+        self._clock = clock
+        self._tls = tls
+        self._intakes = [HttpIntake(service, clock) for service in services]
+        self._routes = {
+            endpoint.path.partition("{")[0]: (endpoint, intake)
+            for service, intake in zip(services, self._intakes, strict=True)
+            for endpoint in service.endpoints
+        }
+        self._is_ready = self._is_leaving = self._has_finished = False
+        self._thread: threading.Thread | None = None
+        self._grace_s: asyncio.Future[float] | None = None
+
+    def start(self, host: str, port: int, *, shares_port: bool = False) -> None:
+        """Listen. port: 0: any free one. shares_port: see GrpcSettings. Raises PortUnavailableError."""
+        try:
+            certificates = None if self._tls is None else Certificates(self._tls)
+        except SpecError as error:
+            why = f"{joined(host, port)} cannot be listened on: {error}"
+            raise PortUnavailableError(why) from error
+        sockets = listeners(host, port, backlog=_BACKLOG, shared=shares_port)
+        self.port = sockets[0].getsockname()[1]
+        loop = asyncio.new_event_loop()
+        self._grace_s = grace_s = loop.create_future()
+
+        def run() -> None:
+            with asyncio.Runner(loop_factory=lambda: loop) as runner:
+                runner.run(self._serve(sockets, certificates, grace_s))
+
+        self._thread = threading.Thread(target=run, name="http", daemon=True)
+        self._thread.start()
+
+    def announce(self) -> None:
+        """Say that it is ready, unless it was withdrawn."""
+        self._is_ready = True
+
+    def withdraw(self) -> None:
+        """Say that it is not ready, and go on answering; each connection ends with its next answer."""
+        self._is_leaving = True
+
+    def begin_stop(self, grace_s: float) -> None:
+        """Refuse new calls; stop() waits for those under way."""
+        self.withdraw()
+        told, self._grace_s = self._grace_s, None
+        if told is not None:
+            told.get_loop().call_soon_threadsafe(told.set_result, grace_s)
+
+    def stop(self, grace_s: float) -> bool:
+        """Refuse new calls, finish those under way; whether all were within grace_s. May be called again, and before start()."""
+        self.begin_stop(grace_s)
+        if self._thread is not None:
+            self._thread.join(grace_s + _END_S)
+        while self._intakes:
+            self._intakes.pop().close()
+        return self._thread is None or self._has_finished
+
+    async def _serve(
+        self,
+        sockets: list[socket.socket],
+        certificates: Certificates | None,
+        grace_s: asyncio.Future[float],
+    ) -> None:
+        idle_s = self._services[0].idle_s if self._services else IDLE_S
+        server = web.Server(
+            self._handle,
+            logger=_UNHEARD,
+            access_log=None,
+            auto_decompress=False,
+            keepalive_timeout=idle_s,
+        )
+        self._connections = Connections(sockets, server, certificates, self._clock, idle_s)
+        self._has_finished = await self._connections.close(await grace_s)
+
+    async def _handle(self, request: web.BaseRequest) -> web.Response:
+        response = await self._respond(request)
+        if "Origin" in request.headers:
+            with suppress(HttpError):  # an unknown path
+                if self._route(request.path)[1].has_tokens:
+                    response.headers.update(_ANY_ORIGIN)
+        return response
+
+    async def _respond(self, request: web.BaseRequest) -> web.Response:
+        connection = self._connections.of(request.protocol)
+        if connection is None:
+            return self._failure(HttpError("UNAVAILABLE", "the connection has ended"), request)
+        connection.awaits_request()
+        try:
+            if request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers:
+                return self._preflight(request)
+            return self._response(await self._answer(request, connection))
+        except HttpError as error:
+            return self._failure(error, request)
+        except Exception:
+            incident = uuid.uuid4().hex
+            logger.exception("a call over HTTP failed, incident %s", incident)
+            why = f"the server failed; its log has the details under {incident}"
+            return self._failure(HttpError("INTERNAL", why), request)
+        finally:
+            connection.answered()
+
+    async def _answer(self, request: web.BaseRequest, connection: Connection) -> object:
+        path = request.path
+        if path in (ALIVE, READY):
+            _check_verb(request, "GET")
+            return Status("alive") if path == ALIVE else self._readiness()
+        if not self._services:
+            raise HttpError("UNAVAILABLE", _STARTING)
+        if path == DOCUMENT:
+            _check_verb(request, "GET")
+            return self._document
+        endpoint, intake, parameters = self._route(path)
+        _check_verb(request, endpoint.verb)
+        for name, value in request.query.items():
+            if name not in endpoint.query:
+                known = ", ".join(endpoint.query) or "none"
+                why = f"{endpoint.path} has no parameter {name!r}; it has: {known}"
+                raise HttpError("INVALID_ARGUMENT", why)
+            parameters[name] = value
+        return await intake.answer(endpoint, request, parameters, connection.arrived)
+
+    def _preflight(self, request: web.BaseRequest) -> web.Response:
+        """Respond to the request by which a browser checks whether a web page may call an endpoint."""
+        if not self._services:
+            raise HttpError("UNAVAILABLE", _STARTING)
+        endpoint, intake, _ = self._route(request.path)
+        if not intake.has_tokens:
+            why = (
+                f"any web page could call {endpoint.path}; to allow calls from browsers, add serve.tokens for "
+                "predictions, and events.tokens for feedback and events"
+            )
+            raise HttpError("PERMISSION_DENIED", why)
+        response = self._response(Status("allowed"))
+        response.headers["Access-Control-Allow-Methods"] = endpoint.verb
+        response.headers["Access-Control-Allow-Headers"] = _ALLOWED_HEADERS
+        response.headers["Access-Control-Max-Age"] = str(_PREFLIGHT_CACHE_S)
+        return response
+
+    def _readiness(self) -> Status:
+        if self._is_leaving:
+            raise HttpError("UNAVAILABLE", "this server is about to stop; ask another one")
+        if not self._is_ready:
+            raise HttpError("UNAVAILABLE", _STARTING)
+        return Status("ready")
+
+    def _route(self, path: str) -> tuple[Endpoint, HttpIntake, dict[str, str]]:
+        """Who answers at a path, and the parameter that it ends in."""
+        before, _, last = path.rpartition("/")
+        if (found := self._routes.get(f"{before}/")) is not None:
+            return *found, {found[0].path.partition("{")[2].removesuffix("}"): last}
+        if (found := self._routes.get(path)) is not None:
+            return *found, {}
+        known = ", ".join(f"{one.verb} {one.path}" for one, _ in self._routes.values())
+        raise HttpError("NOT_FOUND", f"there is only {known}, as {DOCUMENT} tells; not {path!r}")
+
+    @cached_property
+    def _document(self) -> object:
+        return openapi_document(self._services)
+
+    def _response(self, answer: object, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
+        response = web.Response(
+            body=msgspec.json.encode(answer) + b"\n",
+            status=status,
+            headers={"Content-Type": "application/json", "Server": "trilith"},
+        )
+        if self._is_leaving:
+            response.force_close()
+        return response
+
+    def _failure(self, error: HttpError, request: web.BaseRequest) -> web.Response:
+        response = self._response(Failure(Fault(error.code, shortened(str(error)))), error.status)
+        if error.retry_after_s is not None:
+            response.headers["Retry-After"] = str(math.ceil(error.retry_after_s))
+        if error.status == HTTPStatus.UNAUTHORIZED:
+            response.headers["WWW-Authenticate"] = "Bearer"
+        if isinstance(error, _VerbError):
+            response.headers["Allow"] = error.allowed
+        if not request.content.at_eof():
+            response.force_close()  # what is left of the body is no request
+        return response
+
+
+class _VerbError(HttpError):
+    def __init__(self, path: str, verb: str, allowed: str) -> None:
+        self.allowed = allowed
+        why = f"{path} takes {allowed}, not {verb}"
+        super().__init__("UNIMPLEMENTED", why, status=HTTPStatus.METHOD_NOT_ALLOWED)
+
+
+def _check_verb(request: web.BaseRequest, verb: str) -> None:
+    if request.method != verb and (request.method, verb) != ("HEAD", "GET"):
+        raise _VerbError(request.path, request.method, verb)

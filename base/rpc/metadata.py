@@ -1,0 +1,50 @@
+"""Read and write call metadata: bearer tokens, retry hints and status messages."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+_TOKEN_KEY = "authorization"  # noqa: S105  # the header's name
+_TOKEN_SCHEME = "Bearer "  # noqa: S105
+# The trailer of a rejected call that holds the milliseconds to wait before a retry.
+RETRY_KEY: Final = "grpc-retry-pushback-ms"
+_LONGEST_MESSAGE = 1_000
+_LONGEST_ENCODED = 2_000
+
+
+def credentials(token: str) -> tuple[tuple[str, str], ...]:
+    """Return the gRPC metadata that carries a bearer token."""
+    return ((_TOKEN_KEY, _TOKEN_SCHEME + token),)
+
+
+def said_token(metadata: tuple[tuple[str, str | bytes], ...]) -> bytes:
+    """Return the token of a call, or b"". The prefix "Bearer" is optional and case-insensitive (RFC 9110, 11.1)."""
+    sent = dict(metadata).get(_TOKEN_KEY, "")
+    said = (sent.encode() if isinstance(sent, str) else sent).strip()
+    scheme, _, token = said.partition(b" ")
+    return token.strip() if scheme.lower() == _TOKEN_SCHEME.strip().lower().encode() else said
+
+
+def retry_hint(after_s: float) -> tuple[tuple[str, str], ...]:
+    """Return the trailer that tells a rejected client when to retry."""
+    return ((RETRY_KEY, str(math.ceil(after_s * 1_000))),)
+
+
+def shortened(message: str) -> str:
+    """Truncate a message to fit a gRPC header, in which each byte outside printable ASCII takes three."""
+    if len(message) <= _LONGEST_MESSAGE and _is_plain_text(message):
+        return message
+    size = 0
+    for at, sign in enumerate(message):
+        size += 1 if _is_plain_text(sign) else 3 * len(sign.encode(errors="replace"))
+        if at >= _LONGEST_MESSAGE or size > _LONGEST_ENCODED:
+            message = f"{message[:at]}..."
+            break
+    # A header cannot hold a lone surrogate.
+    return message.encode(errors="replace").decode()
+
+
+def _is_plain_text(text: str) -> bool:
+    """Whether a header has the text as it is."""
+    return text.isascii() and text.isprintable() and "%" not in text

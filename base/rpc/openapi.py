@@ -1,0 +1,108 @@
+"""The OpenAPI document of an HTTP server, made of the types that its endpoints read and write."""
+
+from __future__ import annotations
+
+from importlib.metadata import version
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from trilith.base.rpc.http_calls import Failure
+from trilith.base.rpc.http_intake import TIMEOUT_HEADER
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.base.rpc.http_calls import Endpoint, HttpService
+
+# What every server has, without a token.
+ALIVE, READY, DOCUMENT = "/healthz", "/readyz", "/openapi.json"
+
+_FAILURES = {
+    "400": "The request is wrong; the message says where. Do not retry.",
+    "401": "The token is missing or wrong.",
+    "403": "The job does not let this caller do so; the message says what to change.",
+    "404": "This server has no such model, or takes no events.",
+    "413": "The request is too large; split it.",
+    "415": "The body is compressed.",
+    "429": "Too many calls, of this token or of all. Retry-After says when to come again.",
+    "500": "A fault of the server, logged there under the id in the message.",
+    "503": "The server starts or stops, or cannot write. Retry, at another one if there is one.",
+    "504": f"{TIMEOUT_HEADER} passed before the answer was ready.",
+}
+
+
+class Status(msgspec.Struct):
+    """How a server stands."""
+
+    status: str
+
+
+def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
+    """In OpenAPI 3.1."""
+    endpoints = [one for service in services for one in service.endpoints]
+    bodies = [kind for one in endpoints for kind in (one.request, one.response) if kind is not None]
+    kinds = [Status, Failure, *bodies]
+    found, components = msgspec.json.schema_components(
+        kinds, ref_template="#/components/schemas/{name}"
+    )
+    schemas = {id(kind): schema for kind, schema in zip(kinds, found, strict=True)}
+    paths: dict[str, Any] = {
+        one.path: {one.verb.lower(): _operation(one, schemas, service.tokens is not None)}
+        for service in services
+        for one in service.endpoints
+    }
+    well = _body(schemas[id(Status)], "It is.")
+    paths[ALIVE] = _probe("Alive", "Whether the process lives.", {"200": well})
+    unready = _body(schemas[id(Failure)], "It starts, or is about to stop.")
+    paths[READY] = _probe("Ready", "Whether it is to get requests.", {"200": well, "503": unready})
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "Trilith", "version": version("trilith")},
+        "paths": paths,
+        "components": {
+            "schemas": components,
+            "responses": {
+                status: _body(schemas[id(Failure)], text) for status, text in _FAILURES.items()
+            },
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+    }
+
+
+def _operation(endpoint: Endpoint, schemas: Mapping[int, Any], has_tokens: bool) -> dict[str, Any]:
+    deadline = (
+        "Milliseconds that the caller waits. What could not be answered by then is refused at once."
+    )
+    parameters: list[dict[str, Any]] = [
+        _parameter(name, "query", text) for name, text in endpoint.query.items()
+    ]
+    parameters.append(_parameter(TIMEOUT_HEADER, "header", deadline, "integer"))
+    if name := endpoint.path.partition("{")[2].removesuffix("}"):
+        parameters.append({**_parameter(name, "path", f"The name of a {name}."), "required": True})
+    found: dict[str, Any] = {
+        "operationId": endpoint.method,
+        "summary": endpoint.summary,
+        "parameters": parameters,
+        "responses": {
+            "200": _body(schemas[id(endpoint.response)], "The answer."),
+            **{status: {"$ref": f"#/components/responses/{status}"} for status in _FAILURES},
+        },
+    }
+    if endpoint.request is not None:
+        found["requestBody"] = {**_body(schemas[id(endpoint.request)], "JSON."), "required": True}
+    if has_tokens:
+        found["security"] = [{"token": []}]
+    return found
+
+
+def _probe(name: str, summary: str, responses: Mapping[str, Any]) -> dict[str, Any]:
+    return {"get": {"operationId": name, "summary": summary, "responses": responses}}
+
+
+def _parameter(name: str, place: str, text: str, kind: str = "string") -> dict[str, Any]:
+    return {"name": name, "in": place, "description": text, "schema": {"type": kind}}
+
+
+def _body(schema: Any, text: str) -> dict[str, Any]:
+    return {"description": text, "content": {"application/json": {"schema": schema}}}

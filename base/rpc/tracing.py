@@ -1,0 +1,207 @@
+"""Traces of calls between processes, by OpenTelemetry: a call takes part in the trace of whoever makes it.
+
+The trace is in the call's metadata (W3C traceparent). Where this program has no tracer, nothing is imported, wrapped or
+measured. It has one once start_tracing() was called, or where the program set one up itself before it opened servers and
+clients.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from functools import wraps
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import grpc
+
+from trilith.base.errors import SpecError
+from trilith.base.section import key, section
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from opentelemetry.trace import Span, Tracer, TracerProvider
+
+_OURS = "/trilith."
+_CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode}
+_starting = threading.Lock()
+
+
+@section
+class TracingSection:
+    """Traces of calls between processes, for OpenTelemetry; needs the extra `tracing`."""
+
+    endpoint: str = key(
+        "URL of a collector that takes OTLP over gRPC.",
+        "http://127.0.0.1:4317",
+        pattern=r"^https?://[^\s/]+$",
+    )
+    share: float = key(
+        "Of the traces that begin in the job. Those of callers are followed where the callers keep them.",
+        1.0,
+        ge=0,
+        le=1,
+        default=0.01,
+    )
+
+
+def start_tracing(spec: TracingSection | None, job: str) -> None:
+    """Have this process send its part of traces, unless it does so already. None: no effect.
+
+    Raises SpecError where OpenTelemetry is not installed.
+    """
+    if spec is None:
+        return
+    try:
+        from opentelemetry import trace
+        from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
+        from opentelemetry.sdk.resources import Resource
+        from opentelemetry.sdk.trace import TracerProvider as SdkProvider
+        from opentelemetry.sdk.trace.export import BatchSpanProcessor
+        from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
+    except ImportError as error:
+        raise SpecError(
+            "tracing needs OpenTelemetry; install it with: pip install 'trilith[tracing]'"
+        ) from error
+    with _starting:
+        if provider() is not None:
+            return
+        made = SdkProvider(
+            sampler=ParentBasedTraceIdRatio(spec.share),
+            resource=Resource.create({"service.name": f"trilith {job}"}),
+        )
+        made.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(endpoint=spec.endpoint)))
+        trace.set_tracer_provider(made)
+
+
+def provider() -> TracerProvider | None:
+    """What this program's tracers come from; None: it has none."""
+    api: Any = sys.modules.get("opentelemetry.trace")
+    if api is None:
+        return None
+    found: TracerProvider = api.get_tracer_provider()
+    return None if isinstance(found, api.ProxyTracerProvider) else found
+
+
+def traced(channel: grpc.Channel) -> grpc.Channel:
+    """A channel whose calls are part of traces; the same one, where there are none."""
+    found = provider()
+    if found is None:
+        return channel
+    return grpc.intercept_channel(channel, _ClientTracing(found.get_tracer("trilith")))
+
+
+def server_tracing() -> list[grpc.ServerInterceptor]:
+    """What a server's calls go through first."""
+    found = provider()
+    return [] if found is None else [_ServerTracing(found.get_tracer("trilith"))]
+
+
+class _Details(NamedTuple):
+    """See grpc.ClientCallDetails."""
+
+    method: str
+    timeout: float | None
+    metadata: Any
+    credentials: Any
+    wait_for_ready: Any
+    compression: Any
+
+
+class _ClientTracing(grpc.UnaryUnaryClientInterceptor):
+    def __init__(self, tracer: Tracer) -> None:
+        self._tracer = tracer
+
+    def intercept_unary_unary(
+        self, continuation: Callable[..., Any], client_call_details: Any, request: Any
+    ) -> Any:
+        from opentelemetry import propagate, trace
+
+        details = client_call_details
+        if not _path(details.method).startswith(_OURS):
+            return continuation(details, request)
+        span = self._tracer.start_span(
+            _path(details.method)[1:], kind=trace.SpanKind.CLIENT, attributes=_about(details.method)
+        )
+        carrier: dict[str, str] = {}
+        propagate.inject(carrier, trace.set_span_in_context(span))
+        call = continuation(
+            _Details(
+                details.method,
+                details.timeout,
+                (*(details.metadata or ()), *carrier.items()),
+                details.credentials,
+                details.wait_for_ready,
+                details.compression,
+            ),
+            request,
+        )
+        call.add_done_callback(lambda ended: _end(span, ended.code()))
+        return call
+
+
+class _ServerTracing(grpc.ServerInterceptor):
+    """Stands before the intake, so that the wait for a turn is part of the span."""
+
+    def __init__(self, tracer: Tracer) -> None:
+        self._tracer = tracer
+
+    def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], grpc.RpcMethodHandler[Any, Any] | None],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> grpc.RpcMethodHandler[Any, Any] | None:
+        """Streams go on for hours, and are no part of a trace."""
+        from opentelemetry import propagate, trace
+
+        from trilith.base.rpc.arrivals import (
+            REFUSAL,  # it loads gRPC's server, which clients do without
+        )
+
+        handler: Any = continuation(handler_call_details)
+        method = handler_call_details.method
+        answer = None if handler is None else handler.stream_unary
+        if answer is None or not method.startswith(_OURS) or handler is REFUSAL:
+            return handler  # type: ignore[no-any-return]
+
+        @wraps(answer)  # what the intake has written on it counts
+        def traced_answer(requests: Iterator[bytes], context: Any) -> Any:
+            metadata = context.invocation_metadata()
+            said = {key: value for key, value in metadata if isinstance(value, str)}
+            parent = propagate.extract(said)
+            span = self._tracer.start_span(
+                method[1:], parent, kind=trace.SpanKind.SERVER, attributes=_about(method)
+            )
+            code = grpc.StatusCode.UNKNOWN
+            try:
+                with trace.use_span(span, record_exception=False, set_status_on_exception=False):
+                    found = answer(requests, context)
+                code = grpc.StatusCode.OK
+                return found
+            finally:
+                _end(span, context.code() or code)
+
+        return grpc.stream_unary_rpc_method_handler(
+            traced_answer, handler.request_deserializer, handler.response_serializer
+        )
+
+
+def _path(method: str | bytes) -> str:
+    return method.decode() if isinstance(method, bytes) else method
+
+
+def _about(method: str | bytes) -> dict[str, str]:
+    """Return the attributes of a call, by OpenTelemetry's stable RPC conventions."""
+    return {"rpc.system.name": "grpc", "rpc.method": _path(method)[1:]}
+
+
+def _end(span: Span, code: Any) -> None:
+    from opentelemetry.trace import StatusCode
+
+    # gRPC gives a server's code as what it was set to, which may be a number.
+    name = code.name if isinstance(code, grpc.StatusCode) else _CODE_NAMES.get(int(code), "UNKNOWN")
+    span.set_attribute("rpc.status_code", name)
+    if name != "OK":
+        span.set_attribute("error.type", name)
+        span.set_status(StatusCode.ERROR)
+    span.end()

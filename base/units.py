@@ -1,0 +1,60 @@
+"""Parse and format durations and sizes, and mark routine messages."""
+
+from __future__ import annotations
+
+import re
+
+DURATION_UNITS_S = {"ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0, "w": 604_800.0}
+SIZE_PATTERN = r"^\d+(?:\.\d+)? ?(?:[KMGT]i?)?B$"
+_PART = r"(\d+(?:\.\d+)?)(ms|s|m|h|d|w)"
+DURATION_PATTERN = rf"^(?:{_PART})+$"
+
+_SIZE_UNITS: dict[str, int] = {"B": 1} | {
+    prefix + end: int(base**power)
+    for power, prefix in enumerate("KMGT", start=1)
+    for end, base in (("B", 1_000), ("iB", 1_024))
+}
+_SIZE = re.compile(r"(\d+(?:\.\d+)?) ?((?:[KMGT]i?)?B)", re.ASCII)
+_DURATION = re.compile(DURATION_PATTERN, re.ASCII)
+_DURATION_PART = re.compile(_PART, re.ASCII)
+
+
+class Routine(str):
+    """A message that all goes as it should; a quiet command leaves it out. Any other is for everybody."""
+
+    __slots__ = ()
+
+
+def format_duration(seconds: float) -> str:
+    """Seconds in the largest unit that divides them, as a job file has them: "90s", "7d"."""
+    for unit, size in reversed(DURATION_UNITS_S.items()):
+        if seconds >= size and (seconds / size).is_integer():
+            return f"{seconds / size:g}{unit}"
+    return f"{seconds:g}s"
+
+
+def parse_duration(text: str) -> float:
+    """Seconds of "250ms", "30s", "1h30m", "7d", "2w". Raises ValueError for any other text."""
+    plain = text.replace(" ", "")
+    if not _DURATION.fullmatch(plain):
+        raise ValueError(f"{text!r} is not a duration; for instance 30s, 1h30m, 7d")
+    return sum(
+        float(number) * DURATION_UNITS_S[unit] for number, unit in _DURATION_PART.findall(plain)
+    )
+
+
+def parse_size(text: str) -> int:
+    """Bytes of "500MB", "20GiB", "1.5 TiB". Raises ValueError for any other text."""
+    found = _SIZE.fullmatch(text)
+    if found is None:
+        raise ValueError(f"{text!r} is not a size; for instance 500MB, 20GiB")
+    return round(float(found[1]) * _SIZE_UNITS[found[2]])
+
+
+def format_size(n_bytes: int) -> str:
+    """The exact inverse of parse_size, in the largest unit that divides the number of bytes."""
+    units = sorted(_SIZE_UNITS.items(), key=lambda unit: -unit[1])
+    for unit, factor in units:
+        if n_bytes >= factor and n_bytes % factor == 0:
+            return f"{n_bytes // factor}{unit}"
+    return f"{n_bytes}B"

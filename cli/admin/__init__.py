@@ -1,0 +1,15 @@
+"""The ps-admin command. Its modules import heavy libraries only when a command needs them."""
+
+import sys
+
+__all__ = ["main"]
+
+
+def main() -> None:
+    """The console script. Ctrl-C ends it with 130 while it loads, too."""
+    try:
+        from trilith.cli.admin.app import main as run
+
+        run()
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -1,0 +1,55 @@
+"""The commands of ps-admin, put together."""
+
+from __future__ import annotations
+
+from trilith.cli.admin.exit_codes import EXIT_CODES
+from trilith.cli.admin.inspection import diff, inspect_app
+from trilith.cli.admin.operations import (
+    cancel,
+    expire,
+    failover,
+    pause,
+    reshard,
+    restore,
+    resume,
+    rollback,
+)
+from trilith.cli.admin.snapshot import export, list_, prune, snapshot_app, verify
+from trilith.cli.admin.status import status, tables, top
+from trilith.cli.terminal.console_app import console_app, reflow
+from trilith.cli.terminal.standard_streams import run_command
+
+_HELP = """Operate a running job, or a store while no job runs on it.
+
+Name the job or its store with --target, or once for all commands in TRILITH_TARGET. The store is enough: it
+says where its job listens.
+
+\b
+Examples:
+  ps-admin status -t runs/clicks/store     how the job stands
+  export TRILITH_TARGET=runs/clicks/store
+  ps-admin list                            the checkpoints it can go back to
+  ps-admin pause training
+"""
+
+app = console_app("ps-admin", help_text=_HELP, exit_codes=EXIT_CODES)
+_STATUS, _OPERATIONS, _CHECKPOINTS = "Status", "Operations on a running job", "Checkpoints"
+for command in (status, top, tables):
+    app.command(rich_help_panel=_STATUS)(command)
+app.add_typer(inspect_app, name="inspect", rich_help_panel=_STATUS)
+for command in (rollback, restore, reshard, failover, pause, resume, expire, cancel):
+    app.command(rich_help_panel=_OPERATIONS)(command)
+app.add_typer(snapshot_app, name="snapshot", rich_help_panel=_CHECKPOINTS)
+app.command(rich_help_panel=_CHECKPOINTS)(diff)
+# Shorter names of commands that are used often.
+app.command("list", rich_help_panel=_CHECKPOINTS)(list_)
+app.command("verify", rich_help_panel=_CHECKPOINTS)(verify)
+app.command("prune", rich_help_panel=_CHECKPOINTS)(prune)
+app.command("export", rich_help_panel=_CHECKPOINTS)(export)
+
+
+reflow(app)
+
+
+def main() -> None:
+    run_command(app)

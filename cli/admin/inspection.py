@@ -1,0 +1,306 @@
+"""ps-admin inspect and diff: a row, a slot, or the difference between two checkpoints."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilith.base.errors import SpecError
+from trilith.cli.admin.options import TableName, on_target
+from trilith.cli.admin.progress import progress
+from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
+from trilith.ps.stream import title_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.ps.row_order import RowOrder
+    from trilith.ps.status import InspectedRow, InspectedSlot
+    from trilith.ps.store.diff import CheckpointDiff
+
+IDENTITY_BITS = 48
+_LAST_FID = (1 << 64) - 1
+_LAST_SLOT = (1 << 16) - 1
+_LAST_IDENTITY = (1 << IDENTITY_BITS) - 1
+# No number of more digits is a fid or a slot.
+_FID = re.compile(r"[0-9]{1,20}")
+_NUMBER = re.compile(r"[+-]?[0-9]+")
+_PAIR = re.compile(r"([0-9]{1,5}):(.*)", re.DOTALL)
+_INTEGER = re.compile(r"0|[1-9][0-9]{0,14}")
+_WEIGHTS_SHOWN = 8
+
+_HELP = """One row or one slot: weights, metadata, admission count.
+
+\b
+Examples:
+  ps-admin inspect fid 3:42
+  ps-admin inspect slot 3
+"""
+
+inspect_app = typer.Typer(help=_HELP, no_args_is_help=True)
+
+AtCheckpoint = Annotated[
+    str | None,
+    typer.Option(
+        "--at",
+        metavar="EPOCH|NAME",
+        help="At this checkpoint of the store; by default now.",
+        show_default=False,
+    ),
+]
+First = Annotated[str, typer.Argument(metavar="A", help="A checkpoint: EPOCH or NAME.")]
+Second = Annotated[str, typer.Argument(metavar="B", help="Another.")]
+
+
+@inspect_app.command("fid")
+@on_target
+def inspect_fid(
+    session: Session,
+    fid: Annotated[
+        str,
+        typer.Argument(
+            metavar="FID|SLOT:VALUE|FEATURE:VALUE",
+            help="A fid, or its value and its slot or feature.",
+        ),
+    ],
+    table: TableName = None,
+    at: AtCheckpoint = None,
+) -> None:
+    """A fid's row: weights, optimizer state, last seen, expiry, how often it was counted, and its statistics.
+
+    Without a row, the weights are those that a pull would read (from a store: none, if a pull would
+    draw them at random). SLOT:VALUE is a value as the stream has it, a number or a text, in a slot;
+    trilith job validate shows the slots. The name of a feature does as well. If no job runs on the store, or with --at, it is read from a
+    checkpoint.
+
+    \b
+    Examples:
+      ps-admin inspect fid 3:42
+      ps-admin inspect fid genre:Drama
+      ps-admin inspect fid 844424930131010 --table users --json
+      ps-admin inspect fid 3:42 --at 1100 -t runs/clicks/store
+    """
+    feature, _, value = fid.partition(":")
+    if not value or not feature or feature.isdigit():
+        number, named = fid_of(fid), None
+    else:
+        # A job that knows no names has nothing in that slot.
+        number, named = fid_of(f"{_LAST_SLOT}:{value}"), feature
+    job = session.running() if at is None else None
+    with progress("reading"):
+        if job is not None:
+            rows = job.inspect_fid(number, table, named)
+        else:
+            rows = session.store().inspect_fid(number, table, named, at=at)
+    answer = {"rows": [row_object(row) for row in rows]}
+    session.show(answer, lambda: _rows_rendered(rows))
+
+
+@inspect_app.command("slot")
+@on_target
+def inspect_slot(
+    session: Session,
+    slot: Annotated[
+        str, typer.Argument(metavar="SLOT|FEATURE", help="The slot's number, or a feature's name.")
+    ],
+    table: TableName = None,
+    rows: Annotated[int, typer.Option(min=0, max=10_000, help="How many rows to show.")] = 10,
+    heaviest: Annotated[
+        bool, typer.Option("--heaviest", help="Show the rows that weigh most, not those seen last.")
+    ] = False,
+    at: AtCheckpoint = None,
+) -> None:
+    """A slot's rows: how many, when they were last seen, and the rows seen last, or weighing most.
+
+    A row weighs as much as its weights are long, as a vector: in logistic regression, its weight.
+
+    \b
+    Examples:
+      ps-admin inspect slot 3
+      ps-admin inspect slot user
+      ps-admin inspect slot 3 --rows 100 --json
+      ps-admin inspect slot 3 --heaviest
+      ps-admin inspect slot 3 --at 1100 -t runs/clicks/store
+    """
+    chosen = slot_in(slot)
+    job = session.running() if at is None else None
+    order: RowOrder = "weight" if heaviest else "seen"
+    with progress("reading the rows of the slot"):
+        if job is not None:
+            slots = job.inspect_slot(chosen, table, rows, order)
+        else:
+            slots = session.store().inspect_slot(chosen, table, rows, order, at=at)
+    session.show(slots_object(slots), lambda: slots_rendered(slots))
+
+
+@on_target
+def diff(session: Session, a: First, b: Second) -> None:
+    """The difference between two checkpoints: rows added, removed and changed, dense variables.
+
+    Reads the store in this process, also while a job runs on it.
+
+    \b
+    Examples:
+      ps-admin diff 1100 1200 -t runs/clicks/store
+      ps-admin diff before-launch 1200 -t s3://models/clicks --json
+    """
+    with progress("comparing") as step:
+        report = session.store().diff(a, b, on_progress=step)
+    session.show(report, lambda: _diff_rendered(report))
+
+
+def fid_of(text: str) -> int:
+    """The fid in a text: an integer, or SLOT:VALUE with a value as the stream has it. Raises SpecError."""
+    if _FID.fullmatch(text) and int(text) <= _LAST_FID:
+        return int(text)
+    pair = _PAIR.fullmatch(text)
+    if pair is None or int(pair[1]) > _LAST_SLOT:
+        raise SpecError(
+            f"{text!r} is not a fid: give an integer of 64 bits, or SLOT:VALUE as 3:42 or 3:Drama, "
+            f"with a slot up to {_LAST_SLOT} or the name of a feature"
+        )
+    slot, value = int(pair[1]), pair[2]
+    if _INTEGER.fullmatch(value) and int(value) <= _LAST_IDENTITY:
+        return slot << IDENTITY_BITS | int(value)
+    # Takes longer to import than the rest of the command.
+    from trilith.model.fids import fid
+
+    return fid(slot, value)
+
+
+def slot_in(text: str) -> int | str:
+    """The slot in a text: its number, or the name of a feature. Raises SpecError for a number that is none."""
+    if not _NUMBER.fullmatch(text):
+        return text
+    if _FID.fullmatch(text) and int(text) <= _LAST_SLOT:
+        return int(text)
+    raise SpecError(f"slot {text} does not exist; slots are 0 to {_LAST_SLOT}")
+
+
+def row_object(row: InspectedRow) -> dict[str, Any]:
+    """A row for JSON. identity: the fid without its slot; it fits into any JSON reader's integers."""
+    return {**asdict(row), "identity": row.fid & _LAST_IDENTITY}
+
+
+def slots_object(slots: Sequence[InspectedSlot]) -> dict[str, Any]:
+    """Slots for JSON, with their rows as row_object() has them."""
+    return {
+        "slots": [
+            {**asdict(found), "examples": [row_object(row) for row in found.examples]}
+            for found in slots
+        ]
+    }
+
+
+def _rows_rendered(rows: Sequence[InspectedRow]) -> Any:
+    from trilith.cli.admin import screen
+
+    if not rows:
+        return "no table has its slot"
+    table = screen.table_of(
+        "table", "fid", "present", "shard", "last seen", "expires", "counted", "weights", "state",
+        text=("table", "weights", "state"), times=("last seen", "expires"),
+    )  # fmt: skip
+    for row in rows:
+        table.add_row(*_cells(row))
+    counted = {row.fid: f"{screen.id_of(row)}: {row.counted}" for row in rows if row.counted}
+    if not counted:
+        return table
+    from rich.console import Group
+    from rich.text import Text
+
+    return Group(table, Text("counted by the stream", "bold"), *map(Text, counted.values()))
+
+
+def _cells(row: InspectedRow) -> list[str]:
+    from trilith.base import formatting as figures
+    from trilith.cli.admin import screen
+
+    return [
+        row.table,
+        screen.id_of(row),
+        "row" if row.present else "no row",
+        str(row.shard),
+        figures.instant(None if row.last_seen_s is None else row.last_seen_s * 1_000_000),
+        figures.instant(None if row.expires_s is None else row.expires_s * 1_000_000),
+        figures.number(row.occurrences),
+        _floats(row.weights),
+        _floats(row.state),
+    ]
+
+
+def _floats(values: Sequence[float]) -> str:
+    shown = " ".join(f"{value:.4g}" for value in values[:_WEIGHTS_SHOWN])
+    left = len(values) - _WEIGHTS_SHOWN
+    return f"{shown} and {left} more" if left > 0 else shown
+
+
+def slots_rendered(slots: Sequence[InspectedSlot]) -> Any:
+    from rich.console import Group
+    from rich.text import Text
+
+    from trilith.base import formatting as figures
+
+    if not slots:
+        return "no table has that slot"
+    parts: list[Any] = []
+    for slot in slots:
+        oldest, newest = (
+            figures.instant(None if seen is None else seen * 1_000_000)
+            for seen in (slot.oldest_seen_s, slot.newest_seen_s)
+        )
+        parts.append(
+            Text(f"slot {slot.slot} of {slot.table}", "bold").append(
+                f"  {slot.settings}; {slot.rows:,} rows, last seen from {oldest} to {newest}",
+                "not bold",
+            )
+        )
+        if slot.examples:
+            parts.append(_rows_rendered(slot.examples))
+    return Group(*parts)
+
+
+def _diff_rendered(report: CheckpointDiff) -> Any:
+    from rich.console import Group
+    from rich.text import Text
+
+    from trilith.base import formatting as figures
+    from trilith.cli.admin import screen
+
+    title = Text(f"epoch {report.before_epoch} to {report.after_epoch}", "bold").append(
+        f"  event time {figures.instant(report.event_ts_us_before)} to "
+        f"{figures.instant(report.event_ts_us_after)}",
+        "not bold",
+    )
+    tables = screen.table_of(
+        "table", "rows before", "after", "added", "removed", "changed", "largest change", "of fid",
+        text=("table",),
+    )  # fmt: skip
+    for table in report.tables:
+        tables.add_row(
+            table.table,
+            *map(
+                figures.number,
+                (table.rows_before, table.rows_after, table.added, table.removed, table.changed),
+            ),
+            figures.number(table.largest_change, 6),
+            figures.UNKNOWN if table.largest_fid is None else screen.fid(table.largest_fid),
+        )
+    parts: list[Any] = [title, tables]
+    if report.dense:
+        dense = screen.table_of(
+            "dense variable", "difference", "largest change", text=("dense variable", "difference")
+        )
+        for variable in report.dense:
+            change = figures.number(variable.largest_change, 6)
+            dense.add_row(variable.variable, variable.how, change)
+        parts.append(dense)
+    if report.positions:
+        moved = screen.table_of("partition", "before", "after", text=("partition",))
+        for partition, (before, after) in report.positions.items():
+            moved.add_row(title_of(partition), figures.number(before), figures.number(after))
+        parts.append(moved)
+    return Group(*parts)

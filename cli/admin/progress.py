@@ -1,0 +1,73 @@
+"""Progress of a command on standard error, once it takes longer than two seconds."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from trilith.base.clock import SystemClock
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_QUIET_S = 2.0
+_SCREEN_INTERVAL_S = 0.5
+_LOG_INTERVAL_S = 10.0
+
+
+class Step:
+    """What the command is doing now. Call it with a text to change that."""
+
+    def __init__(self, what: str) -> None:
+        self.what = what
+
+    def __call__(self, what: str) -> None:
+        """Say that the command now does something else."""
+        self.what = what
+
+
+# The step of the outermost progress(); a process runs one command.
+_current: list[Step] = []
+
+
+@contextmanager
+def progress(what: str) -> Iterator[Step]:
+    """Print what the command is doing and for how long: one line repainted, or lines of a log.
+
+    Nested, it sets the text of the outermost progress() meanwhile.
+    """
+    if _current:
+        outer = _current[0]
+        before, outer.what = outer.what, what
+        try:
+            yield outer
+        finally:
+            outer.what = before
+        return
+    step, done = Step(what), threading.Event()
+    printer = threading.Thread(target=_print, args=(step, done), name="progress", daemon=True)
+    printer.start()
+    _current.append(step)
+    try:
+        yield step
+    finally:
+        _current.clear()
+        done.set()
+        printer.join()
+
+
+def _print(step: Step, done: threading.Event) -> None:
+    clock, is_screen = SystemClock(), sys.stderr.isatty()
+    began_s = clock.monotonic_s()
+    wait_s, longest = _QUIET_S, 0
+    while not done.wait(wait_s):
+        line = f"{step.what} … {clock.monotonic_s() - began_s:.0f} s"
+        longest = max(longest, len(line))
+        sys.stderr.write(f"\r{line:<{longest}}" if is_screen else f"{line}\n")
+        sys.stderr.flush()
+        wait_s = _SCREEN_INTERVAL_S if is_screen else _LOG_INTERVAL_S
+    if is_screen and longest:
+        sys.stderr.write(f"\r{'':<{longest}}\r")
+        sys.stderr.flush()

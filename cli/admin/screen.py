@@ -1,0 +1,90 @@
+"""Tables, and values of a job on one line."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rich.box import SIMPLE_HEAD
+from rich.table import Table
+
+from trilith.base.formatting import UNKNOWN, instant, span
+from trilith.ps.stream import title_of
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from trilith.cluster.coordinator.reports import Trainer
+    from trilith.ps.status import InspectedRow
+    from trilith.ps.store.manifest import Skips
+
+# More of them tell nobody anything on one line.
+_PARTITIONS_SHOWN = 3
+
+# A time wraps between its date and its time of day.
+_DATE_COLUMNS = 10
+
+
+def table_of(*headings: str, text: Collection[str] = (), times: Collection[str] = ()) -> Table:
+    """A table. Texts and times wrap on a narrow terminal; the other columns are numbers and do not."""
+    table = Table(box=SIMPLE_HEAD, padding=(0, 1, 0, 0), pad_edge=False)
+    for heading in headings:
+        is_text = heading in text or heading in times
+        table.add_column(
+            heading,
+            justify="left" if is_text else "right",
+            no_wrap=not is_text,
+            overflow="fold" if is_text else "ellipsis",
+            min_width=_DATE_COLUMNS if heading in times else len(heading),
+        )
+    return table
+
+
+def fid(value: int) -> str:
+    """A fid as slot:identity."""
+    return f"{value >> 48}:{value & ((1 << 48) - 1)}"
+
+
+def id_of(row: InspectedRow) -> str:
+    """The id of a row as a person reads it: its name if that is kept, else its fid."""
+    return fid(row.fid) if row.name is None else f"{fid(row.fid)} {row.name}"
+
+
+def positions(found: Mapping[str, int]) -> str:
+    """Offsets by partition, on one line; of many partitions what they come to."""
+    if len(found) > _PARTITIONS_SHOWN:
+        return f"{sum(found.values()):,} records of {len(found):,} partitions"
+    return ", ".join(f"{title_of(name)} at {offset:,}" for name, offset in found.items()) or UNKNOWN
+
+
+def skips(found: Skips) -> str:
+    """Ranges by partition, on one line, as --skip takes them."""
+    return ", ".join(
+        f"{title_of(partition)}:{begin}-{end}"
+        for partition, ranges in found.items()
+        for begin, end in ranges
+    )
+
+
+def share_text(share: float) -> str:
+    """Of the requests."""
+    return f"{share:.4g}" if 0 < share < 0.0001 else f"{100 * share:.4g} %"
+
+
+def trainer_text(trainer: Trainer | None) -> str:
+    """Which job, where, and whether it lives."""
+    if trainer is None:
+        return UNKNOWN
+    where = f"{trainer.job}, pid {trainer.pid} on {trainer.host}" if trainer.pid else trainer.job
+    silent = f" for {span(trainer.silent_s or 0.0)}"
+    ended = ": has ended"
+    if trainer.ended_us is not None:
+        ended = f": ended at {instant(trainer.ended_us)}"
+    said = {
+        "alive": "",
+        "silent": f": no sign of life{silent}",
+        "replacing": ": its coordinator is being replaced",
+        "ended": ended,
+        "vanished": f": has died, no sign of life{silent}",
+        "unknown": ": its store cannot be read",
+    }
+    return where + said[trainer.state]

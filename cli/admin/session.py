@@ -1,0 +1,165 @@
+"""The session of one command: the job or store that it is about, and its output."""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass, field, is_dataclass
+from math import isfinite
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+import typer
+
+from trilith.base.clock import SystemClock
+from trilith.base.errors import NoStoreError, SpecError
+from trilith.base.redaction import HIDDEN, printable_url
+from trilith.base.rpc.addresses import is_host_port
+from trilith.cli.admin.exit_codes import NoRunningJobError
+from trilith.cli.admin.progress import progress
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rich.console import RenderableType
+
+    from trilith.cli.terminal.access_options import Access
+    from trilith.cluster.admin.client import AdminClient
+    from trilith.cluster.admin.offline import OfflineStore
+
+
+# A cluster may have to look for room first; whoever asks is told after that.
+_SUCCESSION_S = 30.0
+_AGAIN_S = 0.5
+
+
+@dataclass
+class Session:
+    """The common options, and what they lead to. Connects on first use; a context manager.
+
+    Raises SpecError for wrong options; the job and the store raise AdminError, StoreError.
+    """
+
+    target: str
+    access: Access
+    timeout_s: float | None = None
+    as_json: bool = False
+    _stack: ExitStack = field(default_factory=ExitStack, repr=False)
+    _client: AdminClient | None = field(default=None, repr=False)
+    _store: OfflineStore | None = field(default=None, repr=False)
+    _is_job_known: bool = field(default=False, repr=False)
+
+    def __enter__(self) -> Self:
+        if not self.target:
+            raise SpecError(
+                "no job or store is named. Give --target HOST:PORT or --target STORE, or set "
+                "TRILITH_TARGET"
+            )
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def running(self) -> AdminClient | None:
+        """The running job; None if the target is a store on which no job runs.
+
+        Waits while a cluster starts another coordinator of it, which takes some seconds.
+        """
+        if not self._is_job_known:
+            self._is_job_known = True
+            address: str | None = self.target
+            if not is_host_port(self.target):
+                with progress(f"looking for the job of {printable_url(self.target)}") as step:
+                    self._await_succession(step)
+                    address = self.store().admin_address()
+            if address is not None:
+                self._client = self._connect(address)
+        return self._client
+
+    def _await_succession(self, tell: Callable[[str], None]) -> None:
+        """While a cluster starts another coordinator of the job, wait for it, for a while."""
+        clock, longest_s = SystemClock(), min(self.timeout_s or _SUCCESSION_S, _SUCCESSION_S)
+        until_s = clock.monotonic_s() + longest_s
+        while (change := self.store().succession()) is not None and clock.monotonic_s() < until_s:
+            tell(change)
+            threading.Event().wait(_AGAIN_S)
+
+    def job(self) -> AdminClient:
+        """The running job. Raises NoRunningJobError."""
+        client = self.running()
+        if client is None:
+            with progress(f"looking for the last job of {printable_url(self.target)}"):
+                why = self.store().why_nothing_answers()
+            raise NoRunningJobError(why)
+        return client
+
+    def store(self) -> OfflineStore:
+        """The target store, or that of the target job, read by this process. Raises NoStoreError."""
+        if self._store is None:
+            from trilith.cluster.admin.offline import OfflineStore
+
+            url = self._store_url()
+            with progress(f"opening {printable_url(url)}"):
+                self._store = OfflineStore.at(url, deadline_s=self.timeout_s)
+        return self._store
+
+    def show(self, answer: Any, render: Callable[[], RenderableType]) -> None:
+        """Print the answer as JSON (NaN and infinity as null), or rendered for a person."""
+        if self.as_json:
+            typer.echo(json.dumps(_plain(answer), allow_nan=False))
+            return
+        picture = render()
+        if isinstance(picture, str):
+            typer.echo(picture)
+            return
+        from trilith.cli.terminal.console import console
+
+        console().print(picture)
+
+    def say(self, message: str) -> None:
+        """Print a message on standard error, beside the answer."""
+        typer.echo(message, err=True)
+
+    def _store_url(self) -> str:
+        if not is_host_port(self.target):
+            return self.target
+        status = self.job().status()
+        if status.store is None:
+            raise NoStoreError("this command")
+        url = status.store.url
+        if HIDDEN in url:
+            raise SpecError(
+                f"the URL of the job's store has credentials, which the job does not tell ({url}); give "
+                "--target the whole URL of the store"
+            )
+        if "://" not in url and status.host != socket.gethostname() and not Path(url).exists():
+            raise SpecError(
+                f"store {url} is a folder of {status.host}, where the job runs; run ps-admin there"
+            )
+        return url
+
+    def _connect(self, address: str) -> AdminClient:
+        from trilith.cluster.admin.client import AdminClient
+
+        client = AdminClient(
+            address,
+            token=self.access.token,
+            tls=self.access.tls,
+            timeout_s=self.timeout_s,
+        )
+        return self._stack.enter_context(client)
+
+
+def _plain(answer: Any) -> Any:
+    """A value for JSON: dataclasses as objects keyed by their fields; NaN and infinity as null."""
+    if is_dataclass(answer) and not isinstance(answer, type):
+        return _plain(asdict(answer))
+    if isinstance(answer, dict):
+        return {key: _plain(value) for key, value in answer.items()}
+    if isinstance(answer, (list, tuple)):
+        return [_plain(value) for value in answer]
+    if isinstance(answer, float) and not isfinite(answer):
+        return None
+    return answer

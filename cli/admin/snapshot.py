@@ -1,0 +1,374 @@
+"""ps-admin snapshot create, list, verify, prune, export, delete: checkpoints of a job or a store."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from enum import StrEnum
+from functools import partial
+from pathlib import Path  # noqa: TC003  # typer reads it
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilith.base import formatting as figures
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
+from trilith.cli.admin.confirmation import run_confirmed
+from trilith.cli.admin.exit_codes import DamageFoundError
+from trilith.cli.admin.operating import operate
+from trilith.cli.admin.options import DryRun, Yes, on_target, seconds_of, size_of
+from trilith.cli.admin.progress import progress
+from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
+from trilith.cluster.admin import operation_names
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion, VerifyReport
+    from trilith.cluster.coordinator.reports import Checkpoint, PruneReport
+
+_HELP = """Checkpoints: make, list, verify, prune, export, delete.
+
+\b
+Examples:
+  ps-admin snapshot create before-launch
+  ps-admin snapshot list -t runs/clicks/store
+"""
+
+snapshot_app = typer.Typer(help=_HELP, no_args_is_help=True)
+
+# Of damaged files, and of the positions of a checkpoint; --json has all.
+_FILES_SHOWN = 20
+
+
+class ExportFormat(StrEnum):
+    """What a checkpoint becomes elsewhere."""
+
+    STORE = "store"
+    PARQUET = "parquet"
+    ONNX = "onnx"
+
+
+@snapshot_app.command("create")
+@on_target
+def create(
+    session: Session,
+    name: Annotated[
+        str | None,
+        typer.Argument(
+            help="Letters, digits, dots, dashes; by default the time.",
+            show_default=False,
+        ),
+    ] = None,
+    which: Annotated[
+        str | None,
+        typer.Option(
+            "--epoch",
+            metavar="EPOCH|NAME",
+            help="Pin this checkpoint, and make none.",
+            show_default=False,
+        ),
+    ] = None,
+) -> None:
+    """Make a checkpoint of a running job now, with all shards at the same positions, and pin it.
+
+    Training waits for at most one batch. Retention does not delete it. If no job runs on the store, its newest checkpoint is
+    pinned.
+
+    \b
+    Examples:
+      ps-admin snapshot create before-launch
+      ps-admin snapshot create -t runs/clicks/store --json
+    """
+    job = session.running() if which is None else None
+    snapshot = name if name is not None else _name_of(SystemClock().now_us())
+    if job is None:
+        with progress("making a checkpoint"):
+            checkpoint = session.store().create_snapshot(snapshot, which)
+    else:
+        make = partial(job.create_snapshot, snapshot)
+        checkpoint = operate(job, operation_names.snapshot(snapshot), "making a checkpoint", make)
+    session.show(checkpoint, lambda: _snapshot_text(snapshot, checkpoint))
+
+
+@snapshot_app.command("list")
+@on_target
+def list_(session: Session) -> None:
+    """The checkpoints, oldest first: epoch, times, rows, bytes to read, positions, snapshots.
+
+    \b
+    Examples:
+      ps-admin snapshot list -t 127.0.0.1:8600
+      ps-admin snapshot list -t s3://models/clicks
+      ps-admin snapshot list -t runs/clicks/store --json | jq '.checkpoints[-1].epoch'
+    """
+    job = session.running()
+    with progress("listing"):
+        found = job.checkpoints() if job is not None else session.store().checkpoints()
+    answer = {"checkpoints": [asdict(checkpoint) for checkpoint in found]}
+    session.show(answer, lambda: _checkpoints_rendered(found))
+
+
+@snapshot_app.command("verify")
+@on_target
+def verify(
+    session: Session,
+    which: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[EPOCH|NAME]",
+            help="One checkpoint; by default all of them.",
+            show_default=False,
+        ),
+    ] = None,
+) -> None:
+    """Read every file that a checkpoint needs, and check every byte of it.
+
+    Reads the store in this process, also while a job runs on it. Ends with exit code 5 if a file is
+    missing, cut short, altered, or replaced by another; lists them.
+
+    \b
+    Examples:
+      ps-admin snapshot verify -t runs/clicks/store
+      ps-admin snapshot verify before-launch -t s3://models/clicks
+      ps-admin snapshot verify -t runs/clicks/store --json | jq .damaged
+    """
+    with progress("verifying") as step:
+        report = session.store().verify(which, on_progress=step)
+    session.show(report, lambda: _verify_text(report))
+    if report.damaged or not all(found.restorable for found in report.checkpoints):
+        raise DamageFoundError("damage was found")
+
+
+@snapshot_app.command("prune")
+@on_target
+def prune(
+    session: Session,
+    keep_checkpoints: Annotated[
+        int | None,
+        typer.Option(
+            "--keep-checkpoints", min=1, metavar="N", help="Keep the newest N.", show_default=False
+        ),
+    ] = None,
+    keep_age_s: Annotated[
+        float | None,
+        typer.Option(
+            "--keep-age",
+            parser=seconds_of,
+            metavar="TIME",
+            help="Keep those not older than this: 90s, 1h, 7d.",
+            show_default=False,
+        ),
+    ] = None,
+    keep_bytes: Annotated[
+        int | None,
+        typer.Option(
+            "--keep-bytes",
+            parser=size_of,
+            metavar="SIZE",
+            help="Keep the newest within this size: 20GiB, 500MB.",
+            show_default=False,
+        ),
+    ] = None,
+    yes: Yes = False,
+    dry_run: DryRun = False,
+) -> None:
+    """Delete checkpoints beyond the limits, and files that no checkpoint needs.
+
+    A running job uses the limits of its job file (store.keep). If no job runs on the store, give the
+    limits here; without any, only files that no checkpoint needs are deleted. The newest checkpoint
+    and snapshots always stay.
+
+    \b
+    Examples:
+      ps-admin snapshot prune -t 127.0.0.1:8600 --dry-run
+      ps-admin snapshot prune -t runs/clicks/store --keep-checkpoints 10 --dry-run
+      ps-admin snapshot prune -t runs/clicks/store --keep-age 1h --keep-bytes 20GiB --yes
+    """
+    limits = (keep_checkpoints, keep_age_s, keep_bytes)
+
+    def change(is_dry_run: bool) -> PruneReport:
+        job = session.running()
+        if job is not None and any(limit is not None for limit in limits):
+            raise SpecError(
+                "a running job keeps what its job file says (store.keep); leave out "
+                "--keep-checkpoints, --keep-age and --keep-bytes, or stop the job first"
+            )
+        if job is not None and not is_dry_run:
+            return operate(
+                job, operation_names.PRUNE, "deleting", partial(job.prune, dry_run=False)
+            )
+        with progress("looking for what to delete" if is_dry_run else "deleting"):
+            if job is None:
+                return session.store().prune(*limits, dry_run=is_dry_run)
+            return job.prune(dry_run=True)
+
+    run_confirmed(session, change, _prune_text, "Delete them?", yes=yes, dry_run=dry_run)
+
+
+@snapshot_app.command("export")
+@on_target
+def export(
+    session: Session,
+    which: Annotated[str, typer.Argument(metavar="EPOCH|NAME", help="The checkpoint.")],
+    destination: Annotated[
+        str, typer.Argument(metavar="FOLDER", help="The destination: an empty folder or URL.")
+    ],
+    kind: Annotated[
+        ExportFormat,
+        typer.Option(
+            "--format",
+            help="store: to train from; parquet: for any program; onnx: to predict elsewhere.",
+        ),
+    ] = ExportFormat.STORE,
+    job: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="JOB.yaml", help="For onnx: the job that learned it.", show_default=False
+        ),
+    ] = None,
+) -> None:
+    """Take a checkpoint elsewhere: as a store of its own, as Parquet files that anybody reads, or as ONNX.
+
+    A store is verified there, and a job can go on from it. As Parquet there are the rows of every table with
+    their ids and weights, the dense variables, and model.json, which says what they are. As ONNX there are these,
+    model.onnx, and score.py, which feeds it.
+
+    \b
+    Examples:
+      ps-admin export before-launch s3://backup/clicks -t runs/clicks/store
+      ps-admin export 1200 /mnt/usb/clicks -t 127.0.0.1:8600
+      ps-admin export 1200 clicks-1200 --format parquet -t runs/clicks/store
+      ps-admin export 1200 clicks-1200 --format onnx --job clicks.yaml -t runs/clicks/store
+    """
+    if (kind is ExportFormat.ONNX) != (job is not None):
+        raise SpecError(
+            "--format onnx and --job go together: a store has the weights, its job file says what they compute"
+        )
+    with progress("copying") as step:
+        store = session.store()
+        take = (
+            store.export if kind is ExportFormat.STORE else partial(store.export_parquet, job=job)
+        )
+        report = take(which, destination, on_progress=step)
+    session.show(report, lambda: _export_text(report, kind))
+
+
+@snapshot_app.command("delete")
+@on_target
+def delete(
+    session: Session,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Of the snapshot.")],
+    yes: Yes = False,
+    dry_run: DryRun = False,
+) -> None:
+    """Delete a snapshot: from then on, pruning may delete its checkpoint.
+
+    \b
+    Examples:
+      ps-admin snapshot delete before-launch --dry-run
+      ps-admin snapshot delete before-launch -t runs/clicks/store --yes
+    """
+
+    def change(is_dry_run: bool) -> SnapshotDeletion:
+        with progress("looking for it" if is_dry_run else "deleting"):
+            return session.store().delete_snapshot(name, dry_run=is_dry_run)
+
+    run_confirmed(session, change, _deletion_text, "Delete it?", yes=yes, dry_run=dry_run)
+
+
+def _name_of(now_us: int) -> str:
+    from datetime import UTC, datetime
+
+    return datetime.fromtimestamp(now_us / 1e6, UTC).strftime("at-%Y%m%dT%H%M%SZ")
+
+
+def _snapshot_text(snapshot: str, checkpoint: Checkpoint) -> str:
+    rows = figures.count(checkpoint.rows, "row")
+    shards = figures.count(checkpoint.shards, "shard")
+    return f"snapshot {snapshot}: epoch {checkpoint.epoch}, {rows} on {shards}"
+
+
+def _checkpoints_rendered(checkpoints: Sequence[Checkpoint]) -> Any:
+    from trilith.cli.admin import screen
+
+    if not checkpoints:
+        return "no checkpoints"
+    table = screen.table_of(
+        "epoch", "gen", "created", "event time", "shards", "rows", "to read", "aligned",
+        "snapshot", "positions", text=("positions", "snapshot"), times=("created", "event time"),
+    )  # fmt: skip
+    for checkpoint in checkpoints:
+        table.add_row(
+            str(checkpoint.epoch),
+            str(checkpoint.generation),
+            figures.instant(checkpoint.created_us),
+            figures.instant(checkpoint.event_ts_us),
+            str(checkpoint.shards),
+            figures.number(checkpoint.rows),
+            figures.size(checkpoint.bytes_to_read),
+            "yes" if checkpoint.aligned else "no",
+            checkpoint.pinned_by or "",
+            screen.positions(checkpoint.positions),
+        )
+    return table
+
+
+def _verify_text(report: VerifyReport) -> str:
+    checkpoints = report.checkpoints
+    restorable = sum(found.restorable for found in checkpoints)
+    summary = (
+        f"{figures.count(report.files, 'file')}, {figures.size(report.bytes)} read; {restorable:,} "
+        f"of {len(checkpoints):,} checkpoints can be restored"
+    )
+    if report.newest_restorable_epoch is not None and restorable < len(checkpoints):
+        summary += f", the newest of them epoch {report.newest_restorable_epoch}"
+    shown = report.damaged[:_FILES_SHOWN]
+    lines = [summary, *(f"  {file.name}: {file.fault}" for file in shown)]
+    if len(report.damaged) > _FILES_SHOWN:
+        lines.append(f"  and {len(report.damaged) - _FILES_SHOWN} more; --json lists them all")
+    if report.unneeded:
+        n = len(report.unneeded)
+        lines.append(
+            f"{figures.count(n, 'file')} {'is' if n == 1 else 'are'} needed by no checkpoint; "
+            f"ps-admin prune deletes {'it' if n == 1 else 'them'}"
+        )
+    if report.foreign:
+        n = len(report.foreign)
+        lines.append(
+            f"{figures.count(n, 'file')} {'does' if n == 1 else 'do'} not belong to the store: "
+            f"{report.foreign[0]}{' and others' if n > 1 else ''}"
+        )
+    return "\n".join(lines)
+
+
+def _prune_text(report: PruneReport) -> str:
+    would = "would delete" if report.dry_run else "deleted"
+    epochs = report.checkpoints
+    which = f" (epochs {epochs[0]} to {epochs[-1]})" if epochs else ""
+    if len(epochs) == 1:
+        which = f" (epoch {epochs[0]})"
+    text = (
+        f"{would} {figures.count(len(epochs), 'checkpoint')}{which} and "
+        f"{figures.count(report.files, 'file')}, {figures.size(report.bytes)}"
+    )
+    if report.doubtful:
+        text += (
+            f"\nkept {figures.count(report.doubtful, 'checkpoint')} of uncertain age: the clock was set, "
+            "or the job stood still; limits on number and bytes hold all the same"
+        )
+    return text
+
+
+def _deletion_text(report: SnapshotDeletion) -> str:
+    would = "would delete" if report.dry_run else "deleted"
+    kept = "which is damaged" if report.epoch is None else f"of epoch {report.epoch}"
+    return f"{would} snapshot {report.snapshot}, {kept}"
+
+
+def _export_text(report: ExportReport, kind: ExportFormat) -> str:
+    files = f"{figures.count(report.files, 'file')}, {figures.size(report.bytes)}"
+    if kind is not ExportFormat.STORE:
+        form = "ONNX" if kind is ExportFormat.ONNX else "Parquet"
+        return f"epoch {report.epoch} written to {report.destination} as {form}: {files}"
+    return f"epoch {report.epoch} copied to {report.destination}: {files}, verified"

@@ -1,0 +1,289 @@
+"""The status of a job on a screen: painted once by status, repainted by top."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+import time
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from rich.columns import Columns
+from rich.console import Group
+from rich.constrain import Constrain
+from rich.live import Live
+from rich.text import Text
+
+from trilith.base import formatting as figures
+from trilith.cli.admin import screen
+from trilith.cli.terminal.console import console
+from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
+from trilith.cluster.worker_skew import WorkerSkew
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from rich.console import RenderableType
+    from rich.table import Table
+
+    from trilith.cluster.admin.target import AdminTarget
+    from trilith.cluster.coordinator.reports import (
+        GuardStatus,
+        JobStatus,
+        Operation,
+        Problem,
+        ServedModel,
+    )
+    from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus
+
+_REASONS_SHOWN = 5
+_FIGURES_COLUMNS = 80
+_KEYS = "q ends"
+
+
+def watch(job: AdminTarget, first: JobStatus, interval_s: float) -> None:
+    """Repaint the status every interval_s, until q or Ctrl-C.
+
+    While the job does not answer, its last status stays on the screen; other errors are raised.
+    """
+    status = first
+    with (
+        suppress(KeyboardInterrupt),
+        _quit_key() as key,
+        Live(_frame(status, None), console=console(), screen=True, auto_refresh=False) as live,
+    ):
+        live.refresh()
+        while not key.pressed(interval_s):
+            try:
+                status, error = job.status(), None
+            except (AdminUnreachableError, AdminTimeoutError) as failure:
+                error = str(failure)
+            live.update(_frame(status, error), refresh=True)
+
+
+def status_panel(status: JobStatus) -> RenderableType:
+    parts: list[RenderableType] = [_title(status), *_problems(status.problems), _figures(status)]
+    if status.shards:
+        parts.append(_shards_table(status.shards))
+    if status.replicas:
+        parts.append(_replicas_table(status.replicas))
+    if len(status.models) > 1:
+        parts.append(_models_table(status.models))
+    parts += _notes(status)
+    return Group(*parts)
+
+
+def store_note(store: StoreStatus | None, now_us: int) -> Text:
+    """The state of the store: its newest checkpoint, its size, what is not saved yet."""
+    if store is None:
+        return Text("store: none, so the job cannot go back to a checkpoint", "yellow")
+    note = Text(f"store {store.url}: ")
+    note.append(store.state, "green" if store.state == "ok" else "yellow")
+    if store.committed_epoch is None or store.committed_us is None:
+        note.append(", no checkpoint yet")
+    else:
+        age_s = max((now_us - store.committed_us) / 1e6, 0.0)
+        note.append(
+            f", newest checkpoint epoch {store.committed_epoch:,}, {figures.span(age_s)} ago"
+        )
+    checkpoints = figures.count(store.checkpoints, "checkpoint")
+    note.append(f", {checkpoints} in {figures.size(store.stored_bytes)}")
+    if store.compacting:
+        note.append(", compacting")
+    if store.last_error is not None:
+        note.append(f"\n  {store.last_error}", "yellow")
+    return note
+
+
+def _frame(status: JobStatus, error: str | None) -> RenderableType:
+    """One picture of top. error: why the status is not of now."""
+    foot = Text(_KEYS, "dim")
+    if error is not None:
+        foot = Text(f"this is the last status known: {error}", "bold red").append(
+            f"   {_KEYS}", "dim"
+        )
+    return Group(status_panel(status), foot)
+
+
+def _title(status: JobStatus) -> Text:
+    title = Text()
+    title.append(status.job, "bold")
+    is_held = status.guard is not None and status.guard.state == "holding"
+    good = status.state in ("training", "finished") and not status.paused and not is_held
+    title.append(f"  {status.state}", "bold green" if good else "bold yellow")
+    if status.paused:
+        what = " and ".join(status.paused)
+        title.append(
+            f" ({what})" if status.state == "paused" else f" ({what} paused)", "bold yellow"
+        )
+    up_s = (status.now_us - status.started_us) / 1e6
+    title.append(
+        f"  model {status.model}, trilith {status.version}, pid {status.pid} on {status.host}, "
+        f"up {figures.span(up_s)}",
+        "dim",
+    )
+    return title
+
+
+def _problems(problems: Sequence[Problem]) -> list[Text]:
+    """What is wrong, with what comes of it below."""
+    lines = []
+    for one in problems:
+        color = "red" if one.level == "bad" else "yellow"
+        line = Text.assemble(("  ↳ " if one.cause else "! ", color), (one.text, color))
+        lines.append(line.append(f" ({one.advice})" if one.advice else "", "dim"))
+    return lines
+
+
+def _figures(status: JobStatus) -> RenderableType:
+    """In as many columns as a small terminal has room for."""
+    cells = [
+        ("examples", figures.number(status.examples)),
+        ("rate", f"{figures.number(status.examples_per_s)}/s"),
+        ("event time", figures.instant(status.event_ts_us)),
+        ("epoch", figures.number(status.epoch)),
+        ("generation", figures.number(status.generation)),
+    ]
+    cells += WorkerSkew.of(status.shards).shown()
+    cells += [
+        (name.replace("_", " "), figures.number(value, 4)) for name, value in status.metrics.items()
+    ]
+    texts = [Text.assemble((f"{label} ", "dim"), (value, "bold")) for label, value in cells]
+    return Constrain(Columns(texts, padding=(0, 2)), _FIGURES_COLUMNS)
+
+
+def _shards_table(shards: Sequence[ShardStatus]) -> Table:
+    table = screen.table_of(
+        "shard", "rows", "memory", "epoch", "gen", "standby", "pushes", "repeated",
+        "positions", text=("positions",),
+    )  # fmt: skip
+    for shard in shards:
+        table.add_row(
+            str(shard.shard),
+            figures.number(shard.rows),
+            figures.size(shard.allocated_bytes),
+            figures.number(shard.epoch),
+            str(shard.generation),
+            figures.number(shard.standby_epoch),
+            figures.number(shard.pushes_applied),
+            figures.number(shard.pushes_repeated),
+            screen.positions(shard.positions),
+        )
+    return table
+
+
+def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
+    table = screen.table_of(
+        "replica", "state", "rows", "epochs", "age", "newest event", "staleness p50", "p99",
+        text=("replica", "state", "epochs"), times=("newest event",),
+    )  # fmt: skip
+    for replica in replicas:
+        state = "ready" if replica.ready else "not ready"
+        table.add_row(
+            replica.address,
+            state if replica.last_error is None else f"{state}: {replica.last_error}",
+            figures.number(replica.rows),
+            " ".join(map(str, replica.epochs)) or figures.UNKNOWN,
+            figures.seconds(replica.age_s),
+            figures.instant(replica.newest_event_ts_us),
+            figures.seconds(replica.staleness_p50_s),
+            figures.seconds(replica.staleness_p99_s),
+        )
+    return table
+
+
+def _models_table(models: Sequence[ServedModel]) -> Table:
+    """The live model first. age: of its weights."""
+    table = screen.table_of(
+        "answers", "share", "ready", "behind", "age", "learned by", text=("answers", "learned by")
+    )
+    for model in models:
+        table.add_row(
+            f"{model.name} ({model.label})",
+            screen.share_text(model.share),
+            f"{model.ready} of {model.replicas}",
+            figures.seconds(model.behind_s),
+            figures.seconds(model.age_s),
+            screen.trainer_text(model.trainer),
+        )
+    return table
+
+
+def _notes(status: JobStatus) -> list[RenderableType]:
+    """Lines below the tables: the guard, the store, skipped ranges, rejected records."""
+    notes = [_operation_note(one, status.now_us) for one in status.operations]
+    notes += [] if status.guard is None else [_guard_note(status.guard, status.now_us)]
+    notes.append(store_note(status.store, status.now_us))
+    if status.skips:
+        notes.append(Text(f"skipped after rollbacks: {screen.skips(status.skips)}"))
+    if status.quarantined:
+        total = sum(status.quarantined.values())
+        most = sorted(status.quarantined.items(), key=lambda item: -item[1])[:_REASONS_SHOWN]
+        reasons = "; ".join(f"{count:,} × {reason}" for reason, count in most)
+        notes.append(Text(f"quarantined: {total:,} ({reasons})"))
+    return list(notes)
+
+
+def _operation_note(operation: Operation, now_us: int) -> Text:
+    """What is under way, what it waits for, and how to end that."""
+    note = Text("under way: ").append(operation.name, "bold")
+    note.append(f", for {figures.span(max((now_us - operation.since_us) / 1e6, 0.0))}")
+    if operation.waits_for is not None:
+        note.append(f"\n  waits for {operation.waits_for}", "yellow")
+        if operation.cancellable:
+            note.append(f"\n  to cancel it, run ps-admin cancel {shlex.quote(operation.name)}")
+    return note
+
+
+def _guard_note(guard: GuardStatus, now_us: int) -> Text:
+    """Whether data are as usual; if not, why, and what to do."""
+    note = Text("guard: ")
+    if guard.state != "holding":
+        what = (
+            "what is usual is not known yet" if guard.state == "learning" else "data are as usual"
+        )
+        return note.append(what, "green" if guard.state == "watching" else "")
+    since_s = max((now_us - guard.since_us) / 1e6, 0.0)
+    note.append(f"publishing is held, for {figures.span(since_s)}", "bold yellow")
+    if guard.epoch:
+        note.append(f"; replicas serve the checkpoint of epoch {guard.epoch:,}")
+    for reason in guard.reasons:
+        note.append(f"\n  {reason}", "yellow")
+    return note.append("\n  to publish all the same, run ps-admin resume publishing")
+
+
+@dataclass
+class _QuitKey:
+    """Waits for q on a terminal in character mode; without a terminal, only waits."""
+
+    on_terminal: bool
+
+    def pressed(self, timeout_s: float) -> bool:
+        if not self.on_terminal:
+            time.sleep(timeout_s)
+            return False
+        import select
+
+        ready, _, _ = select.select([sys.stdin], [], [], timeout_s)
+        if not ready:
+            return False
+        keys = os.read(sys.stdin.fileno(), 64)
+        return not keys or b"q" in keys.lower()
+
+
+@contextmanager
+def _quit_key() -> Iterator[_QuitKey]:
+    if not sys.stdin.isatty():
+        yield _QuitKey(on_terminal=False)
+        return
+    import termios
+    import tty
+
+    before = termios.tcgetattr(sys.stdin)
+    tty.setcbreak(sys.stdin)
+    try:
+        yield _QuitKey(on_terminal=True)
+    finally:
+        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)

@@ -1,0 +1,157 @@
+"""trilith demo: the whole loop in one process for a minute, and a report of it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilith.cli.exit_codes import exit_codes
+from trilith.cli.options import Plain, Quiet
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.tools.demo.run import Seen
+    from trilith.tools.demo.summary import Number
+
+
+_FILES = {"quarantine.jsonl", "summary.json", "report.html"}
+
+
+def demo(
+    seconds: Annotated[float, typer.Option(min=2.0, help="How long to train.")] = 60.0,
+    out: Annotated[Path, typer.Option(help="Where summary.json and report.html go.")] = Path(
+        "runs/demo"
+    ),
+    plain: Plain = False,
+    quiet: Quiet = False,
+) -> None:
+    """See it work: a site that learns from its own visitors, for a minute.
+
+    Made-up visitors see what the model thinks best, and click a little later. What was shown and clicked comes
+    back as events; the model learns from them while it answers. What visitors like is known, so the model
+    is compared with an oracle, and with itself as it was an hour before. Ends with a summary, summary.json and a
+    report.html that stands by itself.
+
+    \b
+    Examples:
+      trilith demo
+      trilith demo --seconds 20 --out runs/short
+    """
+    with exit_codes("demo"):
+        code = _demo(seconds, out, plain=plain, quiet=quiet)
+    raise typer.Exit(code)
+
+
+def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
+    from dataclasses import replace
+    from tempfile import TemporaryDirectory
+
+    from trilith.base.clock import SystemClock
+    from trilith.cli.reporter import reporting
+    from trilith.cli.running import compile_kernels
+    from trilith.cli.signals import StopOnSignal
+    from trilith.cli.terminal.console import console
+    from trilith.tools.demo.job import demo_plan
+    from trilith.tools.demo.run import run_demo
+    from trilith.tools.demo.summary import summarise
+
+    quarantine = out / "quarantine.jsonl"
+    _check_folder(out)
+    quarantine.unlink(missing_ok=True)  # of an earlier run, which would be gone on with
+    with StopOnSignal() as signals, TemporaryDirectory(prefix="trilith-demo-") as events:
+        with reporting(f"demo, {seconds:g} s", plain=plain, quiet=quiet) as reporter:
+            plan = demo_plan(Path(events))
+            plan = replace(plan, train=replace(plan.train, quarantine=quarantine))
+            compile_kernels(plan, reporter)
+            seen = run_demo(
+                plan,
+                seconds=seconds,
+                clock=SystemClock(),
+                stop=signals.stop,
+                on_start=lambda loop: reporter.say(
+                    f"see how it stands: {loop.page_url}\n"
+                    f"serving on {loop.address}; ps-admin reaches it at {loop.admin_address}"
+                ),
+                on_progress=reporter.progress,
+                say=reporter.say,
+            )
+            reporter.step("writing the report")
+            summary = summarise(seen)
+            report = _write(out, seen, summary)
+        screen = console()
+        screen.print(_summary_table(summary, seen.errors))
+        screen.print(f"report: {report}")
+        return signals.exit_code
+
+
+def _check_folder(out: Path) -> None:
+    """Make the folder; refuse one that holds anything but the files of an earlier demo."""
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+        others = sorted({file.name for file in out.iterdir()} - _FILES)
+    except OSError as error:
+        raise typer.BadParameter(f"{out} cannot be written: {error.strerror}") from error
+    if others:
+        raise typer.BadParameter(f"{out} is not empty: it has {others[0]}; give --out a new folder")
+
+
+def _write(out: Path, seen: Seen, summary: Mapping[str, Number]) -> Path:
+    """summary.json and report.html; returns the latter."""
+    import json
+
+    from trilith.tools.demo.page import demo_page
+    from trilith.tools.report import render_page
+
+    (out / "summary.json").write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
+    report = out / "report.html"
+    report.write_text(render_page(demo_page(seen, summary, _machine())), encoding="utf-8")
+    return report
+
+
+def _machine() -> str:
+    import platform
+
+    from trilith.base.machine import processors
+
+    return f"Run on {processors()} cores, Python {platform.python_version()}"
+
+
+def _summary_table(summary: Mapping[str, Number], errors: Mapping[str, int]) -> Any:
+    from rich.table import Table
+
+    from trilith.base import formatting as figures
+
+    table = Table(title="demo", title_justify="left", show_header=False)
+    table.add_column(style="dim")
+    table.add_column(justify="right")
+    table.add_row("examples", f"{summary['examples']:,}")
+    table.add_row("examples/s", f"{summary['examples_per_s']:,.0f}")
+    for label, name in (
+        ("progressive AUC", "auc"),
+        ("the oracle's", "oracle_auc"),
+        ("last quarter's AUC", "last_quarter_auc"),
+        ("the oracle's", "last_quarter_oracle_auc"),
+        ("progressive log loss", "log_loss"),
+        ("normalized entropy", "normalized_entropy"),
+        ("calibration", "calibration"),
+    ):
+        table.add_row(label, figures.metric(summary[name]))
+    table.add_row("staleness p50", figures.seconds(summary["staleness_p50_s"]))
+    table.add_row("staleness p99", figures.seconds(summary["staleness_p99_s"]))
+    for label, name in (
+        ("rows", "rows"),
+        ("rows admitted", "rows_admitted"),
+        ("rows expired", "rows_expired"),
+        ("records quarantined", "quarantined"),
+        ("predict requests", "predict_requests"),
+    ):
+        table.add_row(label, f"{summary[name]:,}")
+    table.add_row("predict p50", f"{figures.metric(summary['predict_p50_ms'], 2)} ms")
+    table.add_row("predict p99", f"{figures.metric(summary['predict_p99_ms'], 2)} ms")
+    table.add_row("predict errors", f"{summary['predict_errors']:,}")
+    for name, count in errors.items():
+        table.add_row(f"  {name}", f"{count:,}")
+    return table

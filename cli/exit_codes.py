@@ -1,0 +1,96 @@
+"""Exit codes of trilith, and which error ends with which."""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextlib import contextmanager
+from enum import IntEnum
+from typing import TYPE_CHECKING
+
+import typer
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+logger = logging.getLogger(__name__)
+
+
+class Exit(IntEnum):
+    """Exit codes of trilith. 128 + n: ended by signal n, as in shells."""
+
+    OK = 0
+    FAILED = 1
+    USAGE = 2
+    SOURCE = 3
+    UNSAVED = 4
+    UNUSABLE = 5
+    INTERRUPTED = 130
+
+
+EXIT_CODES = (
+    "Exit codes: 0 done; 1 the run failed; 2 wrong usage or a bad job file; 3 the source could not "
+    "be read to its end; 4 the store lacks the last that was learned, or cannot be used; "
+    "5 too many records cannot be learned from; "
+    "130 (143) interrupted by Ctrl-C (SIGTERM)."
+)
+
+
+# Characters of a path in a message.
+_SHOWN = 200
+
+
+@contextmanager
+def exit_codes(subject: str, *, as_json: bool = False) -> Iterator[None]:
+    """End the command with the exit code of one of our errors, its message on standard error.
+
+    subject: what the command works on; messages begin with it. as_json: an error is an object on standard
+    output as well. Any other exception is a defect: it ends the command with 1 and a traceback.
+    """
+    from trilith.base.errors import (
+        IncompatibleModelError,
+        NoStoreError,
+        PsError,
+        SpecError,
+        StoreError,
+    )
+    from trilith.cluster.errors import UnsavedError
+    from trilith.ingest.errors import SourceError, SourceSpecError, UnusableDataError, WorkerError
+    from trilith.job.errors import ClusterError, JobFileError
+    from trilith.model.errors import FeatureError, ModelError
+    from trilith.serving.errors import BadRequestError, RequestRefusedError, ServingError
+
+    try:
+        yield
+    except JobFileError as error:
+        _fail(str(error), Exit.USAGE, error, as_json=as_json)
+    except (SourceError, SourceSpecError) as error:
+        _fail(f"{subject}: {error}", Exit.SOURCE, error, as_json=as_json)
+    except UnusableDataError as error:
+        _fail(f"{subject}: {error}", Exit.UNUSABLE, error, as_json=as_json)
+    except (
+        FeatureError,
+        BadRequestError,
+        RequestRefusedError,
+        IncompatibleModelError,
+        NoStoreError,
+        SpecError,
+    ) as error:
+        _fail(f"{subject}: {error}", Exit.USAGE, error, as_json=as_json)
+    except (UnsavedError, StoreError) as error:
+        _fail(f"{subject}: {error}", Exit.UNSAVED, error, as_json=as_json)
+    except (ClusterError, PsError, ModelError, WorkerError, ServingError) as error:
+        _fail(f"{subject}: {error}", Exit.FAILED, error, as_json=as_json)
+    except OSError as error:
+        if error.filename is None:
+            raise
+        told = f"{str(error.filename)[:_SHOWN]} cannot be used: {error.strerror}"
+        _fail(f"{subject}: {told}", Exit.FAILED, error, as_json=as_json)
+
+
+def _fail(message: str, code: Exit, error: Exception, *, as_json: bool) -> None:
+    typer.echo(message, err=True)
+    if as_json:
+        kind = type(error).__name__
+        typer.echo(json.dumps({"error": kind, "message": message, "exit_code": int(code)}))
+    raise typer.Exit(code) from error

@@ -1,0 +1,382 @@
+"""trilith explain: what each feature adds to one prediction, and the ids that weigh most."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+
+import typer
+
+from trilith.cli.exit_codes import exit_codes
+from trilith.cli.options import Checkpoint, JobFile, ServersToAsk, StoreToRead
+from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from pathlib import Path
+
+    from trilith.job.plan import Plan
+    from trilith.model.explanation import Contribution
+    from trilith.ps.features import Features
+    from trilith.ps.status import InspectedSlot
+    from trilith.serving.prediction import ExplainedPrediction
+    from trilith.serving.requests import FeatureValue
+
+
+@with_access("predict")
+def explain(
+    job_file: JobFile,
+    candidate: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--candidate",
+            "-c",
+            metavar="K=V,K=V",
+            help="The features of one example; may be repeated, as may the pairs in it.",
+            show_default=False,
+        ),
+    ] = None,
+    context: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--context",
+            "-x",
+            metavar="K=V,K=V",
+            help="Features that the example shares with the rest of its slate; may be repeated.",
+            show_default=False,
+        ),
+    ] = None,
+    beside: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--beside",
+            metavar="FILE.jsonl|K=V,K=V",
+            help="The other items of the example's slate, which statistics compare it with; may be repeated.",
+            show_default=False,
+        ),
+    ] = None,
+    slot: Annotated[
+        str | None,
+        typer.Option(
+            "--slot",
+            metavar="FEATURE",
+            help="Show the ids of this feature that weigh most, by its name or the number of its slot.",
+            show_default=False,
+        ),
+    ] = None,
+    rows: Annotated[
+        int, typer.Option("--rows", min=1, max=10_000, help="With --slot: how many.")
+    ] = 20,
+    store: StoreToRead = None,
+    epoch: Checkpoint = None,
+    target: ServersToAsk = None,
+    label: Annotated[
+        str,
+        typer.Option(
+            "--label",
+            metavar="NAME",
+            help="Of a job with several labels, which one; by default the first.",
+            show_default=False,
+        ),
+    ] = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    *,
+    access: Access,
+) -> None:
+    """Say why a prediction is what it is.
+
+    The logit of an example is the sum of what the model says where it knows nothing, and of a contribution
+    of each feature: its Shapley value. "alone" is what a feature adds by itself, "together" what it adds
+    with the others. The sum is exact. The parts are exact for logistic regression and factorisation
+    machines, and an estimate over 64 orders of the features, each taken both ways, for deep models.
+
+    A running job writes what it learned to its store every second or so, and can be read there.
+
+    \b
+    Examples:
+      trilith explain my-job.yaml -c reader=anna,device=phone,recipe=r01
+      trilith explain my-job.yaml -c "reader=anna,diets=vegan|low-carb" --target 127.0.0.1:8500
+      trilith explain my-job.yaml -x reader=anna -c recipe=r01 --beside recipe=r02 --beside recipe=r03
+      trilith explain my-job.yaml --slot recipe --rows 50 --json
+    """
+    if (candidate is None) == (slot is None):
+        raise typer.BadParameter("give either --candidate, or --slot")
+    if slot is not None and (context or beside):
+        raise typer.BadParameter("--context and --beside go with --candidate, not with --slot")
+    if target and (slot is not None or store is not None or epoch is not None):
+        raise typer.BadParameter(
+            "--target asks a server to explain a prediction; leave out --slot, --store, --epoch and "
+            "--snapshot (ps-admin inspect slot N --heaviest asks a job without a store)"
+        )
+    with exit_codes(str(job_file), as_json=as_json):
+        if slot is not None:
+            _show_heaviest(_plan(job_file, store), slot, rows, epoch, as_json=as_json)
+            return
+        plan = _plan(job_file, store)
+        slate = _slate(plan, context or [], candidate or [], beside or [])
+        _show_prediction(plan, slate, epoch, target, label, as_json=as_json, access=access)
+
+
+def _plan(job_file: Path, store: str | None) -> Plan:
+    from trilith.job import load_job, resolve
+    from trilith.job.open_source import NoSource
+
+    return resolve(load_job(job_file), source=NoSource(), store=store)
+
+
+class _Slate(NamedTuple):
+    """The candidate to explain, with the features that its slate shares and the slate's other candidates."""
+
+    context: Mapping[str, FeatureValue]
+    candidate: Mapping[str, FeatureValue]
+    beside: Sequence[Mapping[str, FeatureValue]]
+
+
+def _slate(plan: Plan, context: list[str], candidate: list[str], beside: list[str]) -> _Slate:
+    """Parse the options, and warn if the model needs a slate and none is given."""
+    from trilith.cli.predict import candidates_in, merged
+    from trilith.serving.predict.inputs import input_fields
+
+    features = plan.examples.features
+    fields = input_fields(features)
+    others = [one for given in beside for one in candidates_in(given, fields)]
+    if features.statistics is None or not features.statistics.depend_on_slate:
+        others = []
+    elif not others:
+        typer.echo(
+            "The example is explained as a slate of one item. This model compares the items of a slate: add the others "
+            "with --beside, and their shared features with --context",
+            err=True,
+        )
+    return _Slate(merged(context, fields), merged(candidate, fields), others)
+
+
+def _show_prediction(
+    plan: Plan,
+    slate: _Slate,
+    epoch: str | None,
+    target: list[str] | None,
+    label: str,
+    *,
+    as_json: bool,
+    access: Access,
+) -> None:
+    from trilith.cli.predict import freshness
+    from trilith.cli.terminal.console import console
+
+    example = {**slate.context, **slate.candidate}
+    found = (
+        _asked(slate, target, label, access) if target else _from_store(plan, slate, epoch, label)
+    )
+    if as_json:
+        typer.echo(json.dumps(_as_object(plan, example, found), indent=2))
+        return
+    screen = console()
+    screen.print(_table(plan, example, found, label))
+    epochs = ", ".join(str(shard.epoch) for shard in found.version.shards)
+    screen.print(
+        f"{found.version.model}, epoch {epochs}, {freshness(found.version, found.staleness_s)}",
+        highlight=False,
+        style="dim",
+        soft_wrap=True,
+    )
+
+
+def _asked(slate: _Slate, target: list[str], label: str, access: Access) -> ExplainedPrediction:
+    from trilith.serving.client import PredictClient
+
+    with PredictClient(target, timeout_s=60.0, token=access.token, tls=access.tls) as client:
+        return client.explain(slate.context, slate.candidate, beside=slate.beside, label=label)
+
+
+def _from_store(plan: Plan, slate: _Slate, epoch: str | None, label: str) -> ExplainedPrediction:
+    from trilith.base.clock import SystemClock
+    from trilith.serving.predict.query import QueryRules, read_query
+    from trilith.serving.requests import named_request
+    from trilith.tools.stored_model import load_stored_model
+
+    clock = SystemClock()
+    model = load_stored_model(plan, epoch, clock, lambda line: typer.echo(line, err=True))
+    predictor = model.predictor(clock)
+    candidates = [slate.candidate, *slate.beside]
+    rules = QueryRules(predictor.fields, len(candidates))
+    query = read_query(named_request(slate.context, candidates), rules, clock.now_us())
+    return predictor.explain(query, label)
+
+
+def _values(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, str]:
+    """By feature, what the example has for it; for a cross, what it has for each member."""
+    from trilith.cli.predict import shown
+
+    features = {one.name: one for one in plan.examples.features.features}
+    there = {**example, **_computed(plan, example)}
+
+    def value(name: str) -> str:
+        one = features[name]
+        if one.reads == "features":
+            return " × ".join(map(value, one.members))
+        # Neither does a feature of the clock read a column, nor one that the stream knows.
+        without = "now" if one.reads == "time" else "from the stream"
+        unsaid = "missing" if one.attribute_of is None else "as last said"
+        return " × ".join(shown(there.get(name)) or unsaid for name in one.columns) or without
+
+    return {name: value(name) for name in features}
+
+
+def _computed(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, FeatureValue]:
+    """What the job's functions make of an example, by column."""
+    from trilith.model.values import python_value
+    from trilith.serving.predict.inputs import input_fields
+    from trilith.serving.predict.query import QueryRules, read_query
+    from trilith.serving.requests import named_request
+
+    spec = plan.examples.features
+    if not spec.computed:
+        return {}
+    rules = QueryRules(input_fields(spec), max_candidates=1)
+    query = read_query(named_request({}, [example]), rules, now_us=0)
+    found = [one for one in spec.with_computed(query.candidates, query.context) if one is not None]
+    return {
+        one.name: python_value(batch.column(one.name)[0])
+        for one in spec.computed
+        for batch in found
+        if one.name in batch.schema.names
+    }
+
+
+def _grouped(plan: Plan, contributions: Sequence[Contribution]) -> list[tuple[Contribution, int]]:
+    """Contributions, those of the many numbers that are counted of one id, or pair, as one; and how many each is of.
+
+    A server may count other pairs than are known here, so numbers are told by their names: "item click rate 1h rank".
+    """
+    from trilith.model.explanation import Contribution
+    from trilith.model.features.statistic import Statistic
+
+    spec = plan.examples.features
+    if spec.statistics is None:
+        return [(one, 1) for one in contributions]
+    own = {one.name for one in spec.features if not isinstance(one, Statistic)}
+    ids = [one.name for one in spec.with_fids]
+    pairs = [f"{one}{sign}{other}" for one in ids for other in ids for sign in (" & ", " > ")]
+    counted = sorted([*ids, *pairs], key=len, reverse=True)
+    found: dict[str, tuple[Contribution, int]] = {}
+    for one in contributions:
+        name = one.feature
+        if name not in own:
+            of = next((each for each in counted if name.startswith(f"{each} ")), "page")
+            name = f"{of}, as counted"
+        before, count = found.get(name, (Contribution(name, 0.0, 0.0), 0))
+        together = before.together + one.together
+        found[name] = Contribution(name, before.alone + one.alone, together), count + 1
+    return list(found.values())
+
+
+def _as_object(
+    plan: Plan, example: Mapping[str, FeatureValue], found: ExplainedPrediction
+) -> dict[str, Any]:
+    explanation, values = found.explanation, _values(plan, example)
+    return {
+        "probability": found.probability,
+        "logit": explanation.logit,
+        "baseline": explanation.baseline,
+        "contributions": [
+            {
+                "feature": one.feature,
+                "value": values.get(one.feature, ""),
+                "contribution": one.total,
+                "alone": one.alone,
+                "together": one.together,
+                "unknown_fids": found.unknown_fids.get(one.feature, 0),
+            }
+            for one, _ in _grouped(plan, explanation.contributions)
+        ],
+        "model": found.version.model,
+        "epochs": [shard.epoch for shard in found.version.shards],
+        "staleness_s": found.staleness_s,
+        "newest_event_ts_us": found.version.newest_event_ts_us,
+    }
+
+
+def _table(
+    plan: Plan, example: Mapping[str, FeatureValue], found: ExplainedPrediction, label: str
+) -> Any:
+    from rich.table import Table
+
+    from trilith.base import formatting as figures
+
+    explanation, values = found.explanation, _values(plan, example)
+    table = Table("feature", "value", show_footer=True)
+    table.columns[0].footer = "logit"
+    table.columns[1].footer = f"{label or plan.examples.answers[0]} {found.probability:.4f}"
+    table.add_column("contribution", justify="right", footer=f"{explanation.logit:+.4f}")
+    table.add_column("alone", justify="right")
+    table.add_column("together", justify="right")
+    table.add_row("", "no feature is known", f"{explanation.baseline:+.4f}", "", "")
+    grouped = _grouped(plan, explanation.contributions)
+    for one, count in sorted(grouped, key=lambda each: -abs(each[0].total)):
+        unknown = " (no row)" if found.unknown_fids.get(one.feature) else ""
+        value = values.get(one.feature) or f"{figures.count(count, 'number')} of the stream"
+        table.add_row(
+            one.feature,
+            f"{value}{unknown}",
+            f"{one.total:+.4f}",
+            f"{one.alone:+.4f}",
+            f"{one.together:+.4f}",
+        )
+    return table
+
+
+def _show_heaviest(plan: Plan, slot: str, rows: int, epoch: str | None, *, as_json: bool) -> None:
+    from trilith.base.errors import NoStoreError
+    from trilith.cli.admin.inspection import slots_object
+    from trilith.cli.terminal.console import console
+    from trilith.cluster.admin.offline.store import OfflineStore
+
+    if plan.store is None:
+        raise NoStoreError("reading a slot")
+    store = OfflineStore.at(plan.store.url)
+    manifest = store.manifest(epoch)
+    number = _slot_number(slot, manifest.description.features or ())
+    found = store.inspect_slot(number, None, rows, "weight", at=str(manifest.at.epoch))
+    if as_json:
+        typer.echo(json.dumps(slots_object(found), indent=2))
+        return
+    for one in found:
+        console().print(_heaviest_table(one, has_weight=plan.make_model().leading_zeros > 0))
+
+
+def _heaviest_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
+    """Rows by how much they weigh. has_weight: their first float is a linear weight."""
+    import math
+
+    from rich.table import Table
+
+    from trilith.base import formatting as figures
+    from trilith.cli.admin import screen
+
+    table = Table(title=f"{slot.settings}; {slot.rows:,} rows", title_justify="left")
+    table.add_column("id")
+    for heading in ("weight", "length", "last seen"):
+        table.add_column(heading, justify="right")
+    for row in slot.examples:
+        seen_us = None if row.last_seen_s is None else row.last_seen_s * 1_000_000
+        table.add_row(
+            screen.fid(row.fid) if row.name is None else row.name,
+            f"{row.weights[0]:+.4f}" if has_weight else figures.UNKNOWN,
+            f"{math.hypot(*row.weights):.4f}",
+            figures.instant(seen_us),
+        )
+    return table
+
+
+def _slot_number(slot: str, features: Features) -> int:
+    """The slot of a feature by its name, or a number as it is. Raises SpecError."""
+    from trilith.base.errors import SpecError
+
+    slots = {one.name: one.slot for one in features if one.slot is not None}
+    if slot in slots:
+        return slots[slot]
+    if slot.isascii() and slot.isdigit() and int(slot) in slots.values():
+        return int(slot)
+    known = ", ".join(f"{name} ({number})" for name, number in slots.items())
+    raise SpecError(f"no feature with ids is called {slot!r}; there are {known}")

@@ -1,0 +1,229 @@
+"""trilith serve --frozen: answer Predict calls from a checkpoint of the store; nothing is learned."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from trilith.cluster.fleet.lobby import Lobby
+    from trilith.job.plan import Plan
+    from trilith.serving.config import ServingConfig
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.sharded.other_parts import OtherParts
+    from trilith.serving.sharded.part import Part
+    from trilith.serving.sharded.rows_service import RowsServer
+    from trilith.serving.starting import AnyServer
+
+Listen = Annotated[
+    str | None,
+    typer.Option(
+        "--listen",
+        metavar="HOST:PORT",
+        help="With --frozen: listen there. By default where the job file says, or on any free port if "
+        "that one is taken.",
+        show_default=False,
+    ),
+]
+
+HeldPart = Annotated[
+    str | None,
+    typer.Option(
+        "--part",
+        metavar="K/N",
+        help="With --frozen: hold part K of N of the rows, for servers with --parts. It answers them, not clients.",
+        show_default=False,
+    ),
+]
+PartAddresses = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--parts",
+        metavar="HOST:PORT[,HOST:PORT]",
+        help="With --frozen: hold no rows, and read them from the servers of each part; once for each, in order, with "
+        "all that hold the same part.",
+        show_default=False,
+    ),
+]
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenOptions:
+    """What the options of --frozen say."""
+
+    checkpoint: str | None
+    listen: str | None
+    part: str | None = None
+    parts: Sequence[str] | None = None
+    http: str | None = None
+
+
+def serve_frozen(
+    job_file: Path, store: str | None, options: FrozenOptions, *, plain: bool, quiet: bool
+) -> None:
+    """Serve a checkpoint until a signal comes. Raises what load_stored_model and PredictServer raise."""
+    from trilith.cli.running import served_job
+
+    # With --listen or --part, the ports of the job file are not this server's, or not for Predict.
+    replicas = int(options.listen is None and options.part is None)
+    with served_job(job_file, http=options.http, replicas=replicas) as (job, lobby):
+        from trilith.job import resolve
+        from trilith.job.open_source import NoSource
+
+        plan = resolve(job, source=NoSource(), store=store)
+        _serve(plan, options, lobby, plain=plain, quiet=quiet)
+
+
+def _serve(plan: Plan, options: FrozenOptions, lobby: Lobby, *, plain: bool, quiet: bool) -> None:
+    from trilith.base.clock import SystemClock
+    from trilith.base.units import Routine
+    from trilith.cli.predict import freshness
+    from trilith.cli.reporter import reporting
+    from trilith.cli.running import ending_at_once, unless_stopped
+    from trilith.cli.signals import StopOnSignal
+    from trilith.cluster.fleet.job_processes import with_events
+    from trilith.serving.errors import ConfigError
+    from trilith.serving.sharded.part import NO_BUCKETS, Part
+    from trilith.serving.starting import http_url
+    from trilith.tools.stored_model import load_stored_model
+
+    clock = SystemClock()
+    config = with_events(plan.serve, plan)
+    if options.listen is not None and options.http is None:
+        config = replace(config, http_port=None)  # that port is the job's own server's
+    part = None
+    if options.part is not None:
+        try:
+            part = Part.parse(options.part)
+        except ConfigError as error:
+            raise typer.BadParameter(f"--part: {error}") from error
+    addresses = [_addresses(one) for one in options.parts or ()]
+    if part is not None and addresses:
+        raise typer.BadParameter(
+            "--part is for a server that holds rows, --parts for one that does not"
+        )
+    if (part or addresses) and config.processes > 1:
+        raise typer.BadParameter(
+            f"serve.processes is {config.processes}, and a server of parts has one process: set it to 1, and start "
+            "several"
+        )
+    buckets = part.buckets if part else NO_BUCKETS if addresses else None
+    # Lines in any case: nothing is learned that a live panel could show.
+    with (
+        StopOnSignal(reloads=True) as signals,
+        ending_at_once(plan.name, signals, is_done=True),
+        reporting(plan.name, plain=plain, quiet=quiet) as reporter,
+    ):
+        reporter.step("reading the model")
+        model = load_stored_model(
+            plan,
+            options.checkpoint,
+            clock,
+            reporter.say,
+            shared=config.processes > 1,
+            buckets=buckets,
+        )
+        with ExitStack() as ends:
+            server: AnyServer | RowsServer
+            if part is not None:
+                server = _holding(model.replica, part, config, options.listen)
+                what = f"holding part {part} of {plan.name}, {model.replica.stats().rows:,} rows,"
+            else:
+                others = _read_parts(model.replica, addresses, config) if addresses else None
+                predictor = model.predictor(clock, others)
+                compiling = "compiling the model (the first time it takes up to a minute)"
+                if others is not None:
+                    # Threads that wait for rows leave the others room to compute.
+                    config = replace(config, parallel_predictions=config.threads)
+                    reporter.step(f"waiting for the parts, then {compiling}")
+                    ends.callback(others.close)
+                    if not others.wait_reached(signals.stop, reporter.say, predictor.rehearse):
+                        return
+                else:
+                    reporter.step(compiling)
+                    unless_stopped(predictor.rehearse, signals.stop)
+                lobby.close()
+                server = _started(predictor, config, options.listen)
+                if url := http_url(server):
+                    reporter.say(f"answering HTTP at {url}")
+                what = f"serving {plan.name}"
+            ends.callback(server.stop)
+            version = model.replica.version()
+            fresh = freshness(version, version.staleness_s(clock.now_us()))
+            reporter.say(
+                f"{what} on {server.target}, frozen at epoch {model.manifest.at.epoch}, {fresh}; Ctrl-C stops"
+            )
+            signals.stop.wait()
+            reporter.say(Routine(f"stopped by {signals.cause}: finishing the calls under way"))
+            server.withdraw()
+            threading.Event().wait(signals.notice_s(config.notice_s))
+
+
+def _started(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:
+    """A server on the address asked for, or near that of the job file. Raises ServerStartError."""
+    from trilith.base.clock import SystemClock
+    from trilith.serving.starting import start_near, start_server
+
+    if listen is None:
+        return start_near(predictor, SystemClock(), config)
+    return start_server(predictor, SystemClock(), _listening(config, listen))
+
+
+def _holding(replica: Replica, part: Part, config: ServingConfig, listen: str | None) -> RowsServer:
+    """A server of rows, where others look for it. Raises ServerStartError."""
+    from trilith.serving.sharded.rows_service import RowsServer
+
+    server = RowsServer(replica, part, config if listen is None else _listening(config, listen))
+    server.start()
+    return server
+
+
+def _listening(config: ServingConfig, listen: str) -> ServingConfig:
+    host, _, port = listen.rpartition(":")
+    if not host or not port.isdecimal():
+        raise typer.BadParameter(f"--listen {listen} is not HOST:PORT; for instance 127.0.0.1:8501")
+    return replace(config, host=host, port=int(port), metrics_port=None)
+
+
+def _addresses(given: str) -> list[str]:
+    """The servers of one part."""
+    from trilith.base.rpc.addresses import is_host_port
+
+    found = [one.strip() for one in given.split(",")]
+    for one in found:
+        if not is_host_port(one):
+            raise typer.BadParameter(
+                f"--parts {given}: {one!r} is not HOST:PORT; for instance --parts a:8501,b:8501 --parts c:8501"
+            )
+    return found
+
+
+def _read_parts(
+    replica: Replica, addresses: Sequence[Sequence[str]], config: ServingConfig
+) -> OtherParts:
+    """The weights of a replica, with the rows there. They are asked as the job's own servers are: see first_of, to_own_server."""
+    from trilith.base.rpc.certificates import to_own_server
+    from trilith.base.rpc.tokens import OwnToken, first_of
+    from trilith.serving.sharded.other_parts import OtherParts
+    from trilith.serving.sharded.part import Part
+    from trilith.serving.sharded.part_client import PartClient
+    from trilith.serving.sharded.version_rules import OneVersion
+
+    rule = OneVersion(replica.version())
+    token, tls = OwnToken(first_of(config.tokens)), to_own_server(config.tls)
+    return OtherParts(
+        replica,
+        [
+            PartClient(Part(number, len(addresses)), targets, rule, token=token, tls=tls)
+            for number, targets in enumerate(addresses, start=1)
+        ],
+        rule,
+    )

@@ -1,0 +1,283 @@
+"""trilith job: check a job file, look up its keys, print their schema."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilith.cli.exit_codes import exit_codes
+from trilith.cli.options import JobFile, Reset, StoreToRead
+from trilith.cli.reference import reference
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rich.console import Console
+
+    from trilith.cluster.coordinator.recovery import FittedPlan
+    from trilith.job.data_facts import ColumnFacts, DataFacts
+    from trilith.job.plan import Plan
+    from trilith.model.models.options import ModelOptions
+
+_REASONS_SHOWN = 5
+
+_HELP = """Check a job file, or look up its keys.
+
+\b
+Examples:
+  trilith job validate my-job.yaml
+  trilith job reference train.batch_size
+"""
+
+job_app = typer.Typer(help=_HELP, no_args_is_help=True)
+
+
+@job_app.command()
+def validate(
+    job_file: JobFile,
+    data: Annotated[
+        bool, typer.Option("--data/--no-data", help="Look at the data as well.")
+    ] = True,
+    store: StoreToRead = None,
+    reset: Reset = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+) -> None:
+    """Check a job file, its data and its store, and fail where training would.
+
+    Every problem is one line: file, line, key, what was found and what is allowed. Of the data, samples
+    from the beginning to the end are read as training would read them, unless --no-data is given. A store
+    that has learned something is compared with the job: what became of the features since.
+
+    \b
+    Examples:
+      trilith job validate examples/movielens-deepfm.yaml
+      trilith job validate my-job.yaml --no-data
+      trilith job validate my-job.yaml --json | jq .data.columns
+    """
+    from trilith.cli.terminal.console import console
+    from trilith.cluster.coordinator.recovery import check_plan
+    from trilith.job import load_job, resolve
+    from trilith.job.document import ErrorLocations
+    from trilith.job.open_join import awaits_first_events
+    from trilith.job.open_source import NoSource
+    from trilith.job.resolve_streams import check_feedback_path
+    from trilith.ps.store.resume import ResumeSpec
+
+    with exit_codes(str(job_file), as_json=as_json):
+        job = load_job(job_file)
+        fitted = check_plan(
+            resolve(job, source=NoSource(), store=store), ResumeSpec(None, tuple(reset or ()))
+        )
+        check_feedback_path(job, ErrorLocations(job.document))
+        screen = console(quiet=as_json)
+        _show(screen, fitted.plan, job.settings.model)
+        for line in fitted.changes:
+            screen.print(line, soft_wrap=True)
+        found = None
+        if data and awaits_first_events(job):
+            screen.print("data  none yet: its stream begins with the first events", soft_wrap=True)
+            for note in fitted.plan.data_notes(NoSource()) if fitted.plan.data_notes else ():
+                screen.print(f"  {note}", soft_wrap=True)
+        elif data:
+            from trilith.base import formatting as figures
+            from trilith.ingest.sources.staged import StagedSource
+            from trilith.job.data_facts import data_facts
+
+            opened = resolve(job)
+            # The usual spinner is made of signs that an ASCII terminal does not have.
+            with console(stderr=True).status("looking at the data", spinner="line"):
+                found = data_facts(opened)
+            if isinstance(opened.source, StagedSource):
+                until = figures.instant(opened.source.until_us)
+                screen.print(f"stages  history up to {until} UTC, then the live stream")
+            _show_data(screen, found)
+    if as_json:
+        typer.echo(json.dumps(_as_object(fitted, found), indent=2))
+    with exit_codes(str(job_file)):
+        if found is not None and found.refusal is not None:
+            raise found.refusal
+
+
+job_app.command()(reference)
+
+
+@job_app.command()
+def schema() -> None:
+    """Print the JSON schema of job files, for editors that complete and check YAML.
+
+    \b
+    Examples:
+      trilith job schema > trilith-job.schema.json
+      # then, in the first line of a job file:
+      # yaml-language-server: $schema=trilith-job.schema.json
+    """
+    from trilith.job import job_schema
+
+    typer.echo(json.dumps(job_schema(), indent=2))
+
+
+def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
+    from rich.box import SIMPLE_HEAD
+    from rich.table import Table
+    from rich.text import Text
+
+    from trilith.base import formatting as figures
+    from trilith.job.facts import (
+        admin_facts,
+        cluster_facts,
+        dense_facts,
+        feature_facts,
+        model_facts,
+        names_facts,
+        statistics_facts,
+        status_page_facts,
+        store_facts,
+        table_facts,
+        unique_facts,
+    )
+
+    def line(heading: str, text: str) -> None:
+        screen.print(Text.assemble((heading, "bold"), "  ", text), soft_wrap=True)
+
+    train, serve = plan.train, plan.serve
+    by_example = train.grain == "example" or (train.grain == "auto" and len(plan.shards) == 1)
+    grain = "example by example" if by_example else f"batches of {train.batch_size:,}"
+    line(
+        plan.name,
+        f"{grain}, {len(plan.shards)} shard(s), {serve.replicas} replica(s), "
+        f"epochs every {figures.seconds(serve.sync_interval_s)}",
+    )
+    features = Table("feature", "kind", "reads", box=SIMPLE_HEAD)
+    for heading in ("slot", "table", "ttl", "admission"):
+        features.add_column(heading, justify="right" if heading == "slot" else "left")
+    for feature in feature_facts(plan):
+        slot = "dense" if feature.slot is None else str(feature.slot)
+        features.add_row(
+            feature.name,
+            feature.kind,
+            feature.reads,
+            slot,
+            feature.table or "",
+            feature.ttl,
+            feature.admission,
+        )
+    screen.print(features)
+    line("model", model_facts(plan, model))
+    if counted := statistics_facts(plan):
+        line("statistics", counted)
+    for table in table_facts(plan):
+        line(
+            f"table {table.name}",
+            f"{table.weights} weights + {table.state} floats of state, {table.row_bytes} bytes a row, "
+            f"{figures.size(table.bytes_per_million)} per million rows with the index",
+        )
+        line("", f"{table.optimizer}; starts {table.initializer}; {table.capacity}")
+    if plan.examples.named:
+        line("names", names_facts(plan))
+    if train.unique is not None:
+        line("unique", unique_facts(plan))
+    dense = Table(box=SIMPLE_HEAD)
+    for heading in ("dense variable", "shape", "floats", "shard"):
+        dense.add_column(heading, justify="left" if heading == "dense variable" else "right")
+    variables = dense_facts(plan)
+    for variable in variables:
+        shape = " × ".join(map(str, variable.shape))
+        owner = str(variable.shard) if variable.slices == 1 else f"all {variable.slices}"
+        dense.add_row(variable.name, shape, f"{variable.size:,}", owner)
+    if variables:
+        total = sum(variable.size for variable in variables)
+        line("dense", f"{total:,} floats, {variables[0].optimizer}")
+        screen.print(dense)
+    if train.standbys:
+        line("standbys", f"{train.standbys} for each shard")
+    line("store", store_facts(plan))
+    line("admin", admin_facts(plan))
+    line("status page", status_page_facts(plan))
+    line("cluster", cluster_facts(plan))
+
+
+def _show_data(screen: Console, found: DataFacts) -> None:
+    from trilith.base import formatting as figures
+
+    def line(text: str) -> None:
+        screen.print(text, soft_wrap=True)
+
+    of_them = (
+        "" if found.looked_at == found.partitions else f", {found.looked_at:,} of them looked at"
+    )
+    is_all = found.total == found.records
+    total = "" if found.total is None or is_all else f" of {found.total:,}"
+    how = ", all read" if is_all else " read, from the beginning to the end"
+    line(
+        f"data  {figures.count(found.partitions, 'partition')}{of_them}; {found.records:,}{total} records"
+        f"{how}"
+    )
+    if found.first_us is not None:
+        line(
+            f"  from {figures.instant(found.first_us or 1)} to {figures.instant(found.last_us)} UTC"
+        )
+    if found.examples:
+        several = "" if found.examples == found.usable else f" {found.examples:,} examples,"
+        if found.positives is None:
+            told = f"labels are {figures.amount(found.mean_label)} on the average"
+        else:
+            told = f"{found.positives / found.examples:.1%} positive"
+        line(f"  {found.usable:,} records can be learned from:{several} {told}")
+    else:
+        line("  no record can be learned from")
+    if found.retimed:
+        line(
+            f"  {figures.count(found.retimed, 'event time')} far ahead of those around: the time of the record "
+            "before is taken. Where files are in no order, set source.order_by"
+        )
+    for note in found.notes:
+        line(f"  {note}")
+    _show_columns(screen, found.columns)
+    for one in found.reasons[:_REASONS_SHOWN]:
+        mostly = "" if one.value is None else f", mostly {one.value!r}"
+        line(f"  quarantined: {one.records:,} × {one.reason}{mostly}")
+    rest = sum(one.records for one in found.reasons[_REASONS_SHOWN:])
+    if rest:
+        line(f"  quarantined: {rest:,} for other reasons")
+
+
+def _show_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:
+    from rich.box import SIMPLE_HEAD
+    from rich.table import Table
+
+    table = Table("feature", "column", box=SIMPLE_HEAD)
+    for heading in ("missing", "ids", "least", "most"):
+        table.add_column(heading, justify="right")
+    for one in columns:
+        table.add_row(
+            one.feature,
+            one.column,
+            "" if not one.missing else f"{one.missing:.1%}",
+            "" if one.distinct is None else f"{one.distinct:,}",
+            *("" if edge is None else f"{edge:g}" for edge in (one.least, one.most)),
+        )
+    if columns:
+        screen.print(table)
+
+
+def _as_object(fitted: FittedPlan, found: DataFacts | None) -> dict[str, Any]:
+    """All that is shown, for scripts."""
+    from dataclasses import asdict, replace
+
+    from trilith.job import facts
+
+    plan, refusal = fitted.plan, None if found is None else found.refusal
+    return {
+        "job": plan.name,
+        "features": [asdict(one) for one in facts.feature_facts(plan)],
+        "tables": [asdict(one) for one in facts.table_facts(plan)],
+        "names": [feature.name for feature in plan.examples.named],
+        "dense": [asdict(one) for one in facts.dense_facts(plan)],
+        "store": facts.store_facts(plan),
+        "changes": list(fitted.changes),
+        "data": None if found is None else asdict(replace(found, refusal=None)),
+        "error": None if refusal is None else type(refusal).__name__,
+        "message": None if refusal is None else str(refusal),
+    }

@@ -1,0 +1,203 @@
+"""trilith load: Predict requests at a given rate, and their latency."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import ceil
+from pathlib import Path  # noqa: TC003  # typer reads it
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import typer
+
+from trilith.cli.admin.options import seconds_of
+from trilith.cli.exit_codes import Exit, exit_codes
+from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+from trilith.ingest.errors import SourceSpecError
+
+if TYPE_CHECKING:
+    from trilith.cli.signals import StopOnSignal
+    from trilith.serving import predict_pb2 as pb
+    from trilith.serving.client import PredictClient
+    from trilith.tools.load.open_loop import LoadSettings, Recording
+    from trilith.tools.load.ramp import Step
+    from trilith.tools.load.synthetic import SyntheticRequests
+
+# Requests are built before the first is sent, so that sending costs little; after the last, the first is sent again.
+_MOST_REQUESTS, _MOST_BYTES = 1_000, 256 << 20
+# A first answer may take long, on a server that has just started.
+_FIRST_S = 30.0
+
+
+@with_access("predict")
+def load(
+    target: Annotated[list[str], typer.Argument(metavar="HOST:PORT...", help="The servers.")],
+    rate: Annotated[
+        float, typer.Option("--rate", "-r", min=0.01, help="Requests a second.")
+    ] = 100.0,
+    duration: Annotated[
+        str, typer.Option("--duration", "-d", metavar="TIME", help="For how long.")
+    ] = "10s",
+    deadline: Annotated[
+        str,
+        typer.Option(metavar="TIME", help="Of a request, from the moment at which it is due."),
+    ] = "1s",
+    callers: Annotated[int, typer.Option(min=1, help="The most requests under way.")] = 64,
+    arrivals: Annotated[
+        Literal["poisson", "even"],
+        typer.Option(help="As independent users come, in bursts, or evenly apart."),
+    ] = "poisson",
+    requests: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE|STREAM",
+            help="Send the requests of this log, again and again, instead of synthetic ones.",
+            show_default=False,
+        ),
+    ] = None,
+    candidates: Annotated[int, typer.Option(min=1, help="Of a request.")] = 100,
+    shared: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            max=1,
+            help="Synthetic requests: the share of the features that all candidates share.",
+        ),
+    ] = 0.5,
+    ids: Annotated[
+        int, typer.Option(min=1, help="Synthetic requests: how many ids a feature has, from 0.")
+    ] = 100_000,
+    seed: Annotated[int, typer.Option(min=0, help="Of all that is drawn.")] = 0,
+    retry: Annotated[
+        bool, typer.Option("--retry/--no-retry", help="Ask servers again until the deadline.")
+    ] = True,
+    ramp: Annotated[
+        float | None,
+        typer.Option(
+            min=1,
+            max=100,
+            metavar="PERCENT",
+            help="Find the highest rate at which this part of the requests is answered within --deadline. Begins "
+            "with --rate; each try takes --duration.",
+            show_default=False,
+        ),
+    ] = None,
+    report: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Write plots there, as HTML.", show_default=False, dir_okay=False
+        ),
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    *,
+    access: Access,
+) -> None:
+    """Ask servers for predictions at a given rate, and say how long answers took.
+
+    Requests are sent when they are due, whether or not earlier ones were answered, and latency counts from then: a server
+    that stands still for a second is slow for all who would have asked in it.
+
+    Synthetic requests have a value for each feature of the model. A log is a stream of impressions, a file with the model's
+    columns, where rows with the same request_id are one request, or JSON objects with a context and candidates.
+
+    A server with serve.impressions writes these requests down like any others, and the job learns from them.
+
+    Ends with 1 if a request failed.
+
+    \b
+    Examples:
+      trilith load 127.0.0.1:8500 --rate 200 --duration 30s
+      trilith load a:8500 b:8500 --rate 1000 --deadline 100ms --report load.html
+      trilith load 127.0.0.1:8500 --requests events/impressions --rate 50
+      trilith load 127.0.0.1:8500 --ramp 99 --deadline 50ms
+    """
+    with exit_codes("load", as_json=as_json):
+        from trilith.cli.load_outcome import print_load, write_report
+        from trilith.cli.signals import StopOnSignal
+        from trilith.serving.client import PredictClient
+        from trilith.serving.client.predict_client import RetrySettings
+        from trilith.tools.load.open_loop import LoadSettings
+        from trilith.tools.load.ramp import best
+        from trilith.tools.load.synthetic import SyntheticRequests
+
+        settings = LoadSettings(
+            rate, seconds_of(duration), seconds_of(deadline), callers, arrivals, seed
+        )
+        retries = None if retry else RetrySettings(rounds=1)
+        with (
+            PredictClient(target, retry=retries, token=access.token, tls=access.tls) as client,
+            StopOnSignal() as signals,
+        ):
+            most = _MOST_REQUESTS if ramp else min(_MOST_REQUESTS, ceil(rate * settings.duration_s))
+            made = _build_requests(
+                client, requests, SyntheticRequests(candidates, shared, ids), most, seed
+            )
+            steps = _measure(client, made, settings, ramp, signals)
+        if not steps:
+            raise typer.Exit(signals.exit_code)
+        chosen = best(steps) or steps[-1]
+        if report is not None:
+            write_report(report, chosen, target)
+        print_load(steps, chosen, ramp, as_json=as_json)
+    if signals.exit_code or not chosen.holds:
+        raise typer.Exit(signals.exit_code or Exit.FAILED)
+
+
+def _build_requests(
+    client: PredictClient, log: str | None, synthetic: SyntheticRequests, most: int, seed: int
+) -> list[pb.PredictRequest]:
+    """The requests to send, once a server has taken the first. most: synthetic ones. Raises what the client does; SourceError."""
+    import numpy as np
+
+    from trilith.cli.terminal.console import console
+    from trilith.tools.load.request_log import read_requests
+
+    with console(stderr=True).status("building requests", spinner="line"):
+        features = client.get_model(timeout_s=_FIRST_S).features
+        made: list[pb.PredictRequest] = []
+        size = 0
+        for request in (
+            synthetic.requests(features, np.random.default_rng(seed))
+            if log is None
+            else read_requests(log, features, synthetic.candidates)
+        ):
+            made.append(request)
+            size += request.ByteSize()
+            if size > _MOST_BYTES or (log is None and len(made) == most):
+                break
+        if not made:
+            raise SourceSpecError(f"{log} has no requests")
+        client.send(made[0], timeout_s=_FIRST_S)
+    return made
+
+
+def _measure(
+    client: PredictClient,
+    made: list[pb.PredictRequest],
+    settings: LoadSettings,
+    wanted: float | None,
+    signals: StopOnSignal,
+) -> list[Step]:
+    """One load, or those of a ramp; without the one in which it was told to stop."""
+    from trilith.base.clock import SystemClock
+    from trilith.cli.load_outcome import progress_of
+    from trilith.cli.terminal.console import console
+    from trilith.tools.load.open_loop import load_servers
+    from trilith.tools.load.ramp import ramp, step_of
+
+    clock = SystemClock()
+    with console(stderr=True).status("", spinner="line") as line:
+
+        def measure(rate_per_s: float) -> Recording:
+            of = replace(settings, rate_per_s=rate_per_s)
+            return load_servers(
+                client,
+                made,
+                of,
+                clock=clock,
+                stop=signals.stop,
+                on_progress=lambda now_s, recording: line.update(progress_of(of, now_s, recording)),
+            )
+
+        if wanted is None:
+            return [step_of(settings.rate_per_s, measure(settings.rate_per_s), 1.0)]
+        return ramp(measure, settings.rate_per_s, wanted / 100, signals.stop)

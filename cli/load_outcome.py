@@ -1,0 +1,114 @@
+"""The output of trilith load: its progress, its figures and its report."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import typer
+
+from trilith.base import formatting as figures
+from trilith.cli.terminal.console import console
+from trilith.cluster.errors import RunError
+from trilith.tools.load.open_loop import OK
+from trilith.tools.load.page import load_page, milliseconds
+from trilith.tools.report import render_page
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from trilith.tools.load.open_loop import LoadSettings, Recording
+    from trilith.tools.load.ramp import Step
+    from trilith.tools.load.summary import LoadSummary
+
+# What the line of progress is about.
+_RECENT_S = 2.0
+
+
+def progress_of(settings: LoadSettings, now_s: float, recording: Recording) -> str:
+    """A line on the requests of the last two seconds that are over."""
+    begin, end = np.searchsorted(recording.due_s, [now_s - _RECENT_S, now_s]).tolist()
+    statuses = np.array(recording.statuses[begin:end])
+    took_ms = (recording.ended_s - recording.due_s)[begin:end][statuses == OK] * 1e3
+    p99 = float(np.percentile(took_ms, 99)) if len(took_ms) else None
+    failed = int(((statuses != OK) & (statuses != "")).sum())
+    return (
+        f"{settings.rate_per_s:,.4g}/s for {figures.span(settings.duration_s)}, {figures.span(max(now_s, 0.0))} so far: "
+        f"p99 {milliseconds(p99)}, {failed:,} failed"
+    )
+
+
+def write_report(file: Path, step: Step, target: Sequence[str]) -> None:
+    """The page of a load. Raises RunError if it cannot be written."""
+    title = f"{figures.count(step.load.requests, 'request')} to {', '.join(target)}"
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(render_page(load_page(step.recording, step.load, title)), encoding="utf-8")
+    except OSError as error:
+        raise RunError(f"{file} could not be written: {error.strerror}") from error
+
+
+def print_load(steps: Sequence[Step], chosen: Step, ramp: float | None, *, as_json: bool) -> None:
+    """Print the figures of a load; of a ramp, all of its loads, and which of them is the answer."""
+    if as_json:
+        found = chosen.load.as_json()
+        if ramp is not None:
+            found["highest_per_s"] = chosen.rate_per_s if chosen.holds else None
+            found["ramp"] = [
+                {"rate_per_s": one.rate_per_s, "holds": one.holds, **one.load.as_json()}
+                for one in steps
+            ]
+        typer.echo(json.dumps(found, indent=2))
+        return
+    screen = console()
+    if ramp is not None:
+        screen.print(_ramp_table(steps))
+        highest = f"{chosen.rate_per_s:,.4g}/s" if chosen.holds else "no rate that was tried"
+        screen.print(f"{ramp:g} % are answered in time up to: {highest}")
+    screen.print(_table(chosen.load))
+    for status, fault in chosen.load.faults.items():
+        screen.print(f"{status}: {fault}", style="dim")
+    warning = next((one.load.warning for one in steps if not one.holds and one.load.warning), "")
+    if said := warning or chosen.load.warning:
+        typer.echo(said, err=True)
+
+
+def _ramp_table(steps: Sequence[Step]) -> Any:
+    from rich.table import Table
+
+    table = Table("requests/s", "in time", "p50", "p99", "")
+    for column in table.columns[:4]:
+        column.justify = "right"
+    for one in sorted(steps, key=lambda each: each.rate_per_s):
+        share = one.load.answered / max(one.load.requests, 1)
+        p50, p99 = (milliseconds(one.load.latency_ms.get(name)) for name in ("p50", "p99"))
+        table.add_row(
+            f"{one.rate_per_s:,.4g}", f"{share:.2%}", p50, p99, "holds" if one.holds else ""
+        )
+    return table
+
+
+def _table(load: LoadSummary) -> Any:
+    from rich.table import Table
+
+    table = Table(show_header=False)
+    table.add_column(style="dim")
+    table.add_column(justify="right")
+    table.add_row("requests", f"{load.requests:,}")
+    table.add_row("asked", figures.rate(load.asked_per_s))
+    table.add_row("answered", figures.rate(load.answered_per_s))
+    for name, value in load.latency_ms.items():
+        table.add_row(f"latency {name.replace('_', '.')}", milliseconds(value))
+    table.add_row("failed", f"{sum(load.failed.values()):,}")
+    for status, number in load.failed.items():
+        table.add_row(f"  {status}", f"{number:,}")
+    if load.epochs is not None:
+        table.add_row("age of the weights p50", figures.span(load.staleness_s["p50"]))
+        table.add_row("  max", figures.span(load.staleness_s["max"]))
+        table.add_row("newest event learned", figures.instant(load.newest_event_ts_us))
+        table.add_row("model", ", ".join(load.models))
+        table.add_row("epochs", "{:,} to {:,}".format(*load.epochs))
+        table.add_row("ids without a row, an answer", f"{load.unknown_ids:,.0f}")
+    return table

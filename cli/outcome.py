@@ -1,0 +1,227 @@
+"""What a run came to, for people and for scripts."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+from rich.table import Table
+from rich.text import Text
+
+from trilith.base import formatting as figures
+from trilith.cli.terminal.console import console
+from trilith.cluster.errors import RunError
+from trilith.cluster.verdict import (
+    HEADINGS,
+    label_figures,
+    label_row,
+    latest_half,
+    verdict_on,
+    worth_of_freshness,
+)
+from trilith.cluster.worker_skew import WorkerSkew
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progressive import ProgressiveMetrics
+
+_REASONS_SHOWN = 5
+# Of labels that are numbers.
+_NUMBER_FIGURES = (
+    ("progressive RMSE", "rmse"),
+    ("  of guessing the mean", "rmse_of_guessing"),
+    ("mean absolute error", "mae"),
+    ("mean prediction", "mean_prediction"),
+    ("mean label", "mean_label"),
+)
+
+
+def outcome(
+    name: str, progress: RunProgress, metrics: ProgressiveMetrics, digest: str | None
+) -> dict[str, Any]:
+    """Everything of interest as plain values; numbers of the whole run stand at the top."""
+    totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
+    latest = latest_half(windows)
+    verdict, freshness, plain = verdict_on(metrics), metrics.freshness(), metrics.plain_order()
+    found: dict[str, Any] = {
+        "job": name,
+        "verdict": verdict.text,
+        "verdict_good": verdict.good,
+        "likely_cause": progress.underperformance and progress.underperformance.cause,
+        "elapsed_s": progress.elapsed_s,
+        "examples": progress.examples,
+        "examples_before": progress.examples_before,
+        "examples_per_s": (progress.examples - progress.examples_before)
+        / max(progress.elapsed_s, 1e-9),
+        "click_rate": totals.click_rate,
+        "auc": totals.auc,
+        "log_loss": totals.log_loss,
+        "base_rate_log_loss": totals.base_rate_log_loss,
+        "normalized_entropy": totals.normalized_entropy,
+        "calibration": totals.calibration,
+        **({} if totals.errors is None else totals.to_dict()),
+        **({} if ranking is None else ranking.to_dict()),
+        **({} if plain is None else {**plain.figures(), "recent_clicks": plain.rule}),
+        "rows": progress.rows,
+        "rows_admitted": progress.rows_admitted,
+        "rows_expired": progress.rows_expired,
+        "batches_dropped": progress.batches_dropped,
+        **progress.skew._asdict(),
+        "late": progress.late,
+        "retimed": progress.retimed,
+        "repeated": progress.repeated,
+        "passed_over": progress.passed_over,
+        "quarantined": sum(progress.quarantined.values()),
+        "event_ts_us": progress.event_ts_us,
+        "quarantined_by_reason": dict(progress.quarantined),
+        "windows": [
+            {
+                "begin_us": window.begin_us,
+                "end_us": window.end_us,
+                **window.metrics.to_dict(),
+                **({} if window.ranking is None else window.ranking.to_dict()),
+            }
+            for window in windows
+        ],
+        "freshness": None if freshness is None else freshness.to_dict(),
+        "freshness_verdict": worth_of_freshness(freshness),
+        "latest_half": None if latest is None else latest.to_dict(),
+        "groups": {
+            column: {value: found.to_dict() for value, found in metrics.groups(column).items()}
+            for column in metrics.spec.group_by
+        },
+    }
+    labels = label_figures(metrics)
+    if labels:
+        found["labels"] = labels
+    if digest is not None:
+        found["digest"] = digest
+    return found
+
+
+def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
+    """Print what a run came to, and write it where that is wanted. Raises RunError if it cannot be."""
+    screen = console()
+    for table in (outcome_table(found), *group_tables(found)):
+        screen.print(table)
+    style = {True: "green", False: "bold red", None: ""}[found["verdict_good"]]
+    screen.print(Text(found["verdict"], style=style), soft_wrap=True)
+    if found["likely_cause"] is not None:
+        screen.print(Text(f"Likely cause: {found['likely_cause']}."), soft_wrap=True)
+    for name, label in list(found.get("labels", {}).items())[1:]:
+        style = "bold red" if label["verdict_good"] is False else ""
+        screen.print(Text(f"{name}: {label['verdict']}", style=style), soft_wrap=True)
+    if found["freshness_verdict"] is not None:
+        screen.print(found["freshness_verdict"], soft_wrap=True, highlight=False)
+    if json_file is not None:
+        write_json(json_file, found)
+
+
+def write_json(file: Path, found: dict[str, Any]) -> None:
+    """Write an outcome; the folder is made where it is missing. Raises RunError."""
+    text = json.dumps(found, indent=2, allow_nan=False) + "\n"
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise RunError(f"{file} could not be written: {error.strerror}") from error
+
+
+def outcome_table(found: dict[str, Any]) -> Table:
+    """The figures of a run, one a row."""
+    table = Table(title=str(found["job"]), title_justify="left", show_header=False)
+    table.add_column(style="dim")
+    table.add_column(justify="right")
+    table.add_row("examples", f"{found['examples']:,}")
+    if found["examples_before"]:
+        table.add_row("  of earlier runs", f"{found['examples_before']:,}")
+    table.add_row("time", figures.span(found["elapsed_s"]))
+    table.add_row("examples/s", f"{found['examples_per_s']:,.0f}")
+    if "rmse" in found:
+        for name, key in _NUMBER_FIGURES:
+            table.add_row(name, figures.amount(found[key]))
+    else:
+        table.add_row("progressive AUC", figures.metric(found["auc"]))
+        _add_plain(table, found, "auc")
+        table.add_row("progressive log loss", figures.metric(found["log_loss"]))
+        table.add_row("  of guessing the rate", figures.metric(found["base_rate_log_loss"]))
+        table.add_row("normalized entropy", figures.metric(found["normalized_entropy"]))
+        table.add_row("calibration", figures.metric(found["calibration"]))
+    if "impressions" in found:
+        table.add_row("impressions", f"{found['impressions']:,}")
+        table.add_row("  with a click", f"{found['impressions_clicked']:,}")
+        table.add_row("  not all of it clicked", f"{found['impressions_mixed']:,}")
+        for name, value in found.items():
+            if name in ("gauc", "mrr") or name.startswith("ndcg@"):
+                table.add_row(name.upper(), figures.metric(value))
+                _add_plain(table, found, name)
+    table.add_row("rows", f"{found['rows']:,}")
+    table.add_row("rows admitted", f"{found['rows_admitted']:,}")
+    table.add_row("rows expired", f"{found['rows_expired']:,}")
+    table.add_row("records quarantined", f"{found['quarantined']:,}")
+    reasons = list(found["quarantined_by_reason"].items())
+    for reason, count in reasons[:_REASONS_SHOWN]:
+        table.add_row(f"  {reason}", f"{count:,}")
+    if len(reasons) > _REASONS_SHOWN:
+        rest = sum(count for _, count in reasons[_REASONS_SHOWN:])
+        table.add_row(f"  {len(reasons) - _REASONS_SHOWN} other reasons", f"{rest:,}")
+    for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).shown():
+        table.add_row(*cells)
+    if found["late"]:
+        table.add_row("examples that came late", f"{found['late']:,}")
+    if found["retimed"]:
+        table.add_row("event times far ahead of all around", f"{found['retimed']:,}")
+    if found["repeated"]:
+        table.add_row("records left out, as they came before", f"{found['repeated']:,}")
+    if found["passed_over"]:
+        table.add_row("records passed over", f"{found['passed_over']:,}")
+    if found["batches_dropped"]:
+        table.add_row("batches dropped", f"{found['batches_dropped']:,}")
+    if "digest" in found:
+        table.add_row("digest", found["digest"])
+    return table
+
+
+def _add_plain(table: Table, found: dict[str, Any], name: str) -> None:
+    """What the plain order has in place of a figure of the model, where they are compared."""
+    value = found.get(f"{name}_by_recent_clicks")
+    if value is not None:
+        table.add_row(f"  by {found['recent_clicks']}", figures.metric(value))
+
+
+def group_tables(found: dict[str, Any]) -> list[Table]:
+    """Metrics by label, where there are several, and by value, a table for each column of group_by."""
+    tables = []
+    if "labels" in found:
+        table = Table("label", title="by label", title_justify="left")
+        for heading in HEADINGS:
+            table.add_column(heading, justify="right")
+        for name, label in found["labels"].items():
+            table.add_row(name, *label_row(label))
+        tables.append(table)
+    for column, groups in found["groups"].items():
+        table = Table(title=f"by {column}", title_justify="left")
+        table.add_column(column)
+        of_numbers = "rmse" in found
+        headings: tuple[str, ...] = ("click rate", "AUC", "log loss", "calibration")
+        if of_numbers:
+            headings = tuple(name for name, _ in _NUMBER_FIGURES)
+        for heading in ("examples", *headings):
+            table.add_column(heading.strip(), justify="right")
+        for value, metrics in groups.items():
+            if of_numbers:
+                own = (figures.amount(metrics[key]) for _, key in _NUMBER_FIGURES)
+                table.add_row(value, f"{metrics['examples']:,}", *own)
+                continue
+            table.add_row(
+                value,
+                f"{metrics['examples']:,}",
+                figures.metric(metrics["click_rate"], 3),
+                figures.metric(metrics["auc"]),
+                figures.metric(metrics["log_loss"]),
+                figures.metric(metrics["calibration"], 3),
+            )
+        tables.append(table)
+    return tables

@@ -1,0 +1,204 @@
+"""trilith predict: ask servers for the probabilities of candidates."""
+
+from __future__ import annotations
+
+import codecs
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilith.cli.exit_codes import exit_codes
+from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.serving.prediction import Prediction
+    from trilith.serving.replica.freshness import ModelVersion
+    from trilith.serving.requests import FeatureValue
+
+Targets = Annotated[
+    list[str],
+    typer.Option(
+        "--target",
+        "-t",
+        metavar="HOST:PORT",
+        help="A server; may be repeated.",
+        show_default=False,
+    ),
+]
+
+
+@with_access("predict")
+def predict(
+    target: Targets,
+    candidates: Annotated[
+        list[str],
+        typer.Option(
+            "--candidates",
+            "-c",
+            metavar="FILE.jsonl|K=V,K=V",
+            help="One JSON object for each line (-: standard input), or one candidate as name=value "
+            "pairs; may be repeated.",
+            show_default=False,
+        ),
+    ],
+    context: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--context",
+            "-x",
+            metavar="K=V,K=V",
+            help="Features that all candidates share; may be repeated.",
+            show_default=False,
+        ),
+    ] = None,
+    timeout: Annotated[float, typer.Option(min=0.001, help="Seconds, including retries.")] = 5.0,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the answer as JSON.")] = False,
+    *,
+    access: Access,
+) -> None:
+    """Ask running servers for the probability of each candidate.
+
+    Features have the names of the job file's columns. Values are sent in the type that the model takes; | separates those of a multi-valued column.
+
+    \b
+    Examples:
+      trilith predict -t 127.0.0.1:8500 -x user_id=42 -c movie_id=1 -c movie_id=2
+      trilith predict -t 127.0.0.1:8500 -x user_id=42,gender=F -c "movie_id=1,genres=Drama|War"
+      trilith predict -t a:8500 -t b:8500 -x user_id=42 -c candidates.jsonl --json
+    """
+    with exit_codes("predict"):
+        _predict(target, candidates, context or [], timeout, as_json, access)
+
+
+def _predict(
+    target: list[str],
+    candidates: list[str],
+    context: list[str],
+    timeout: float,
+    as_json: bool,
+    access: Access,
+) -> None:
+    from trilith.cli.terminal.console import console
+    from trilith.serving.client import PredictClient
+
+    with PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client:
+        columns = {column.name: column for column in client.get_model().features}
+        shared = merged(context, columns)
+        asked = [each for given in candidates for each in candidates_in(given, columns)]
+        answer = client.predict(shared, asked)
+    if as_json:
+        typer.echo(json.dumps({"context": shared, **answer_json(asked, answer)}, indent=2))
+        return
+    screen = console()
+    screen.print(answer_table(asked, answer))
+    screen.print(_footnote(answer), style="dim")
+
+
+def candidates_in(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
+    """The candidates of one --candidates: those of a file, or one as name=value pairs."""
+    if given == "-":
+        return _objects(typer.get_binary_stream("stdin").read(), "standard input")
+    file = Path(given)
+    if file.is_file():
+        return _objects(file.read_bytes(), given)
+    if "=" not in given:
+        raise typer.BadParameter(
+            f"{given!r} is neither a file nor name=value pairs; give one of them"
+        )
+    return [merged([given], columns)]
+
+
+def _objects(data: bytes, where: str) -> list[dict[str, FeatureValue]]:
+    from trilith.ingest.sources.json_records import parsed_object
+    from trilith.ingest.sources.object_lines import ObjectLines
+
+    found: list[dict[str, FeatureValue]] = []
+    data = data.removeprefix(codecs.BOM_UTF8)
+    text = b"".join(ObjectLines(len(data)).lines(iter([data])))
+    what = "line" if text == data else "object"
+    for number, line in enumerate(text.split(b"\n"), start=1):
+        if not line.strip():
+            continue
+        value = parsed_object(line)
+        if isinstance(value, str):
+            raise typer.BadParameter(f"{where}, {what} {number}: {value}")
+        found.append(value)
+    if not found:
+        raise typer.BadParameter(f"{where} has no candidates; give one JSON object for each line")
+    return found
+
+
+def merged(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, FeatureValue]:
+    """The name=value pairs of several options; commas separate pairs in one option."""
+    values: dict[str, FeatureValue] = {}
+    for text in given:
+        for pair in text.split(","):
+            name, sign, value = pair.partition("=")
+            name = name.strip()
+            if not sign or not name:
+                raise typer.BadParameter(f"{pair!r} is not name=value; for instance user_id=42")
+            if name in values:
+                raise typer.BadParameter(f"{name} is given twice; keep one of them")
+            several = name in columns and columns[name].multi_valued
+            values[name] = value.split("|") if several else value
+    return values
+
+
+def answer_json(asked: Sequence[Mapping[str, FeatureValue]], answer: Prediction) -> dict[str, Any]:
+    return {
+        "probabilities": [float(p) for p in answer.probabilities],
+        **({"labels": {n: s.tolist() for n, s in answer.heads.items()}} if answer.heads else {}),
+        "candidates": [dict(candidate) for candidate in asked],
+        "model": answer.version.model,
+        "epochs": [shard.epoch for shard in answer.version.shards],
+        "staleness_s": answer.staleness_s,
+        "newest_event_ts_us": answer.version.newest_event_ts_us,
+        "unknown_fids": dict(answer.unknown_fids),
+    }
+
+
+def answer_table(asked: Sequence[Mapping[str, FeatureValue]], answer: Prediction) -> Any:
+    from rich.table import Table
+
+    from trilith.base import formatting as figures
+
+    names = list(dict.fromkeys(name for candidate in asked for name in candidate))
+    table = Table(*names)
+    several = answer.heads
+    answers = several or {
+        "prediction" if answer.of_numbers else "probability": answer.probabilities
+    }
+    for name in answers:
+        table.add_column(name, justify="right")
+    written = figures.amount if several or answer.of_numbers else figures.metric
+    scores = zip(*(each.tolist() for each in answers.values()), strict=True)
+    for candidate, own in zip(asked, scores, strict=True):
+        table.add_row(*(shown(candidate.get(name)) for name in names), *map(written, own))
+    return table
+
+
+def shown(value: FeatureValue) -> str:
+    if value is None:
+        return ""
+    return "|".join(map(str, value)) if isinstance(value, list) else str(value)
+
+
+def _footnote(answer: Prediction) -> str:
+    epochs = ", ".join(str(shard.epoch) for shard in answer.version.shards)
+    unknown = sum(answer.unknown_fids.values())
+    return (
+        f"{answer.version.model}, epoch {epochs}, {freshness(answer.version, answer.staleness_s)}, "
+        f"{unknown} id(s) without a row"
+    )
+
+
+def freshness(version: ModelVersion, staleness_s: float) -> str:
+    """How fresh an answer is: the age of its weights, and the newest event that they learned from."""
+    from trilith.base import formatting as figures
+
+    newest = figures.instant(version.newest_event_ts_us)
+    return f"weights {figures.span(staleness_s)} old, events up to {newest}"

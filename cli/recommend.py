@@ -1,0 +1,123 @@
+"""trilith recommend: ask servers for the best of all items."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilith.cli.exit_codes import exit_codes
+from trilith.cli.predict import Targets, answer_json, answer_table, freshness, merged
+from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.serving.recommend.messages import Where
+
+_FILTER = re.compile(r"\s*([^=!<>]+?)\s*(!=|<=|>=|=)\s*(.+)")
+
+
+def _repeated(*flags: str, metavar: str, what: str) -> Any:
+    return typer.Option(
+        *flags, metavar=metavar, help=f"{what}; may be repeated.", show_default=False
+    )
+
+
+@with_access("predict")
+def recommend(
+    target: Targets,
+    context: Annotated[
+        list[str] | None,
+        _repeated("--context", "-x", metavar="K=V,K=V", what="Who asks, and where"),
+    ] = None,
+    top: Annotated[int, typer.Option("--top", "-k", min=1, help="How many items.")] = 10,
+    where: Annotated[
+        list[str] | None,
+        _repeated(
+            "--where", "-w", metavar="FILTER", what="Of an attribute: K=V|V, K!=V|V, K>=N or K<=N"
+        ),
+    ] = None,
+    exclude: Annotated[
+        list[str] | None, _repeated("--exclude", metavar="ITEM", what="An item to leave out")
+    ] = None,
+    include_had: Annotated[
+        bool, typer.Option("--include-had", help="Also items that are in the user's history.")
+    ] = False,
+    timeout: Annotated[float, typer.Option(min=0.001, help="Seconds, including retries.")] = 5.0,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the answer as JSON.")] = False,
+    *,
+    access: Access,
+) -> None:
+    """Ask running servers for the best of all items that they know.
+
+    The job says which feature the items are: serve.recommend.item.
+
+    \b
+    Examples:
+      trilith recommend -t 127.0.0.1:8500 -x user_id=42
+      trilith recommend -t 127.0.0.1:8500 -x user_id=42 -k 3 -w "brand=acme|zeta" -w "price<=20"
+      trilith recommend -t a:8500 -t b:8500 -x user_id=42 --exclude lamp --json
+    """
+    from trilith.base import formatting as figures
+    from trilith.cli.terminal.console import console
+    from trilith.serving.client import PredictClient
+
+    filters = _filters(where or [])
+    with (
+        exit_codes("recommend", as_json=as_json),
+        PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client,
+    ):
+        shared = merged(context or [], {one.name: one for one in client.get_model().features})
+        answer = client.recommend(
+            shared, top, where=filters, exclude=exclude, include_had=include_had
+        )
+    if as_json:
+        found = {
+            "context": shared,
+            "items": answer.items,
+            "among": answer.among,
+            **answer_json([], answer),
+        }
+        del found["candidates"]
+        typer.echo(json.dumps(found, indent=2))
+        return
+    screen = console()
+    screen.print(
+        answer_table([{"item": item} for item in answer.items], answer)
+        if answer.items
+        else "no item is left"
+    )
+    screen.print(
+        f"of {figures.count(answer.among, 'item')}; {freshness(answer.version, answer.staleness_s)}",
+        style="dim",
+    )
+
+
+def _filters(given: Sequence[str]) -> Where:
+    from dataclasses import replace
+
+    from trilith.serving.recommend.messages import Between, Not
+
+    found: dict[str, Any] = {}
+    for text in given:
+        parts = _FILTER.fullmatch(text)
+        if parts is None:
+            raise typer.BadParameter(f"{text!r} is no filter; for instance brand=acme or price<=20")
+        name, sign, value = parts.groups()
+        side = {">=": "at_least", "<=": "at_most"}.get(sign, "")
+        if name in found and getattr(found[name], side, 0) is not None:
+            raise typer.BadParameter(
+                f"{name} is filtered twice; write several values as {name}=a|b"
+            )
+        if not side:
+            found[name] = value.split("|") if sign == "=" else Not(value.split("|"))
+            continue
+        try:
+            bound = int(value) if value.removeprefix("-").isdecimal() else float(value)
+            found[name] = replace(found.get(name, Between()), **{side: bound})
+        except ValueError:
+            raise typer.BadParameter(f"{value!r} in {text!r} is no number") from None
+    return found

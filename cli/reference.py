@@ -1,0 +1,120 @@
+"""trilith job reference: what a key of a job file means, in a terminal."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import textwrap
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.job.reference import Key, Part
+
+# What stands for a name in the place of a part, and what a person may write there, or leave out.
+_NAMES = {"[NAME]": r"(\[[^\]]*\])?", ".NAME": r"(\.[^.]+)?"}
+_WIDEST = 100
+
+
+def reference(
+    key: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="KEY",
+            help="A key (train.batch_size), or a part (train.metrics); its last name is enough.",
+            show_default=False,
+        ),
+    ] = None,
+) -> None:
+    """Print what a key of a job file means: its type, default and an example.
+
+    Without KEY, the keys at the top. docs/job-file.md has all of them on one page.
+
+    \b
+    Examples:
+      trilith job reference
+      trilith job reference train.metrics
+      trilith job reference ttl
+    """
+    from trilith.job import job_schema
+    from trilith.job.problems import did_you_mean
+    from trilith.job.reference import reference as parts_of
+
+    parts = parts_of(job_schema())
+    lines = [*_found(parts, key or "")]
+    if not lines:
+        names = {one.name for part in parts for keys in part.keys.values() for one in keys}
+        hint = did_you_mean(str(key).rpartition(".")[2], names)
+        raise typer.BadParameter(f"job files have no key {key}{hint}")
+    typer.echo("\n".join(lines))
+
+
+def _found(parts: Sequence[Part], wanted: str) -> Iterator[str]:
+    """The part at this place; else the key at this place; else all keys of this name."""
+    for part in parts:
+        if _is_at(part.place, wanted):
+            yield from _part(part)
+            return
+    keys = [
+        (part, kinds, key)
+        for part in parts
+        for kinds, several in part.keys.items()
+        for key in several
+    ]
+    there = [one for one in keys if _is_at(_within(one[0], one[2]), wanted)]
+    for place, (part, kinds, key) in enumerate(
+        there or [one for one in keys if one[2].name == wanted]
+    ):
+        yield from [""] if place else []
+        yield from _key(part, kinds, key, _shown(_within(part, key)))
+
+
+def _part(part: Part) -> Iterator[str]:
+    yield from [_shown(part.place)] if part.place else []
+    yield from _wrapped(part.description)
+    for kind, what in part.kinds.items():
+        yield from _wrapped(f"{part.tag}: {kind} - {what}", "  ")
+    for kinds, keys in part.keys.items():
+        for key in keys:
+            yield ""
+            yield from _key(part, kinds, key, key.name)
+
+
+def _key(part: Part, kinds: Sequence[str], key: Key, name: str) -> Iterator[str]:
+    default = "required" if key.default is None else f"default {key.default}"
+    yield f"{name}  ({key.type}; {default})"
+    yield from _wrapped(key.description, "  ")
+    if len(kinds) < len(part.kinds):
+        yield from _wrapped(f"Only with {part.tag}: {', '.join(kinds)}.", "  ")
+    yield f"  Example: {key.name}: {key.example}"
+    if key.keys_at is not None:
+        yield f"  Its keys: trilith job reference {_shown(key.keys_at)}"
+
+
+def _within(part: Part, key: Key) -> str:
+    return f"{part.place}.{key.name}".lstrip(".")
+
+
+def _is_at(place: str, wanted: str) -> bool:
+    """Whether a person means this place: features[user].ttl, features.ttl."""
+    pattern = re.escape(place)
+    for name, written in _NAMES.items():
+        pattern = pattern.replace(re.escape(name), written)
+    return re.fullmatch(pattern, wanted) is not None
+
+
+def _shown(place: str) -> str:
+    """A place without its names, as it can be typed."""
+    for name in _NAMES:
+        place = place.replace(name, "")
+    return place
+
+
+def _wrapped(text: str, indent: str = "") -> Iterator[str]:
+    """Lines no wider than the terminal."""
+    width = min(shutil.get_terminal_size((_WIDEST, 24)).columns, _WIDEST)
+    for paragraph in text.split("\n\n"):
+        yield from textwrap.wrap(paragraph, width, initial_indent=indent, subsequent_indent=indent)

@@ -1,0 +1,273 @@
+"""Progress of a run: a live panel on a terminal, log lines elsewhere, JSON for programs."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from contextlib import contextmanager
+from dataclasses import asdict
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Protocol
+
+from rich.console import Console, Group
+from rich.constrain import Constrain
+from rich.live import Live
+from rich.logging import RichHandler
+from rich.panel import Panel
+from rich.spinner import Spinner
+from rich.table import Table
+from rich.text import Text
+
+from trilith.base import formatting as figures
+from trilith.base.clock import SystemClock
+from trilith.base.log_format import configure_logging, is_json, json_line
+from trilith.base.units import Routine
+from trilith.cli.terminal.console import console
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from rich.console import RenderableType
+
+    from trilith.base.clock import Clock
+    from trilith.cluster.progress import RunProgress
+
+_LINE_EVERY_S = 5.0
+# Of a small terminal, less what a terminal echoes of Ctrl-C: on a line of its own it would push the panel up.
+_PANEL_COLUMNS = 80 - len("^C")
+_TRAINING = "training"
+_STYLES = {_TRAINING: "green", "finished": "green", "failed": "red"}
+
+
+class Reporter(Protocol):
+    """Prints a run's progress. say() may be called from any thread, the others from the run's thread."""
+
+    def say(self, message: str) -> None:
+        """Print a message that stays: an address, what an operator did."""
+        ...
+
+    def step(self, message: str) -> None:
+        """Print what is being done before the run starts or goes on."""
+        ...
+
+    def progress(self, progress: RunProgress) -> None:
+        """Print the state of the run."""
+        ...
+
+
+@contextmanager
+def reporting(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
+    """A panel if standard output and error are terminals, else lines; JSON where the environment says TRILITH_LOG=json.
+    All use standard error.
+
+    plain: lines in any case. quiet: no progress and nothing that is routine.
+    """
+    screen = console(stderr=True)
+    if is_json() and not quiet:
+        configure_logging()
+        yield JsonReporter(SystemClock())
+        return
+    if plain or quiet or not (screen.is_terminal and sys.stdout.isatty()):
+        configure_logging()
+        yield QuietReporter(screen) if quiet else LineReporter(screen)
+        return
+    handler = RichHandler(console=screen, show_path=False)
+    logging.basicConfig(level=logging.WARNING, format="%(message)s", handlers=[handler])
+    with Live(console=screen, refresh_per_second=8, transient=True) as live:
+        yield PanelReporter(name, live)
+
+
+class QuietReporter:
+    """Prints what a person must know, and no progress."""
+
+    def __init__(self, console: Console) -> None:
+        self._console = console
+
+    def say(self, message: str) -> None:
+        """One line, unless it is routine."""
+        if not isinstance(message, Routine):
+            self._console.print(message, soft_wrap=True)
+
+    def step(self, message: str) -> None:
+        """Nothing."""
+
+    def progress(self, progress: RunProgress) -> None:
+        """Nothing."""
+
+
+class LineReporter:
+    """A line every few seconds while it learns, and one when that changes."""
+
+    def __init__(self, console: Console) -> None:
+        self._console = console
+        self._next_s = 0.0
+        self._state = _TRAINING
+
+    def say(self, message: str) -> None:
+        self._console.print(message, soft_wrap=True)
+
+    def step(self, message: str) -> None:
+        self.say(f"{message} …")
+
+    def progress(self, progress: RunProgress) -> None:
+        """A line, if the last one is a few seconds old, or elapsed time went back (a new coordinator)."""
+        before = self._state
+        self._state = _TRAINING if progress.history is not None else state_text(progress)
+        went_back = progress.elapsed_s < self._next_s - _LINE_EVERY_S
+        is_due = went_back or progress.elapsed_s >= self._next_s
+        if self._state != before or (is_due and progress.state == _TRAINING):
+            self._next_s = progress.elapsed_s + _LINE_EVERY_S
+            self.say(progress_line(progress))
+
+
+class PanelReporter:
+    """A panel that is repainted as the run goes on."""
+
+    def __init__(self, name: str, live: Live) -> None:
+        self._name = name
+        self._live = live
+
+    def say(self, message: str) -> None:
+        """One line above the panel."""
+        self._live.console.print(message, soft_wrap=True)
+
+    def step(self, message: str) -> None:
+        """One line in place of the panel."""
+        self._live.update(Spinner("line", Text(f"{message} …")))
+
+    def progress(self, progress: RunProgress) -> None:
+        """Repaint the panel."""
+        self._live.update(progress_panel(self._name, progress))
+
+
+class JsonReporter:
+    """One JSON object on each line. The figures of a run are a line every few seconds, and one where its state changes."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._due_s = 0.0
+        self._state = ""
+
+    def say(self, message: str) -> None:
+        self._write(str(message))
+
+    def step(self, message: str) -> None:
+        self._write(message)
+
+    def progress(self, progress: RunProgress) -> None:
+        """One line with all figures, if it is time for one."""
+        now_s = self._clock.monotonic_s()
+        if now_s < self._due_s and progress.state == self._state:
+            return
+        self._due_s, self._state = now_s + _LINE_EVERY_S, progress.state
+        self._write("progress", **asdict(progress))
+
+    def _write(self, message: str, **more: object) -> None:
+        line = json_line("info", message, at_s=self._clock.now_us() / 1e6, **more)
+        sys.stderr.write(f"{line}\n")
+        sys.stderr.flush()
+
+
+def progress_line(progress: RunProgress) -> str:
+    parts = [f"{progress.elapsed_s:7.1f} s", f"{progress.examples:,} examples"]
+    if progress.state == _TRAINING:
+        parts.append(figures.rate(progress.examples_per_s))
+    if progress.rmse is not None:
+        parts.append(f"rmse {figures.amount(progress.rmse)}")
+    else:
+        parts.append(f"auc {figures.metric(progress.auc)}")
+        parts.append(f"log loss {figures.metric(progress.log_loss)}")
+    parts += [
+        *(f"{name} {figures.metric(value)}" for name, value in progress.ranking.items()),
+        f"rows {progress.rows:,} (+{progress.rows_admitted:,} -{progress.rows_expired:,})",
+    ]
+    if progress.staleness_p99_s is not None:
+        parts.append(f"staleness p99 {figures.seconds(progress.staleness_p99_s)}")
+    parts.append(f"quarantined {sum(progress.quarantined.values()):,}")
+    if progress.store is not None:
+        parts.append(f"store {_store(progress)}")
+    if progress.late:
+        parts.append(f"late {progress.late:,}")
+    if progress.repeated:
+        parts.append(f"repeated {progress.repeated:,}")
+    if progress.batches_dropped:
+        parts.append(f"batches dropped {progress.batches_dropped:,}")
+    if state_text(progress) != _TRAINING:
+        parts.append(state_text(progress))
+    if progress.stall:
+        parts.append(progress.stall)
+    if progress.underperformance is not None:
+        parts.append("{}; likely cause: {}".format(*progress.underperformance))
+    return "  ".join(parts)
+
+
+def progress_panel(name: str, progress: RunProgress) -> RenderableType:
+    """A run as a panel of figures, with what is counted of trouble and the store below them."""
+    stream = {
+        "examples": f"{progress.examples:,}",
+        "rate": figures.rate(progress.examples_per_s),
+        "time": figures.span(progress.elapsed_s),
+        "event time": figures.instant(progress.event_ts_us),
+    }
+    if progress.staleness_p99_s is not None:
+        median, late = map(figures.seconds, (progress.staleness_p50_s, progress.staleness_p99_s))
+        stream["staleness"] = f"{median}, p99 {late}"
+    quality = {
+        "AUC": figures.metric(progress.auc),
+        "log loss": figures.metric(progress.log_loss),
+        "calibration": figures.metric(progress.calibration, 3),
+        "window AUC": figures.metric(progress.window_auc),
+        **{each.upper(): figures.metric(value) for each, value in progress.ranking.items()},
+    }
+    if progress.rmse is not None:
+        quality = {"RMSE": figures.amount(progress.rmse)}
+    model = {
+        "rows": f"{progress.rows:,}",
+        "admitted": f"{progress.rows_admitted:,}",
+        "expired": f"{progress.rows_expired:,}",
+        "epoch": f"{progress.epoch:,}",
+    }
+    grid = Table.grid(padding=(0, 1))
+    # As wide as most values get, so that the panel stays as it is.
+    for width in (len("2023-11-14 22:13:20"), len("0.7512"), len("123,456,789")):
+        grid.add_column(style="dim", no_wrap=True)
+        grid.add_column(style="bold", no_wrap=True, min_width=width)
+        grid.add_column()
+    for row in zip_longest(stream.items(), quality.items(), model.items(), fillvalue=("", "")):
+        grid.add_row(*(text for pair in row for text in (*pair, "")))
+    foot = [f"quarantined {sum(progress.quarantined.values()):,}"]
+    if progress.late:
+        foot.append(f"late {progress.late:,}")
+    if progress.repeated:
+        foot.append(f"repeated {progress.repeated:,}")
+    if progress.batches_dropped:
+        foot.append(f"batches dropped {progress.batches_dropped:,}")
+    if progress.store is not None:
+        foot.append(f"store {_store(progress)}")
+    title = Text.assemble(
+        name, " · ", (state_text(progress), _STYLES.get(progress.state, "yellow"))
+    )
+    lines = [Text("   ".join(foot))]
+    if progress.stall:
+        lines.append(Text(progress.stall, "red"))
+    if progress.underperformance is not None:
+        lines.append(Text("{}; likely cause: {}".format(*progress.underperformance), "yellow"))
+    panel = Panel(Group(grid, *lines), title=title, title_align="left", expand=False)
+    return Constrain(panel, _PANEL_COLUMNS)
+
+
+def state_text(progress: RunProgress) -> str:
+    """What the run is at, as a person reads it."""
+    state = "end of stream" if progress.state == "finished" else progress.state
+    if progress.history is not None:
+        state = str(progress.history)
+    if progress.held:
+        return f"{state}, publishing held: {progress.held[0]}"
+    return state if progress.is_publishing else f"{state}, publishing paused"
+
+
+def _store(progress: RunProgress) -> str:
+    """The state of the store, and the newest checkpoint."""
+    if progress.saved_epoch is None:
+        return str(progress.store)
+    return f"{progress.store}, saved epoch {progress.saved_epoch:,}"

@@ -1,0 +1,249 @@
+"""trilith score: a file of records in, a file of their probabilities out."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from trilith.cli.exit_codes import Exit, exit_codes
+from trilith.cli.options import Checkpoint, JobFile, ServersToAsk, StoreToRead
+from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.base.clock import Clock
+    from trilith.job import Job
+    from trilith.job.plan import Plan
+    from trilith.model.assemble import ExampleSpec
+    from trilith.serving.prediction import Prediction
+    from trilith.tools.scoring.score import ScoreCounts
+    from trilith.tools.scoring.scorers import Scorer
+
+_REASONS_SHOWN = 3
+
+
+@with_access("predict")
+def score(
+    job_file: JobFile,
+    file: Annotated[
+        str,
+        typer.Argument(
+            metavar="FILE|-", help="The records: a file, a URL, or - for standard input."
+        ),
+    ],
+    out: Annotated[
+        str,
+        typer.Option(
+            "--out",
+            "-o",
+            metavar="FILE",
+            help="Where to write: .csv, .jsonl or .parquet; - prints CSV.",
+            show_default=False,
+        ),
+    ],
+    keep: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--keep",
+            metavar="COLUMN",
+            help="Repeat this column of the records, as text; may be repeated.",
+            show_default=False,
+        ),
+    ] = None,
+    store: StoreToRead = None,
+    epoch: Checkpoint = None,
+    target: ServersToAsk = None,
+    kind: Annotated[
+        str | None,
+        typer.Option(
+            "--format",
+            metavar="FORMAT",
+            help="Of the records: csv, tsv, jsonl, parquet, arrow; by default as the name tells.",
+            show_default=False,
+        ),
+    ] = None,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print what came of it as one JSON object.")
+    ] = False,
+    *,
+    access: Access,
+) -> None:
+    """Predict every record of a file with what the job has learned.
+
+    Records are read, and features made of them, as in training; they need no label. A row is written for
+    each record, in their order: its number from 0, the probability, or why there is none. Where records
+    hold lists (explode), each item has a row. The model comes out of the job's store, whether the job runs
+    or not, or from a running server.
+
+    \b
+    Examples:
+      trilith score my-job.yaml new.csv --out scores.csv
+      trilith score my-job.yaml new.parquet --out scores.parquet --keep user_id --keep item_id
+      trilith score my-job.yaml new.jsonl --out scores.jsonl --snapshot before-launch
+      zcat new.csv.gz | trilith score my-job.yaml - --out - --target 127.0.0.1:8500
+    """
+    _check_options(out, store, epoch, target, kind, as_json=as_json)
+    if Path(out).exists() and Path(file).exists() and Path(out).samefile(file):
+        raise typer.BadParameter(f"--out {out} is the file to be scored; give another name")
+    with exit_codes(str(job_file), as_json=as_json):
+        from trilith.job import load_job
+
+        job = load_job(job_file)
+        with _at_a_path(file) as path:
+            counts, last = _score(job, path, out, keep or [], store, epoch, target, kind, access)
+    _tell(out, counts, last, as_json=as_json)
+    if counts.records and not counts.predictions:
+        typer.echo(f"{file}: no record could be predicted", err=True)
+        raise typer.Exit(Exit.UNUSABLE)
+
+
+def _check_options(
+    out: str,
+    store: str | None,
+    checkpoint: str | None,
+    target: list[str] | None,
+    kind: str | None,
+    *,
+    as_json: bool,
+) -> None:
+    from trilith.job.open_file import FORMATS
+    from trilith.tools.scoring.prediction_file import STANDARD_OUTPUT, SUFFIXES
+
+    if out != STANDARD_OUTPUT and Path(out).suffix not in SUFFIXES:
+        raise typer.BadParameter(f"--out {out} must end with one of {', '.join(SUFFIXES)}")
+    if out == STANDARD_OUTPUT and as_json:
+        raise typer.BadParameter("--json and --out - both print; write the predictions to a file")
+    if target and (store is not None or checkpoint is not None):
+        raise typer.BadParameter(
+            "--target asks a server for what it serves; leave out --store, --epoch and --snapshot"
+        )
+    if kind is not None and kind not in FORMATS:
+        raise typer.BadParameter(f"--format {kind} is not one of {', '.join(FORMATS)}")
+
+
+@contextmanager
+def _at_a_path(file: str) -> Iterator[str]:
+    """The path of the records; those of standard input are put into a file for as long as it takes."""
+    if file != "-":
+        yield file
+        return
+    with TemporaryDirectory(prefix="trilith-") as folder:
+        path = Path(folder, "standard-input")
+        with path.open("wb") as copy:
+            shutil.copyfileobj(sys.stdin.buffer, copy)
+        yield str(path)
+
+
+def _score(
+    job: Job,
+    path: str,
+    out: str,
+    keep: list[str],
+    store: str | None,
+    checkpoint: str | None,
+    target: list[str] | None,
+    kind: str | None,
+    access: Access,
+) -> tuple[ScoreCounts, Prediction | None]:
+    from trilith.base.clock import SystemClock
+    from trilith.cli.terminal.console import console
+    from trilith.job import resolve
+    from trilith.job.open_file import FileOfJob
+    from trilith.job.open_source import NoSource
+    from trilith.tools.scoring.prediction_file import prediction_file
+    from trilith.tools.scoring.records import ExampleReader
+    from trilith.tools.scoring.score import REJECTED, columns_of, score_records
+
+    plan = resolve(job, source=NoSource(), store=store)
+    records = FileOfJob(job, path, kind)
+    clock = SystemClock()
+    screen = console(stderr=True)
+    with (
+        screen.status("opening the model", spinner="line") as status,
+        _scorer(plan, checkpoint, target, clock, access) as (scorer, examples),
+    ):
+        reader = ExampleReader(examples, records, clock.now_us(), scorer.newest_event_ts_us)
+        for name in {*reader.answers, REJECTED}.intersection(keep):
+            raise typer.BadParameter(
+                f"--keep {name} would replace the output's own column {name}; rename it in {path}"
+            )
+        wanted = list(dict.fromkeys([*reader.columns, *keep]))
+        records.check(wanted)
+        if reader.lacks_time:
+            typer.echo(f"{path} has no event time: predicted as of now", err=True)
+        if reader.lacks_slates:
+            lists = () if examples.explode is None else examples.explode.lists.values()
+            column = next(iter((*examples.features.slate_columns, *lists)))
+            typer.echo(
+                f"{path} has no column {column}, so each record is scored as a slate of one item. This model compares the "
+                "items of a slate: add the column to get the predictions of whole slates",
+                err=True,
+            )
+        with prediction_file(out, columns_of(reader, keep)) as writer:
+            counts = score_records(
+                records.reader(wanted).read(records.file, 0),
+                reader,
+                scorer,
+                writer,
+                keep,
+                lambda done: status.update(f"{done:,} records"),
+            )
+    return counts, scorer.last
+
+
+@contextmanager
+def _scorer(
+    plan: Plan, checkpoint: str | None, target: list[str] | None, clock: Clock, access: Access
+) -> Iterator[tuple[Scorer, ExampleSpec]]:
+    """Who predicts, and how its examples are made."""
+    from trilith.tools.scoring.scorers import ServedScorer, StoredScorer
+
+    if target:
+        from trilith.serving.client import PredictClient
+
+        with PredictClient(target, timeout_s=60.0, token=access.token, tls=access.tls) as client:
+            yield ServedScorer(client, plan), plan.examples
+        return
+    from trilith.tools.stored_model import load_stored_model
+
+    model = load_stored_model(plan, checkpoint, clock, lambda line: typer.echo(line, err=True))
+    yield StoredScorer(model.predictor(clock)), model.plan.examples
+
+
+def _tell(out: str, counts: ScoreCounts, last: Prediction | None, *, as_json: bool) -> None:
+    """Say what came of it: on standard error, or as JSON."""
+    from trilith.base import formatting as figures
+    from trilith.cli.predict import freshness
+
+    if as_json:
+        found = {
+            "records": counts.records,
+            "predictions": counts.predictions,
+            "rejected": dict(counts.rejected.most_common()),
+            "model": None if last is None else last.version.model,
+            "epochs": [] if last is None else [one.epoch for one in last.version.shards],
+            "staleness_s": None if last is None else last.staleness_s,
+            "newest_event_ts_us": None if last is None else last.version.newest_event_ts_us,
+        }
+        typer.echo(json.dumps(found, indent=2))
+        return
+    of_model = ""
+    if last is not None:
+        epochs = ", ".join(str(shard.epoch) for shard in last.version.shards)
+        fresh = freshness(last.version, last.staleness_s)
+        of_model = f"; {last.version.model}, epoch {epochs}, {fresh}"
+    typer.echo(
+        f"{out}: {figures.count(counts.predictions, 'prediction')} of "
+        f"{figures.count(counts.records, 'record')}{of_model}",
+        err=True,
+    )
+    for reason, n in counts.rejected.most_common(_REASONS_SHOWN):
+        typer.echo(f"  {n:,} × {reason}", err=True)

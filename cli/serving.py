@@ -1,0 +1,106 @@
+"""A process of trilith serve from its plan to its end: it waits if it is to, learns and answers, and leaves with notice."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.tracing import start_tracing
+from trilith.base.units import Routine
+from trilith.cli.reporter import reporting
+from trilith.cli.running import compile_kernels, ending_at_once, local_run, started
+from trilith.cli.signals import StopOnSignal
+from trilith.cluster.fleet.job_ports import share_ports
+from trilith.cluster.fleet.job_processes import stop_together
+from trilith.cluster.fleet.local.waiting import WaitingProcess
+from trilith.ingest.errors import SourceError, UnusableDataError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.cli.reporter import Reporter
+    from trilith.cluster.fleet.lobby import Lobby
+    from trilith.cluster.fleet.local.run import LocalRun
+    from trilith.job.plan import Plan
+    from trilith.ps.store.resume import ResumeSpec
+    from trilith.serving.replica_process import ReplicaProcess
+
+
+def serve_here(
+    plan: Plan, wanted: ResumeSpec, lobby: Lobby, *, wait: bool, plain: bool, quiet: bool
+) -> None:
+    """Serve until a signal comes. wait: see WaitingProcess. Raises what that and LocalRun do."""
+    with (
+        StopOnSignal(reloads=True) as signals,
+        ending_at_once(plan.name, signals, is_done=True),
+        reporting(plan.name, plain=plain, quiet=quiet) as reporter,
+        ExitStack() as stack,
+    ):
+        run: LocalRun | None
+        if not wait:
+            run = local_run(plan, reporter, wanted, serve=True, stop=signals.stop, lobby=lobby)
+        else:
+            share_ports(plan, lobby, stack)
+            plan = replace(plan, serve=replace(plan.serve, shares_port=True))
+            start_tracing(plan.tracing, plan.name)
+            waiting = WaitingProcess(plan, SystemClock(), reporter.say, lobby.close)
+            stack.enter_context(waiting)
+            compile_kernels(plan, reporter, stop=signals.stop)
+            take = partial(
+                local_run, plan, reporter, wanted, serve=True, lobby=lobby, waiting=waiting
+            )
+            tell = partial(_say_where, plan, waiting.replicas, reporter, ", from its checkpoints")
+            run = waiting.wait(take, signals.stop, tell)
+            if run is None:
+                _say_stopped(signals, reporter)
+                stop_together(waiting.replicas, signals.notice_s(plan.serve.notice_s))
+                return
+        with started(run, reporter):
+            _say_where(plan, run.fleet.replica_processes, reporter)
+            _learn(run, signals, reporter)
+
+
+def _learn(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
+    """Until a signal has come, and the servers have left."""
+    has_left = threading.Event()
+
+    def leave() -> None:
+        try:
+            signals.stop.wait()
+            _say_stopped(signals, reporter)
+            run.leave(signals.notice_s(run.coordinator.plan.serve.notice_s))
+        finally:
+            has_left.set()
+
+    leaving = threading.Thread(target=leave, name="leave", daemon=True)
+    leaving.start()
+    try:
+        run.run(has_left, hold=True)
+    except (SourceError, UnusableDataError) as error:
+        # A model that users depend on is not taken from them since a log went bad.
+        if isinstance(error, UnusableDataError) and not run.progress().examples_before:
+            raise
+        reporter.say(f"{error}; serving what was learned until then")
+        run.hold(has_left)
+        raise
+    finally:
+        signals.stop.set()
+        leaving.join()
+
+
+def _say_where(
+    plan: Plan, replicas: Sequence[ReplicaProcess], reporter: Reporter, how: str = ""
+) -> None:
+    if urls := [one.http_url for one in replicas if one.http_url]:
+        reporter.say(f"answering HTTP at {', '.join(urls)}")
+    addresses = ", ".join(one.address for one in replicas)
+    reporter.say(f"serving {plan.name} on {addresses}{how}; Ctrl-C stops")
+
+
+def _say_stopped(signals: StopOnSignal, reporter: Reporter) -> None:
+    cause = f" by {signals.cause}" if signals.cause else ""
+    reporter.say(Routine(f"stopped{cause}: finishing the calls under way"))

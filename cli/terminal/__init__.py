@@ -1,0 +1,1 @@
+"""Terminal handling that `trilith` and `ps-admin` share."""

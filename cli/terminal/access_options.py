@@ -1,0 +1,138 @@
+"""Options by which commands are let into a service, the same for all of them: a token and TLS.
+
+No option takes a token itself: other users of a machine can read command lines.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from dataclasses import dataclass
+from functools import wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
+
+import typer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from trilith.base.rpc.tls import Tls
+
+    Service = Literal["predict", "events", "admin"]
+
+_PANEL = "Token and TLS"
+
+OPTIONS: dict[str, Any] = {
+    "token_file": Annotated[
+        Path | None,
+        typer.Option(
+            "--token-file",
+            metavar="FILE",
+            help="A file that has the service's token. Without it: the variable TRILITH_PREDICT_TOKEN, "
+            "TRILITH_EVENTS_TOKEN or TRILITH_ADMIN_TOKEN.",
+            show_default=False,
+            rich_help_panel=_PANEL,
+        ),
+    ],
+    "tls_ca": Annotated[
+        Path | None,
+        typer.Option(
+            "--tls-ca",
+            envvar="TRILITH_TLS_CA",
+            metavar="FILE.pem",
+            help="Use TLS, and trust the authorities in this file.",
+            show_default=False,
+            rich_help_panel=_PANEL,
+        ),
+    ],
+    "tls_cert": Annotated[
+        Path | None,
+        typer.Option(
+            "--tls-cert",
+            envvar="TRILITH_TLS_CERT",
+            metavar="FILE.pem",
+            help="The certificate to show, where the other end asks for one.",
+            show_default=False,
+            rich_help_panel=_PANEL,
+        ),
+    ],
+    "tls_key": Annotated[
+        Path | None,
+        typer.Option(
+            "--tls-key",
+            envvar="TRILITH_TLS_KEY",
+            metavar="FILE.pem",
+            help="The private key of --tls-cert.",
+            show_default=False,
+            rich_help_panel=_PANEL,
+        ),
+    ],
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """What the options of a command say."""
+
+    service: Service
+    token_file: Path | None = None
+    tls_ca: Path | None = None
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+
+    @property
+    def token(self) -> str | Path | None:
+        """A file with the token, or the text of the service's variable; None: there is none."""
+        return self.token_file or os.environ.get(f"TRILITH_{self.service.upper()}_TOKEN") or None
+
+    @property
+    def tls(self) -> Tls | None:
+        """None: plain text. Raises SpecError for half a certificate."""
+        if self.tls_ca is None and self.tls_cert is None and self.tls_key is None:
+            return None
+        from trilith.base.rpc.tls import Tls
+
+        return Tls(self.tls_cert, self.tls_key, self.tls_ca)
+
+
+def with_access(service: Service) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Make a command of a function whose argument `access` is an Access: its options take that one's place."""
+
+    def decorate(function: Callable[..., None]) -> Callable[..., None]:
+        @wraps(function)
+        def command(**given: Any) -> None:
+            options: dict[str, Any] = {name: given.pop(name) for name in OPTIONS}
+            function(**given, access=Access(service, **options))
+
+        own = inspect.signature(function).parameters.values()
+        return with_parameters(command, [one for one in own if one.name != "access"], OPTIONS)
+
+    return decorate
+
+
+def with_parameters(
+    command: Callable[..., None],
+    own: list[inspect.Parameter],
+    more: Mapping[str, Any],
+    defaults: Mapping[str, Any] | None = None,
+) -> Callable[..., None]:
+    """A command that typer gives its own parameters, and more options by their names. defaults: instead of None."""
+    hints = get_type_hints(inspect.unwrap(command), include_extras=True)
+    parameters = [
+        one.replace(annotation=hints[one.name], kind=inspect.Parameter.KEYWORD_ONLY) for one in own
+    ]
+    parameters += [
+        inspect.Parameter(
+            name,
+            inspect.Parameter.KEYWORD_ONLY,
+            default=(defaults or {}).get(name),
+            annotation=annotation,
+        )
+        for name, annotation in more.items()
+    ]
+    # typer reads these; wraps() has set those of the function.
+    command.__annotations__ = {each.name: each.annotation for each in parameters}
+    vars(command)["__signature__"] = inspect.Signature(parameters)
+    del vars(command)["__wrapped__"]
+    return command

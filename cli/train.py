@@ -1,0 +1,203 @@
+"""trilith train: learn from a job's stream to its end, and say how good the predictions were."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from trilith.cli.exit_codes import exit_codes
+from trilith.cli.on_cluster import (
+    Address,
+    Replicas,
+    Shards,
+    ShowLogs,
+    Standbys,
+    Workers,
+    refuse_numbers,
+    shipped,
+    train_there,
+)
+from trilith.cli.options import (
+    FiguresFile,
+    FromEpoch,
+    InitFrom,
+    JobFile,
+    KeepGoing,
+    MaxExamples,
+    Plain,
+    Quiet,
+    Reset,
+    Store,
+)
+from trilith.cli.report_file import NoReport, Report, ReportFile
+from trilith.cli.running import go_on_from, planned
+
+if TYPE_CHECKING:
+    import threading
+    from pathlib import Path
+
+    from trilith.cluster.errors import UnsavedError
+    from trilith.cluster.fleet.local.run import LocalRun
+    from trilith.cluster.progress import RunProgress
+    from trilith.ingest.errors import SourceError, UnusableDataError
+    from trilith.ingest.stream.events import Source
+    from trilith.job.plan import Plan
+    from trilith.ps.store.resume import ResumeSpec
+
+
+def train(
+    job_file: JobFile,
+    max_examples: MaxExamples = None,
+    json_file: FiguresFile = None,
+    report: Report = None,
+    no_report: NoReport = False,
+    digest: Annotated[
+        bool,
+        typer.Option(
+            "--digest", help="Print a hash of all that was learned: equal hashes, equal models."
+        ),
+    ] = False,
+    store: Store = None,
+    init_from: InitFrom = None,
+    from_epoch: FromEpoch = None,
+    reset: Reset = None,
+    keep_going: KeepGoing = False,
+    cluster: Address = None,
+    shards: Shards = None,
+    standbys: Standbys = None,
+    workers: Workers = None,
+    replicas: Replicas = None,
+    show_logs: ShowLogs = False,
+    plain: Plain = False,
+    quiet: Quiet = False,
+) -> None:
+    """Learn from a job's stream, each example predicted before it is learned from.
+
+    Prints progressive AUC, log loss, normalized entropy and calibration, whether that is better than
+    guessing the rate, and where the report with the plots is: runs/JOB/report.html here. The same job on the same
+    stream gives the same digest, bit for bit. With a store, it goes on where it stopped or was killed,
+    to the same end, and ps-admin operates it meanwhile.
+
+    With --cluster it runs on a Ray cluster, as the job file's cluster section says. Ctrl-C stops it in
+    order; where this command is killed the job goes on, and the same command attaches to it again.
+
+    \b
+    Examples:
+      trilith train examples/movielens-fm.yaml
+      trilith train examples/criteo-deepfm.yaml --json runs/criteo.json --report runs/criteo.html
+      trilith train examples/synthetic.yaml --max-examples 1000000 --digest --plain
+      trilith train my-job.yaml --store runs/my-job/store --from 120
+      trilith train my-job.yaml --store runs/tuesday/store --init-from runs/monday/store
+      trilith train my-job.yaml --cluster auto --shards 4 --standbys 1 --workers 8
+    """
+    numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
+    if cluster is None:
+        refuse_numbers(**numbers, show_logs=show_logs)
+    with exit_codes(str(job_file)):
+        if cluster is not None:
+            from trilith.ps.store.resume import ResumeSpec
+
+            code = train_there(
+                shipped(
+                    job_file,
+                    numbers,
+                    store=store,
+                    init_from=init_from,
+                    max_examples=max_examples,
+                    keep_going=keep_going,
+                ),
+                cluster,
+                ResumeSpec(from_epoch, tuple(reset or ())),
+                json_file=json_file,
+                report=ReportFile(job_file, report, none=no_report),
+                digest=digest,
+                plain=plain,
+                quiet=quiet,
+                show_logs=show_logs,
+            )
+            raise typer.Exit(code)
+        plan = planned(
+            job_file,
+            max_examples=max_examples,
+            store=store,
+            init_from=init_from,
+            keep_going=keep_going,
+        )
+        wanted = go_on_from(plan, from_epoch, reset)
+        written = ReportFile(job_file, report, none=no_report)
+        code = _train(plan, wanted, json_file, written, digest=digest, plain=plain, quiet=quiet)
+    raise typer.Exit(code)
+
+
+def _train(
+    plan: Plan,
+    wanted: ResumeSpec,
+    json_file: Path | None,
+    report: ReportFile,
+    *,
+    digest: bool,
+    plain: bool,
+    quiet: bool,
+) -> int:
+    from trilith.base.units import Routine
+    from trilith.cli.outcome import outcome, show_outcome
+    from trilith.cli.reporter import reporting
+    from trilith.cli.running import ending_at_once, local_run, started
+    from trilith.cli.signals import StopOnSignal
+    from trilith.ingest.errors import UnusableDataError
+
+    with StopOnSignal() as signals:
+        with (
+            ending_at_once(plan.name, signals, is_done=False),
+            reporting(plan.name, plain=plain, quiet=quiet) as reporter,
+            started(
+                local_run(
+                    plan, reporter, wanted, serve=False, stop=signals.stop, on_progress=report.note
+                ),
+                reporter,
+            ) as run,
+        ):
+            saved_before = run.progress().saved_epoch
+            progress, failure = _learn(run, signals.stop)
+            if progress.stopped:
+                reporter.say(Routine(f"stopped by {signals.cause}"))
+            elif failure is None and plan.train.max_examples is None and _may_grow(plan.source):
+                reporter.say(
+                    Routine(
+                        "there are no more records yet; with source.follow: true it waits for them"
+                    )
+                )
+            metrics = run.metrics
+            found = outcome(plan.name, progress, metrics, run.digest() if digest else None)
+        show_outcome(found, json_file)
+        report.write(plan, progress, metrics, found)
+        if failure is not None:
+            if isinstance(failure, UnusableDataError) and progress.saved_epoch != saved_before:
+                typer.echo(
+                    f"epoch {progress.saved_epoch} is saved, and some of these records are behind it: "
+                    "to read them again, go on from an earlier one (--from EPOCH), or with another store",
+                    err=True,
+                )
+            raise failure
+        return signals.exit_code
+
+
+def _may_grow(source: Source) -> bool:
+    """Whether it is a stream that others write to, read to its present end."""
+    from trilith.ingest.stream.events import LiveSource
+
+    return isinstance(source, LiveSource) and not source.is_live
+
+
+def _learn(
+    run: LocalRun, stop: threading.Event
+) -> tuple[RunProgress, SourceError | UnusableDataError | UnsavedError | None]:
+    """Run; where the source breaks off or the store fails, what was learned is still told."""
+    from trilith.cluster.errors import UnsavedError
+    from trilith.ingest.errors import SourceError, UnusableDataError
+
+    try:
+        return run.run(stop), None
+    except (SourceError, UnusableDataError, UnsavedError) as error:
+        return run.progress(), error

@@ -1,0 +1,211 @@
+"""trilith tune: search for the best settings of a job within a budget, and write the job file that has them."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from pathlib import Path  # typer reads it
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilith.cli.compare import Processes, learner_server
+from trilith.cli.exit_codes import exit_codes
+from trilith.cli.options import JobFile, KeepGoing, Plain, Quiet
+
+if TYPE_CHECKING:
+    import threading
+    from collections.abc import Mapping, Sequence
+
+    from trilith.cli.reporter import Reporter
+    from trilith.job.document import KeyPath
+    from trilith.tools.compare.comparison import Contender
+    from trilith.tools.compare.learner_server import LearnerServer
+    from trilith.tools.compare.tuning import Trial
+
+_SHOWN = 10
+
+
+def tune(
+    job_file: JobFile,
+    search: Annotated[
+        list[str],
+        typer.Option(
+            "--search",
+            metavar="KEY=LOW..HIGH",
+            help="A key of the job file and where its value may lie: model.dim=4..32, or a choice, as "
+            "model.kind=fm,deepfm; may be repeated.",
+            show_default=False,
+        ),
+    ],
+    trials: Annotated[int, typer.Option(min=1, help="How many settings to try.")] = 32,
+    time: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION",
+            help="Begin nothing that would not end within so long, as 30m.",
+            show_default=False,
+        ),
+    ] = None,
+    together: Annotated[
+        int, typer.Option(min=2, max=64, help="How many learn side by side, from one reading.")
+    ] = 8,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            "--out",
+            metavar="FILE",
+            help="Write the best job file there instead of to JOB-tuned.yaml beside the job file.",
+            show_default=False,
+            dir_okay=False,
+        ),
+    ] = None,
+    max_examples: Annotated[
+        int | None,
+        typer.Option(min=1, help="Learn from so many records of the stream.", show_default=False),
+    ] = None,
+    seed: Annotated[int, typer.Option(min=0, help="Of what is tried.")] = 0,
+    processes: Processes = None,
+    keep_going: KeepGoing = False,
+    plain: Plain = False,
+    quiet: Quiet = False,
+) -> None:
+    """Search for the settings with which a job predicts best, and write the job file that has them.
+
+    Settings are tried by `trilith compare`, several from one reading of the stream, and suggested by Optuna from how the ones
+    before did. A range whose ends are ten times apart or more is searched by ratio. The best is chosen by the loss of
+    predictions made before each example was learned from. Comments of the job file stay.
+
+    Ctrl-C ends the search with the best so far. Needs the extra tune: pip install 'trilith[tune]'.
+
+    \b
+    Examples:
+      trilith tune my-job.yaml --search model.dim=4..32
+      trilith tune my-job.yaml --search model.dim=4..32 --search dense.optimizer.learning_rate=0.001..0.1 --time 30m
+    """
+    with exit_codes(str(job_file)), learner_server(processes) as server:
+        _check_extra()
+        from trilith.base.clock import SystemClock
+        from trilith.base.section import duration_of
+        from trilith.cli.reporter import reporting
+        from trilith.cli.signals import StopOnSignal
+        from trilith.tools.compare.search_space import dimension
+        from trilith.tools.compare.tuning import Budget
+        from trilith.tools.compare.tuning import tune as search_for
+
+        target = out or job_file.with_name(f"{job_file.stem}-tuned.yaml")
+        _check_target(job_file, target)
+        dimensions = [dimension(one) for one in search]
+        budget = Budget(trials, None if time is None else duration_of(time), together)
+        with StopOnSignal() as signals:
+            with reporting(job_file.stem, plain=plain, quiet=quiet) as reporter:
+                found = search_for(
+                    dimensions,
+                    budget,
+                    partial(
+                        _compare,
+                        job_file,
+                        fixed={one.path for one in dimensions if len(one.choices) == 1},
+                        reporter=reporter,
+                        stop=signals.stop,
+                        server=server,
+                        max_examples=max_examples,
+                        keep_going=keep_going,
+                    ),
+                    SystemClock(),
+                    seed=seed,
+                    on_round=partial(_tell, reporter),
+                )
+            if found:
+                _show(found, f"{job_file.stem}: {len(found)} settings tried, seed {seed}")
+                _write(job_file, target, found)
+    raise typer.Exit(signals.exit_code)
+
+
+def _check_extra() -> None:
+    from trilith.cluster.errors import RunError
+
+    try:
+        import optuna  # noqa: F401
+        import ruamel.yaml  # noqa: F401
+    except ImportError as error:
+        raise RunError(f"tune needs {error.name}: pip install 'trilith[tune]'") from error
+
+
+def _check_target(job_file: Path, target: Path) -> None:
+    from trilith.cluster.errors import RunError
+
+    # Unlike resolve(), it takes a loop of links.
+    there, own = (Path(os.path.realpath(one)) for one in (target, job_file))
+    if there.parent != own.parent:
+        raise RunError(
+            f"{target} is in another folder than the job file, where its relative paths start; write it beside "
+            "it, and move it then"
+        )
+    if there == own:
+        raise RunError(f"{target} is the job file itself; name another one (--out)")
+
+
+def _compare(
+    job_file: Path,
+    tried: Sequence[Mapping[KeyPath, Any]],
+    *,
+    fixed: set[KeyPath],
+    reporter: Reporter,
+    stop: threading.Event,
+    server: LearnerServer | None,
+    max_examples: int | None,
+    keep_going: bool,
+) -> Sequence[Contender] | None:
+    from trilith.cli.compare import side_by_side
+    from trilith.tools.compare.contenders import Contending, name_of, settings_of
+
+    chosen = []
+    for changes in tried:
+        told = {path: value for path, value in changes.items() if path not in fixed}
+        chosen.append(Contending(job_file, name_of(told) or "the job as it is", changes))
+    settings = settings_of(chosen, max_examples=max_examples, keep_going=keep_going)
+    contenders = side_by_side(settings, reporter, stop, server, keep_all=False)
+    if stop.is_set():
+        return None
+    if all(one.error is not None for one in contenders):
+        raise contenders[0].error or RuntimeError
+    return contenders
+
+
+def _tell(reporter: Reporter, found: Sequence[Trial]) -> None:
+    best = found[0]
+    reporter.say(
+        f"{len(found)} settings tried; the best so far: {best.contender.name} ({best.loss:.4f})"
+    )
+
+
+def _show(found: Sequence[Trial], title: str) -> None:
+    """The best ones, compared over all rounds."""
+    from trilith.cli.compare import show
+    from trilith.tools.compare.findings import findings
+
+    whole = [trial.contender for trial in found if trial.contender.stopped_with is None]
+    compared = findings(whole[:_SHOWN])
+    if compared is not None:
+        show(title, whole, compared)
+
+
+def _write(job_file: Path, target: Path, found: Sequence[Trial]) -> None:
+    """The job file with the best settings. Raises JobFileError, RunError."""
+    from trilith.cluster.errors import RunError
+    from trilith.job import load_job
+    from trilith.tools.compare.job_text import text_with
+
+    best = found[0]
+    if not best.changes:
+        typer.echo("nothing tried is better than the job as it is; no job file was written")
+        return
+    heading = f"{job_file.name} with what trilith tune found best: log loss {best.loss:.4f}"
+    text = text_with(job_file.read_text(encoding="utf-8"), best.changes, heading)
+    try:
+        target.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise RunError(f"{target} could not be written: {error.strerror}") from error
+    load_job(target)
+    typer.echo(f"job file: {target}")

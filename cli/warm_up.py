@@ -1,0 +1,150 @@
+"""trilith warm-up: compile kernels ahead of time, into the usual cache or a folder for an image."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import ExitStack
+from pathlib import Path  # noqa: TC003  # typer reads annotations when it runs
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from trilith.cli.exit_codes import exit_codes
+from trilith.cli.options import Plain, Quiet
+from trilith.cli.running import ending_at_once, unless_stopped
+
+if TYPE_CHECKING:
+    from trilith.base.jit.kernel_folder import Filling
+    from trilith.cli.reporter import Reporter
+
+_NAME = "warm-up"
+# Most kernels take less than a second, and a log does not want a line for each.
+_STEP_EVERY_S = 2.0
+
+
+def warm_up(
+    job_file: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="[JOB.yaml]",
+            help="Compile for this job. Default: for any job.",
+            show_default=False,
+        ),
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            "--out",
+            metavar="DIR",
+            file_okay=False,
+            help="Into this folder, for processes with TRILITH_KERNELS=DIR. Default: into this machine's cache.",
+            show_default=False,
+        ),
+    ] = None,
+    native: Annotated[
+        bool,
+        typer.Option(
+            "--native",
+            help="With --out: for processors like this one. Default: for x86-64-v3, or any of another architecture.",
+        ),
+    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    plain: Plain = False,
+    quiet: Quiet = False,
+) -> None:
+    """Compile kernels now, so that a job starts in seconds.
+
+    It needs the job file and the modules that it names: no data, store, broker or tokens. The folder of --out can be part of an
+    image: it may be copied, read-only, and used by anybody who has the same Python, numba and Trilith. What is in it
+    already stays, if it is of these.
+
+    \b
+    Examples:
+      trilith warm-up
+      trilith warm-up my-job.yaml --out /opt/kernels
+      TRILITH_KERNELS=/opt/kernels trilith serve my-job.yaml
+    """
+    from trilith.base.clock import SystemClock
+    from trilith.base.jit.kernel_folder import VARIABLE
+    from trilith.cli.reporter import reporting
+    from trilith.cli.signals import StopOnSignal
+
+    clock = SystemClock()
+    began_s = clock.monotonic_s()
+    # What is found there would not be compiled.
+    os.environ.pop(VARIABLE, None)
+    with (
+        exit_codes(_NAME, as_json=as_json),
+        StopOnSignal() as signals,
+        ending_at_once(_NAME, signals, is_done=False),
+        reporting(_NAME, plain=plain, quiet=quiet) as reporter,
+        ExitStack() as stack,
+    ):
+        folder = None if out is None else _filling(out, stack, native=native)
+        unless_stopped(lambda: _compile(job_file, folder, reporter), signals.stop)
+        _tell(folder, clock.monotonic_s() - began_s, as_json=as_json)
+
+
+def _filling(out: Path, stack: ExitStack, *, native: bool) -> Filling:
+    """The folder, and numba told what to compile for: it reads that when it is imported."""
+    from trilith.base.jit.kernel_folder import Filling, fill
+    from trilith.base.jit.kernel_target import native_target, portable_target
+
+    target = native_target() if native else portable_target()
+    if native:
+        for name in ("NUMBA_CPU_NAME", "NUMBA_CPU_FEATURES"):
+            os.environ.pop(name, None)
+    else:
+        os.environ.update(
+            NUMBA_CPU_NAME=target.cpu,
+            NUMBA_CPU_FEATURES="",
+            # A library that this machine may have, and another not.
+            NUMBA_DISABLE_INTEL_SVML="1",
+            # The usual cache has no use for this code.
+            NUMBA_CACHE_DIR=stack.enter_context(TemporaryDirectory(prefix="trilith-")),
+        )
+    folder = Filling(out.absolute(), target)
+    fill(folder)
+    return folder
+
+
+def _compile(job_file: Path | None, folder: Filling | None, reporter: Reporter) -> None:
+    from trilith.base.clock import SystemClock
+    from trilith.job.ahead.compiling import compile_ahead
+    from trilith.job.ahead.job_alone import plan_alone
+
+    clock, due_s = SystemClock(), 0.0
+
+    def step(message: str) -> None:
+        nonlocal due_s
+        if folder is not None:
+            folder.save()
+        if clock.monotonic_s() >= due_s:
+            due_s = clock.monotonic_s() + _STEP_EVERY_S
+            reporter.step(message)
+
+    compile_ahead(None if job_file is None else plan_alone(job_file), step)
+    if folder is not None:
+        folder.save()
+
+
+def _tell(folder: Filling | None, took_s: float, *, as_json: bool) -> None:
+    found: dict[str, object] = dict.fromkeys(("folder", "target", "kernels", "added", "bytes"))
+    told = f"kernels are in this machine's cache, after {took_s:.0f} s"
+    if folder is not None:
+        files = folder.files()
+        size = sum(file.stat().st_size for file in files)
+        found.update(
+            folder=str(folder.path),
+            target=folder.target.cpu,
+            kernels=len(files),
+            added=folder.added,
+            bytes=size,
+        )
+        told = (
+            f"{len(files)} kernels for {folder.target.cpu} ({folder.added} new, {size / 1e6:.1f} MB) after {took_s:.0f} s; "
+            f"set TRILITH_KERNELS={folder.path}"
+        )
+    typer.echo(json.dumps({**found, "took_s": round(took_s, 3)}) if as_json else told)

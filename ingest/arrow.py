@@ -1,0 +1,100 @@
+"""Arrow operations whose published types are wrong or missing, with correct types."""
+
+from __future__ import annotations
+
+from typing import IO, TYPE_CHECKING, Any, cast
+
+import pyarrow as pa
+
+from trilith.model.arrow import plain
+from trilith.model.values import unified
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    import numpy as np
+    import numpy.typing as npt
+
+    from trilith.base.arrays import I32, Bool
+
+    ArrowArray = pa.Array[Any]
+
+
+def readable(data: bytes) -> IO[Any]:
+    """Bytes as a file that Arrow reads without a copy."""
+    return cast("IO[Any]", pa.BufferReader(data))
+
+
+def encoded(records: pa.RecordBatch) -> bytes:
+    """An Arrow IPC stream of one batch."""
+    out = pa.BufferOutputStream()
+    with pa.ipc.new_stream(out, records.schema) as stream:
+        stream.write_batch(records)
+    return out.getvalue().to_pybytes()
+
+
+def in_parts(records: pa.RecordBatch, most_bytes: int) -> Iterator[pa.RecordBatch]:
+    """The same records in batches of about so many bytes at most, but for single ones that are larger."""
+    rows = records.num_rows
+    step = max(1, min(rows, rows * most_bytes // (records.nbytes + 1)))
+    for at in range(0, rows, step):
+        yield records.slice(at, step)
+
+
+def arrow_array(values: npt.NDArray[np.generic]) -> ArrowArray:
+    """An Arrow array of one-dimensional numbers; contiguous values are shared, not copied."""
+    return cast("ArrowArray", pa.array(cast("Any", values)))
+
+
+def list_array(offsets: I32, values: npt.NDArray[np.generic]) -> ArrowArray:
+    """An array of lists: element i is values[offsets[i]:offsets[i + 1]]; offsets: int32[n + 1]."""
+    arrays = cast("Any", (pa.array(cast("Any", offsets)), pa.array(cast("Any", values))))
+    return cast("ArrowArray", pa.ListArray.from_arrays(*arrays))
+
+
+def where(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
+    """The rows for which mask, bool[batch.num_rows], is True.
+
+    Where Arrow cannot take rows of a column, as of string views, the column becomes a plainer one.
+    """
+    chosen = cast("pa.BooleanArray", arrow_array(mask))
+    try:
+        return batch.filter(chosen)
+    except pa.ArrowNotImplementedError:
+        columns = [plain(column) for column in batch.columns]
+        return pa.RecordBatch.from_arrays(columns, names=batch.schema.names).filter(chosen)
+
+
+def one_batch(table: pa.Table) -> pa.RecordBatch:
+    """A table's rows as a single record batch."""
+    batches = table.combine_chunks().to_batches()
+    if not batches:
+        return pa.RecordBatch.from_pylist([], schema=table.schema)
+    return batches[0]
+
+
+def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    """One batch of one or more batches with the same columns, whose types may differ.
+
+    A single batch is returned as it is; a column that a batch lacks is null there.
+    """
+    if len(batches) == 1:
+        return batches[0]
+    if any(batch.schema != batches[0].schema for batch in batches):
+        # By name once: to look a name up in a schema takes longer the more there are.
+        found = [dict(zip(batch.schema.names, batch.columns, strict=True)) for batch in batches]
+        names = list(dict.fromkeys(name for columns in found for name in columns))
+        columns = [
+            unified(
+                [
+                    own[name] if name in own else pa.nulls(batch.num_rows)
+                    for own, batch in zip(found, batches, strict=True)
+                ]
+            )
+            for name in names
+        ]
+        batches = [
+            pa.RecordBatch.from_arrays(list(arrays), names=names)
+            for arrays in zip(*columns, strict=True)
+        ]
+    return one_batch(pa.Table.from_batches(list(batches)))

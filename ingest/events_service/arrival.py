@@ -1,0 +1,55 @@
+"""The event time of records that have none: that of their arrival."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.ingest.arrow import arrow_array
+from trilith.model.arrow import plain
+from trilith.model.numbers import numbers_of
+
+if TYPE_CHECKING:
+    from trilith.ingest.arrow import ArrowArray
+
+EVENT_TIME = "event_ts_us"
+
+
+def with_times(records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
+    """The records, each with an event time: now_us where it has none, whatever those beside it have."""
+    names = records.schema.names
+    if names.count(EVENT_TIME) != 1:  # two of a name are refused where they are stored
+        times = arrow_array(np.full(records.num_rows, now_us))
+        return records if names.count(EVENT_TIME) else records.append_column(EVENT_TIME, times)
+    place = names.index(EVENT_TIME)
+    column: Any = records.column(place)
+    if pt.is_integer(column.type) and not column.null_count:
+        return records
+    filled = _filled(plain(column), now_us)
+    return records if filled is None else records.set_column(place, EVENT_TIME, filled)
+
+
+def _filled(column: ArrowArray, now_us: int) -> ArrowArray | None:
+    """None: no value is missing, or there is no time among values of this type."""
+    kind = column.type
+    if pt.is_nested(kind) or pt.is_boolean(kind) or pt.is_duration(kind) or pt.is_time(kind):
+        return None
+    missing = numbers_of(column).missing
+    if not missing.any():
+        return None
+    now: Any = pa.scalar(now_us, pa.int64())
+    if pt.is_timestamp(kind) or pt.is_date(kind):
+        kind = pa.timestamp("us", getattr(kind, "tz", None))
+    elif pt.is_integer(kind) or pt.is_null(kind):
+        kind = pa.int64()
+    elif pt.is_floating(kind) or pt.is_decimal(kind):
+        kind = pa.float64()
+    else:
+        kind = pa.string()
+    values: Any = column
+    filled: ArrowArray = pc.if_else(arrow_array(missing), now.cast(kind), values.cast(kind))
+    return filled

@@ -1,0 +1,175 @@
+"""The records of one log of an events service as they arrive, received in a thread of its own."""
+
+from __future__ import annotations
+
+import logging
+import random
+import threading
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+import grpc
+import pyarrow as pa
+
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest.events_service.connection import FINAL, pushback_s, reason_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+logger = logging.getLogger(__name__)
+
+# How long a call lasts, before the next one goes on where it ended.
+_CALL_S = 60.0
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
+# What waits to be taken; the service sends no more meanwhile.
+_MOST_WAITING = 16
+
+
+class Received(NamedTuple):
+    """Records from an offset on, or how many there are lost."""
+
+    offset: int
+    records: pa.RecordBatch | None
+    lost: int
+
+    @property
+    def end(self) -> int:
+        """The offset that comes next."""
+        return self.offset + (self.lost if self.records is None else self.records.num_rows)
+
+
+class ReadCall(Protocol):
+    """Events.Read of a stub, with the token."""
+
+    def __call__(self, request: pb.ReadRequest, timeout: float) -> Any:
+        """The call: an iterator of responses that can be cancelled."""
+        ...
+
+
+class LogFeed:
+    """Receives from an offset on until close(), whatever becomes of the service meanwhile.
+
+    failure: why nothing more will come; None: it may.
+    """
+
+    def __init__(self, read: ReadCall, begin: pb.ReadRequest, changed: threading.Condition) -> None:
+        """changed: told whenever there is news; feeds may share it."""
+        self._read = read
+        self._begin = begin
+        self._changed = changed
+        self._next = begin.offset
+        self._received: list[Received] = []
+        self._is_at_end = self._is_away = False
+        self._closed = threading.Event()
+        self._call: Any = None
+        self.failure: str | None = None
+        self._thread = threading.Thread(target=self._run, name=f"read {begin.stream}", daemon=True)
+        self._thread.start()
+
+    @property
+    def has_news(self) -> bool:
+        """Whether take() has something to give, or never will again."""
+        return bool(self._received) or self.failure is not None
+
+    @property
+    def is_away(self) -> bool:
+        """Whether the service could not be reached when it was last asked."""
+        return self._is_away
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether all that the service had was taken."""
+        return self._is_at_end and not self._received
+
+    @property
+    def has_answered(self) -> bool:
+        """Whether the service has said that there is no more, and can be reached since."""
+        return self._is_at_end and not self._is_away
+
+    def take(self, timeout_s: float, *, awaits_service: bool = False) -> list[Received]:
+        """What comes next; nothing: there is no more at present, or the service is away, or slow.
+
+        awaits_service: wait for one that is away as well.
+        """
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self.has_news or self._is_at_end or (self._is_away and not awaits_service),
+                timeout_s,
+            )
+            found, self._received = self._received, []
+            self._changed.notify_all()
+            return found
+
+    def close(self) -> None:
+        with self._changed:
+            self._closed.set()
+            self._changed.notify_all()
+            if self._call is not None:
+                self._call.cancel()
+
+    def _run(self) -> None:
+        bound_s = _FIRST_PAUSE_S
+        while not self._closed.is_set():
+            try:
+                for response in self._responses():
+                    self._put(response)
+                    bound_s = _FIRST_PAUSE_S
+            except grpc.RpcError as error:
+                call: Any = error
+                if self._closed.is_set() or call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    continue
+                if call.code() in FINAL:
+                    self._fail(call.details())
+                    return
+                self._note_away(reason_of(call))
+                pause_s = random.uniform(0, bound_s)  # noqa: S311  # jitter
+                self._closed.wait(max(pushback_s(call), pause_s))
+                bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
+            except Exception as error:
+                logger.exception("reading stream %s failed", self._begin.stream)
+                self._fail(f"{type(error).__name__}: {error}")
+                return
+
+    def _responses(self) -> Iterator[pb.ReadResponse]:
+        request = pb.ReadRequest()
+        request.CopyFrom(self._begin)
+        request.offset = self._next
+        with self._changed:
+            if self._closed.is_set():
+                return
+            self._call = self._read(request, timeout=_CALL_S)
+        yield from self._call
+
+    def _put(self, response: pb.ReadResponse) -> None:
+        records = None
+        if response.arrow:
+            with pa.ipc.open_stream(response.arrow) as stream:
+                records = stream.read_next_batch()
+        with self._changed:
+            if self._is_away:
+                self._is_away = False
+                logger.warning("stream %s is read again", self._begin.stream)
+            self._is_at_end = records is None and not response.lost
+            if not self._is_at_end:
+                self._changed.wait_for(
+                    lambda: len(self._received) < _MOST_WAITING or self._closed.is_set()
+                )
+                self._received.append(Received(response.offset, records, response.lost))
+                self._next = self._received[-1].end
+            self._changed.notify_all()
+
+    def _note_away(self, why: str) -> None:
+        with self._changed:
+            if not self._is_away:
+                self._is_away = True
+                logger.warning(
+                    "stream %s cannot be read at present: %s; it is tried again",
+                    self._begin.stream,
+                    why,
+                )
+            self._changed.notify_all()
+
+    def _fail(self, why: str) -> None:
+        with self._changed:
+            self.failure = why
+            self._changed.notify_all()

@@ -1,0 +1,75 @@
+"""Records as a program has them, with values that a stream can hold."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import numpy as np
+
+from trilith.ingest.errors import RecordsError
+from trilith.ingest.events_service.arrival import EVENT_TIME
+from trilith.model.canonical import text_of
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def plain_record(record: Any) -> dict[str, Any]:
+    """A copy of a record, which the caller may change meanwhile.
+
+    Values are text, numbers, booleans, None, and lists and mappings of these; dates, times, decimals, UUIDs and UTF-8 bytes
+    become the text that is the same id (model.canonical), and a time in event_ts_us its microseconds. Raises RecordsError.
+    """
+    if not isinstance(record, Mapping):
+        raise RecordsError(
+            f"a record is a mapping of fields to values, such as {{'user': 7}}; found {type(record).__name__}"
+        )
+    if not record:
+        raise RecordsError("a record has no fields")
+    found = {}
+    for name, value in record.items():
+        try:
+            # NaT of pandas is a datetime that does not equal itself.
+            is_time = name == EVENT_TIME and isinstance(value, datetime) and value == value
+            found[_text(name)] = _microseconds(value) if is_time else _plain(value)
+        except (TypeError, UnicodeError, RecursionError) as error:
+            raise RecordsError(
+                f"field {name!r} holds {type(value).__name__}: {error}; send text, numbers, booleans, dates, lists or "
+                "mappings of these"
+            ) from error
+    return found
+
+
+def _plain(value: object) -> Any:
+    match value:
+        case str():
+            return _text(value)
+        case None | bool() | int() | float():
+            return value
+        case np.generic() | np.ndarray():
+            return _plain(value.tolist())
+        case Mapping():
+            return {_text(name): _plain(inner) for name, inner in value.items()}
+        case list() | tuple():
+            return [_plain(inner) for inner in value]
+        case date() | Decimal() | UUID() | bytes():
+            return text_of(value)
+    raise TypeError("no value of a record")
+
+
+def _microseconds(value: datetime) -> int:
+    """Since 1970; without a zone it is in UTC, as everywhere."""
+    at = value if value.tzinfo else value.replace(tzinfo=UTC)
+    since = at - _EPOCH
+    return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds
+
+
+def _text(value: object) -> str:
+    if not isinstance(value, str):
+        raise TypeError("the name of a field must be text")
+    if not value.isascii():
+        value.encode()
+    return value

@@ -1,0 +1,188 @@
+"""Appends of a process that does not write the streams itself: they go to the events service, wherever that is at the time."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from trilith.base.rpc.addresses import host_of, joined
+from trilith.base.rpc.certificates import to_own_server
+from trilith.base.rpc.metadata import credentials
+from trilith.base.rpc.tokens import first_of
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest import events_pb2_grpc as pb_grpc
+from trilith.ingest.arrow import encoded, in_parts
+from trilith.ingest.errors import SinkError
+from trilith.ingest.events_service.connection import FINAL, EventsAddress, pushback_s, reason_of
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    import pyarrow as pa
+
+    from trilith.base.clock import Clock
+    from trilith.ingest.events_service.settings import EventsServiceSection
+
+logger = logging.getLogger(__name__)
+
+# In the folder of the streams: host:port of the service that writes them. No stream can have this name.
+SIGNPOST = ".service"
+_AGAIN_S = 0.05
+# Of one try: a service that takes longer hangs, and may have a successor by then.
+_TRY_S = 5.0
+# Impressions wait so long for a service, as for the lease of a machine that is gone.
+_IMPRESSIONS_S = 90.0
+_MOST_BYTES = 4 << 20
+# The service is gone, or about to be.
+_AWAY = frozenset(
+    {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED}
+)
+
+
+class RelayError(SinkError):
+    """An append failed. code: the name of its gRPC status. retry_after_s: when it may be sent again; None: unknown."""
+
+    def __init__(self, code: str, message: str, retry_after_s: float | None = None) -> None:
+        self.code = code
+        self.retry_after_s = retry_after_s
+        super().__init__(message)
+
+
+def put_up_signpost(section: EventsServiceSection, address: str) -> None:
+    """Tell who shares the folder where its service listens. address: as EventsServer has it."""
+    host, _, port = address.rpartition(":")
+    if host != section.listen.rpartition(":")[0]:
+        # It listens on all addresses. Other containers do not know this one's name.
+        with suppress(OSError, UnicodeError):
+            address = joined(socket.gethostbyname(host_of(address)), int(port))
+    new = section.folder / f"{SIGNPOST}.new"
+    try:
+        section.folder.mkdir(parents=True, exist_ok=True)
+        new.write_text(address)
+        new.replace(section.folder / SIGNPOST)
+    except OSError as error:
+        logger.warning("other processes look for the events service at events.listen: %s", error)
+
+
+def _signposted(folder: Path) -> str | None:
+    try:
+        return (folder / SIGNPOST).read_text().strip() or None
+    except (OSError, UnicodeError):
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class _Way:
+    address: EventsAddress
+    channel: grpc.Channel
+    append: Any
+
+
+class EventsRelay:
+    """Sends each append until a service has taken it, so that it is there once. For any thread."""
+
+    def __init__(
+        self, section: EventsServiceSection, clock: Clock, target: str | None = None
+    ) -> None:
+        """target: host:port of the service; None: where its folder says, or else its settings."""
+        self._section = section
+        self._clock = clock
+        self._target = target
+        self._finding = threading.Lock()
+        self._way: _Way | None = None
+        # Producers that have no append under way, and the last sequence of each.
+        self._producers: list[tuple[str, int]] = []
+        self._closed = threading.Event()
+
+    def append(
+        self, request: pb.AppendRequest, timeout_s: float, token: str | None = None
+    ) -> pb.AppendResponse:
+        """Have a request appended; it is given a producer where it has none. token: None: one of the job's own.
+
+        Raises RelayError, SpecError for files of TLS or tokens that cannot be used.
+        """
+        if request.producer:
+            return self._send(request, timeout_s, token)
+        try:
+            producer, sequence = self._producers.pop()
+        except IndexError:
+            producer, sequence = uuid.uuid4().hex, 0
+        request.producer, request.sequence = producer, sequence + 1
+        try:
+            response = self._send(request, timeout_s, token)
+            response.is_repeated = False  # only by this relay, not by the caller
+            return response
+        finally:
+            self._producers.append((producer, sequence + 1))
+
+    def append_records(self, stream: str, records: pa.RecordBatch) -> None:
+        """Append the job's own records, and return once they are durable. Raises as append() does.
+
+        They are not screened: nobody could correct them, and the joiner counts those that it cannot use.
+        """
+        for part in in_parts(records, _MOST_BYTES):
+            request = pb.AppendRequest(
+                stream=stream, arrow=encoded(part), on_unusable=pb.AppendRequest.APPEND
+            )
+            self.append(request, _IMPRESSIONS_S)
+
+    def close(self) -> None:
+        """End the connection; appends under way fail."""
+        self._closed.set()
+        with self._finding:
+            if self._way is not None:
+                self._way.channel.close()
+
+    def _send(
+        self, request: pb.AppendRequest, timeout_s: float, token: str | None
+    ) -> pb.AppendResponse:
+        until_s = self._clock.monotonic_s() + timeout_s
+        way, why = self._way or self._find(), "the server stops"
+        while (left_s := until_s - self._clock.monotonic_s()) > 0 and not self._closed.is_set():
+            metadata = way.address.metadata if token is None else credentials(token)
+            wait_s = _AGAIN_S
+            try:
+                answer: pb.AppendResponse = way.append(
+                    request, timeout=min(left_s, _TRY_S), metadata=metadata
+                )
+            except ValueError:  # gRPC's word for a channel that another thread has closed
+                why = "the service has moved"
+            except grpc.RpcError as error:
+                call: Any = error
+                why, wait_s = reason_of(call), max(wait_s, pushback_s(call))
+                # A caller is told at once to slow down; the job's own records wait.
+                is_ours = token is None and pushback_s(call) > 0 and call.code() not in FINAL
+                if call.code() not in _AWAY and not is_ours:
+                    raise RelayError(
+                        call.code().name, call.details() or "", pushback_s(call) or None
+                    ) from error
+            else:
+                return answer
+            self._closed.wait(wait_s)
+            way = self._find()
+        raise RelayError(
+            "UNAVAILABLE",
+            f"the events service at {way.address.target} has not taken the records within {timeout_s:.3g} s: {why}",
+        )
+
+    def _find(self) -> _Way:
+        section = self._section
+        target = self._target or _signposted(section.folder) or section.listen
+        with self._finding:
+            way = self._way
+            if way is None or (way.address.target != target and not self._closed.is_set()):
+                address = EventsAddress(
+                    target, first_of(section.tokens), to_own_server(section.tls)
+                )
+                channel = address.open()
+                if way is not None:
+                    way.channel.close()
+                way = self._way = _Way(address, channel, pb_grpc.EventsStub(channel).Append)
+            return way

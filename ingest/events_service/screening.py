@@ -1,0 +1,261 @@
+"""Find the records of an append that the job can never train on (ADR 0080)."""
+
+from __future__ import annotations
+
+import difflib
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.base.rpc.json_bodies import folded
+from trilith.ingest.errors import RecordsError
+from trilith.ingest.joiner.records import AFTER_ALL, event_times
+from trilith.ingest.joiner.spec import ACTION, ITEM, REQUEST, TIME, UNUSED, VALUE
+from trilith.model.arrow import empty_text, nulls, plain
+from trilith.model.errors import FeatureError
+from trilith.model.features.rows import Rows
+from trilith.model.numbers import numbers_of
+from trilith.model.time_units import is_wrong_unit, wrong_unit_message
+from trilith.model.values import shown, texts
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+    from pathlib import Path
+
+    from trilith.base.arrays import Bool
+    from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, StreamRules
+    from trilith.model.event_time import EventTimeSpec
+
+# The difflib ratio from which a name counts as a misspelling: "clikcs" for "clicks", but not "orders" for "offers".
+_SIMILAR = 0.8
+_FIELDS_SHOWN = 10
+_IF_INTENDED = "if another program reads this stream, add it to events.other_streams"
+
+
+class Unusable(NamedTuple):
+    """Records that cannot be used for one reason.
+
+    rows: bool[n]. reason: describes the first of them. is_quarantined: the job counts them if they are appended.
+    """
+
+    rows: Bool
+    reason: str
+    is_quarantined: bool = False
+
+    def __str__(self) -> str:
+        if len(self.rows) == 1:
+            return self.reason
+        count = f"{np.count_nonzero(self.rows):,} of {len(self.rows):,} records"
+        return f"{count}, first at index {self.rows.argmax()}: {self.reason}"
+
+
+def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folder: Path) -> str:
+    """Check that the job reads a stream, and return a warning if it does not.
+
+    Raises RecordsError if the records are evidently meant for a stream that the job reads.
+    """
+    if stream in rules.read or stream in rules.other_streams:
+        return ""
+    if rules.unjoined is not None and stream == rules.unjoined.stream:
+        if (folder / rules.unjoined.joiner_state).exists():
+            return ""
+        raise RecordsError(f"{rules.unjoined.reason}; {_IF_INTENDED}")
+    if stream in rules.misplaced:
+        raise RecordsError(f"{rules.misplaced[stream]}; {_IF_INTENDED}")
+    # An existing stream may have readers that the job file does not list.
+    meant = None if (folder / stream).exists() else _meant_stream(stream, records, rules)
+    problem = f"the job does not train on stream {stream!r}"
+    if meant is not None:
+        raise RecordsError(f"{problem}; send these records to {meant!r}, or, {_IF_INTENDED}")
+    is_feedback = rules.join is None and {REQUEST, ACTION} <= {*records.schema.names}
+    fix = "; feedback needs serve.impressions and join" if is_feedback else ""
+    return f"the records are stored, but {problem}{fix}; {_IF_INTENDED}"
+
+
+def _meant_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> str | None:
+    """Return the job's stream that has a similar name, or records with these fields."""
+    known = {folded(name): name for name in rules.read}
+    similar = difflib.get_close_matches(folded(stream), known, 1, _SIMILAR)
+    if similar:
+        return known[similar[0]]
+    names, source = {*records.schema.names}, rules.source
+    if rules.join is not None:
+        return rules.join.actions if {REQUEST, ACTION} <= names else None
+    if source is not None and names & {*source.required} and names & source.features:
+        return source.stream
+    return None
+
+
+def unusable_records(
+    stream: str, records: pa.RecordBatch, rules: StreamRules | None, now_us: int
+) -> list[Unusable]:
+    """Find the records that cannot be used. rules: None if the service belongs to no job."""
+    source, join = (None, None) if rules is None else (rules.source, rules.join)
+    if join is not None and stream == join.actions:
+        found = _of_actions(records, join, now_us)
+    elif join is not None and stream == join.impressions:
+        found = _of_joined(records, join, now_us, np.ones(records.num_rows, np.bool_))
+    elif source is not None and stream == source.stream:
+        found = _of_source(records, source)
+    else:
+        found = _wrong_units(records)
+    return [one for one in found if one.rows.any()]
+
+
+def _wrong_units(records: pa.RecordBatch) -> Iterator[Unusable]:
+    if TIME not in records.schema.names or pt.is_temporal(plain(records[TIME]).type):
+        return
+    times_us, is_number = event_times(records, AFTER_ALL)
+    wrong = is_number & is_wrong_unit(times_us)
+    if wrong.any():
+        yield Unusable(wrong, wrong_unit_message(int(times_us[wrong.argmax()])))
+
+
+def _of_source(records: pa.RecordBatch, rules: SourceRules) -> Iterator[Unusable]:
+    names = records.schema.names
+    yield from _misspelled(records, rules.columns)
+    if rules.required:
+        missing = np.logical_and.reduce([_missing(records, name) for name in rules.required])
+        reason = (
+            f"there is no value in {' or '.join(map(repr, rules.required))}, which the job needs to train on a record; "
+            f"found the fields {_fields(records)}. Send the records themselves, not an object that wraps them"
+        )
+        has_column = any(name in names for name in rules.required)
+        yield Unusable(missing, reason.partition(";")[0] if has_column else reason, True)
+    has_features = any(_holder(records, name) for name in rules.features)
+    if rules.features and not has_features and {*names} - rules.columns - {TIME}:
+        wanted = ", ".join(sorted(rules.features)[:_FIELDS_SHOWN])
+        reason = f"no field is a feature of the job; found {_fields(records)}, but the features read {wanted}"
+        yield Unusable(np.ones(records.num_rows, np.bool_), reason)
+    if rules.event_time is not None:
+        yield from _of_event_times(records, rules.event_time)
+
+
+def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[Unusable]:
+    everything = np.ones(records.num_rows, np.bool_)
+    if spec.column not in records.schema.names:
+        if _holder(records, spec.column) is None:
+            yield Unusable(everything, f"the event time {spec.column!r} is missing", True)
+        return
+    rows = Rows(records, np.empty(0, np.int64))
+    try:
+        times_us = spec.extract(rows)
+    except FeatureError as error:
+        yield Unusable(everything, str(error), True)
+        return
+    if (spec.column, spec.format) == (TIME, "us"):
+        yield from _wrong_units(records)
+    elif spec.format in ("ms", "us", "ns"):
+        wrong = everything & is_wrong_unit(times_us)
+        value = _first(records, spec.column, wrong)
+        reason = f"{spec.column} is {value}, which is in 1970 with event_time.unit {spec.format}; send it in that unit"
+        yield Unusable(wrong, reason)
+    if rows.rejections:
+        unreadable = np.zeros(records.num_rows, np.bool_)
+        unreadable[list(rows.rejections)] = True
+        reason = rows.rejections[min(rows.rejections)].reason
+        yield Unusable(unreadable, f"{reason}: {_first(records, spec.column, unreadable)}", True)
+
+
+def _of_joined(
+    records: pa.RecordBatch, rules: JoinRules, now_us: int, joined: Bool
+) -> Iterator[Unusable]:
+    """Check the keys and times of impressions or actions. joined: bool[n], the records that the joiner uses."""
+    yield from _wrong_units(records)
+    found = [*_misspelled(records, (REQUEST, ITEM, TIME))]
+    reason = f"{REQUEST} is missing, and the joiner needs it; found the fields {_fields(records)}"
+    found.append(Unusable(_missing(records, REQUEST), reason))
+    times_us, is_number = event_times(records, AFTER_ALL)
+    for rows, problem in (
+        (~is_number, "is not a number; send microseconds since the Unix epoch"),
+        (is_number & (times_us == 0), "is not a time; omit it, or send null"),
+        (
+            is_number & (times_us > now_us + rules.max_ahead_us),
+            "is more than join.max_ahead in the future; correct the sender's clock, or omit the time",
+        ),
+    ):
+        found.append(Unusable(rows, f"{TIME} {_first(records, TIME, rows & joined)} {problem}"))
+    yield from (one._replace(rows=one.rows & joined) for one in found)
+
+
+def _of_actions(records: pa.RecordBatch, rules: JoinRules, now_us: int) -> Iterator[Unusable]:
+    joined = ~_is_action(records, rules.other_actions)
+    yield from _of_joined(records, rules, now_us, joined)
+    yield from _misspelled(records, (ACTION, VALUE))
+    unknown = joined & ~_is_action(records, {*rules.label_actions, UNUSED})
+    names = ", ".join(sorted(rules.label_actions))
+    missing = _missing(records, ACTION)
+    yield Unusable(missing, f"{ACTION} is missing; send one of: {names}")
+    reason = (
+        f"no label in join.labels counts the action {_first(records, ACTION, unknown & ~missing)!r}; send one of: "
+        f"{names}, or add it to events.other_actions to store it without training on it"
+    )
+    yield Unusable(unknown & ~missing, reason)
+    if VALUE in records.schema.names:
+        values = numbers_of(records[VALUE])
+        rows = joined & ~values.missing & ~np.isfinite(values.values)
+        yield Unusable(rows, f"{VALUE} {_first(records, VALUE, rows)} is not a finite number")
+    if rules.item is not None:
+        yield from _of_items(records, rules, joined)
+
+
+def _of_items(records: pa.RecordBatch, rules: JoinRules, joined: Bool) -> Iterator[Unusable]:
+    missing = _missing(records, ITEM)
+    reason = f"{ITEM} is missing; only the action {UNUSED} may omit it"
+    yield Unusable(joined & missing & ~_is_action(records, {UNUSED}), reason)
+    if rules.item == "position" and ITEM in records.schema.names:
+        rows = joined & ~missing & ~np.isfinite(numbers_of(records[ITEM]).values)
+        reason = (
+            f"{ITEM} {_first(records, ITEM, rows)} is not a position in the request; send the position, from 0, "
+            "or set serve.impressions.item to the feature with the item IDs"
+        )
+        yield Unusable(rows, reason)
+
+
+def _misspelled(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[Unusable]:
+    """Find records that have a needed field only in another spelling, such as userId for user_id."""
+    by_letters = {folded(name): name for name in wanted}
+    for name in records.schema.names:
+        right = by_letters.get(folded(name))
+        if right is not None and name not in wanted:
+            rows = ~_missing(records, name)
+            if right != TIME:  # by now, every record has a time: at the least, that of its arrival
+                rows &= _missing(records, right)
+            yield Unusable(rows, f"the job does not read the field {name!r}; name it {right!r}")
+
+
+def _holder(records: pa.RecordBatch, name: str) -> str | None:
+    """Return the column that holds a field: its own, or for "user.id" the column "user"."""
+    names = (name[:end] for end in range(len(name), 0, -1) if name[end : end + 1] in ("", "."))
+    return next((one for one in names if one in records.schema.names), None)
+
+
+def _missing(records: pa.RecordBatch, name: str) -> Bool:
+    """Return bool[n], whether a field is absent, null or an empty string."""
+    holder = _holder(records, name)
+    if holder is None:
+        return np.ones(records.num_rows, np.bool_)
+    column = plain(records[holder])
+    is_text = pt.is_string(column.type) or pt.is_large_string(column.type)
+    return nulls(column) | empty_text(texts(column)[0]) if is_text else nulls(column)
+
+
+def _is_action(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
+    if ACTION not in records.schema.names or pt.is_nested(records[ACTION].type):
+        return np.zeros(records.num_rows, np.bool_)
+    names: Any = texts(records[ACTION])[0]
+    found: Any = pc.is_in(names, pa.array([*actions], names.type))
+    rows: Bool = found.to_numpy(zero_copy_only=False)
+    return rows
+
+
+def _first(records: pa.RecordBatch, name: str, rows: Bool) -> str:
+    """Format the value of the first of some records, for a message."""
+    return shown(records[name][int(rows.argmax())]) if rows.any() else ""
+
+
+def _fields(records: pa.RecordBatch) -> str:
+    return ", ".join([name for name in records.schema.names if name != TIME][:_FIELDS_SHOWN])

@@ -1,0 +1,241 @@
+"""The records of one stream on their way to the events service: in order, one request at a time."""
+
+from __future__ import annotations
+
+import logging
+import random
+import threading
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import grpc
+import pyarrow as pa
+
+from trilith.base.stopwatch import Attention
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest.arrow import concatenated, encoded, in_parts
+from trilith.ingest.errors import AppendError, RecordsError
+from trilith.ingest.events_service.connection import FINAL, pushback_s, reason_of
+from trilith.ingest.events_service.payload import columns_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.clock import Clock
+
+    Item = dict[str, Any] | pa.RecordBatch
+    # Sends a request within so many seconds. Raises grpc.RpcError.
+    Send = Callable[[pb.AppendRequest, float], pb.AppendResponse]
+
+logger = logging.getLogger(__name__)
+
+_TOO_LARGE = "larger than max"
+# A server that takes longer has gone, and another connection may reach it.
+_ATTEMPT_S = 10.0
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
+# A request is smaller, but for a single record.
+_MOST_BYTES = 4 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class SenderSettings:
+    """What waits, and how long it is tried.
+
+    max_waiting: records that were not acknowledged yet; whoever appends waits beyond that. max_batch: records
+    of a request. timeout_s: how long a request is tried, which is longer than machines pause; while this process stands
+    still, it tries nothing.
+    """
+
+    max_waiting: int = 100_000
+    max_batch: int = 8_192
+    timeout_s: float = 180.0
+
+
+class _Failure(NamedTuple):
+    """Why a request was given up. is_refusal: it is known that nothing of it was taken."""
+
+    reason: str
+    is_refusal: bool = False
+
+
+class Sender:
+    """Sends what is put, in a thread of its own. For any thread.
+
+    Each request bears the next sequence of this sender's producer, also when it is sent again. After one
+    that was given up nobody knows whether it was taken, so that the next is of a new producer.
+    """
+
+    def __init__(
+        self,
+        stream: str,
+        send: Send,
+        settings: SenderSettings,
+        clock: Clock,
+        new_id: Callable[[], str],
+    ) -> None:
+        """new_id: names that no other producer has."""
+        self._stream = stream
+        self._send = send
+        self._settings = settings
+        self._clock = clock
+        self._new_id = new_id
+        self._producer, self._sequence = new_id(), 0
+        self._changed = threading.Condition()
+        self._waiting: deque[Item] = deque()
+        self._put = self._done = self._lost = 0
+        self._why = ""
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=f"append {stream}", daemon=True)
+        self._thread.start()
+
+    def put(self, items: Sequence[Item]) -> None:
+        """Send these as well, each a record or a batch of them.
+
+        Raises AppendError where earlier ones were lost, or no room came free in time.
+        """
+        count = sum(map(_count, items))
+        with self._changed:
+            has_room = self._changed.wait_for(
+                lambda: self._lost or self._put - self._done < self._settings.max_waiting,
+                self._settings.timeout_s,
+            )
+            self._raise_lost()
+            if not has_room:
+                raise AppendError(self._stream, count, "no room came free for them")
+            self._waiting.extend(items)
+            self._put += count
+            self._changed.notify_all()
+
+    def flush(self, end_s: float) -> None:
+        """Return once all that was put is durable. end_s: by the clock. Raises AppendError."""
+        with self._changed:
+            target = self._put
+            is_done = self._changed.wait_for(
+                lambda: self._done >= target, max(0.0, end_s - self._clock.monotonic_s())
+            )
+            self._raise_lost()
+            if not is_done:
+                raise AppendError(
+                    self._stream, target - self._done, "they are still being sent; flush again"
+                )
+
+    def end(self) -> None:
+        """Stop sending; what was not sent is lost."""
+        self._stopped.set()
+        with self._changed:
+            self._changed.notify_all()
+
+    def _raise_lost(self) -> None:
+        if self._lost:
+            error = AppendError(self._stream, self._lost, self._why)
+            self._lost = 0
+            raise error
+
+    def _run(self) -> None:
+        while not self._stopped.is_set():
+            with self._changed:
+                self._changed.wait_for(lambda: self._waiting or self._stopped.is_set())
+                items = self._next_items()
+            try:
+                lost, why = self._sent(items)
+            except Exception as error:
+                logger.exception("records for stream %s are lost", self._stream)
+                lost, why = sum(map(_count, items)), f"{type(error).__name__}: {error}"
+            with self._changed:
+                self._done += sum(map(_count, items))
+                self._lost += lost
+                self._why = why or self._why
+                self._changed.notify_all()
+
+    def _next_items(self) -> list[Item]:
+        """What becomes one request: some records, or batches with the same columns.
+
+        A request takes milliseconds whatever it holds, so who sent each small batch by itself would fall behind for good.
+        """
+        items = [self._waiting.popleft()] if self._waiting else []
+        count, size_bytes = sum(map(_count, items)), sum(map(_bytes, items))
+        while self._waiting and _are_alike(items[0], following := self._waiting[0]):
+            count, size_bytes = count + _count(following), size_bytes + _bytes(following)
+            if count > self._settings.max_batch or size_bytes > _MOST_BYTES // 2:
+                break
+            items.append(self._waiting.popleft())
+        return items
+
+    def _sent(self, items: Sequence[Item]) -> tuple[int, str]:
+        """Send these; how many were lost, and why."""
+        if not items:
+            return 0, ""
+        batches = [one for one in items if isinstance(one, pa.RecordBatch)]
+        try:
+            records = (
+                concatenated(batches)
+                if batches
+                else columns_of([one for one in items if isinstance(one, dict)])
+            )
+        except RecordsError as error:
+            return len(items), str(error)
+        lost, why = 0, ""
+        for part in in_parts(records, _MOST_BYTES):
+            outcome = self._deliver(part)
+            if isinstance(outcome, pb.AppendResponse):
+                if outcome.skipped:
+                    lost, why = lost + outcome.skipped, outcome.warning
+                continue
+            self._producer, self._sequence = self._new_id(), 0
+            if outcome.is_refusal and len(batches) > 1 and part.num_rows == records.num_rows:
+                # Each may be welcome by itself.
+                each = [self._sent([batch]) for batch in batches]
+                return sum(count for count, _ in each), max(why for _, why in each)
+            lost, why = lost + part.num_rows, outcome.reason
+        return lost, why
+
+    def _deliver(self, records: pa.RecordBatch) -> pb.AppendResponse | _Failure:
+        """Send one request until it is acknowledged, or is given up."""
+        self._sequence += 1
+        request = pb.AppendRequest(
+            stream=self._stream,
+            producer=self._producer,
+            sequence=self._sequence,
+            arrow=encoded(records),
+            # A request mixes the records of many calls, so an unusable one must not fail the others.
+            on_unusable=pb.AppendRequest.SKIP,
+        )
+        attention = Attention(self._clock, _ATTEMPT_S + _LONGEST_PAUSE_S)
+        bound_s, before, is_first = _FIRST_PAUSE_S, None, True
+        while not self._stopped.is_set():
+            left_s = self._settings.timeout_s - attention.look()
+            try:
+                return self._send(request, min(max(left_s, 0.0), _ATTEMPT_S))
+            except grpc.RpcError as error:
+                left_s = self._settings.timeout_s - attention.look()
+                call: Any = error
+                reason = reason_of(call)
+                if before is not None and call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    reason = before  # the last attempt may have had no time to find out
+                before = reason
+                if call.code() in FINAL or _TOO_LARGE in reason:
+                    return _Failure(reason, is_refusal=is_first)
+                is_first = False
+                pause_s = max(pushback_s(call), random.uniform(0, bound_s))  # noqa: S311  # jitter
+                if pause_s >= left_s:
+                    return _Failure(f"{reason}; tried for {self._settings.timeout_s:g} s")
+                bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
+                self._stopped.wait(pause_s)
+            except ValueError:  # the channel was closed
+                break
+        return _Failure("the client was closed")
+
+
+def _count(item: Item) -> int:
+    return item.num_rows if isinstance(item, pa.RecordBatch) else 1
+
+
+def _bytes(item: Item) -> int:
+    return item.nbytes if isinstance(item, pa.RecordBatch) else 0
+
+
+def _are_alike(one: Item, other: Item) -> bool:
+    if isinstance(one, pa.RecordBatch) and isinstance(other, pa.RecordBatch):
+        return one.schema.equals(other.schema, check_metadata=True)
+    return isinstance(one, dict) and isinstance(other, dict)

@@ -1,0 +1,239 @@
+"""A source over a stream of an events service: what ingest.sources.log_source reads, on any machine."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from typing import TYPE_CHECKING, Any, Literal
+
+import grpc
+import numpy as np
+
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest import events_pb2_grpc as pb_grpc
+from trilith.ingest.arrow import concatenated
+from trilith.ingest.errors import SinkError, SourceError
+from trilith.ingest.events_service.connection import reason_of
+from trilith.ingest.events_service.log_feed import LogFeed
+from trilith.ingest.sources.log_names import LogNames, log_of
+from trilith.ingest.stream.events import PREVIEWED_RECORDS, EventChunk, lost_chunks, quiet_chunk
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping, Sequence
+
+    from trilith.ingest.events_service.connection import EventsAddress
+    from trilith.ingest.events_service.log_feed import Received
+
+logger = logging.getLogger(__name__)
+
+# How long others wait for a log whose records are slow to come.
+_PATIENCE_S = 1.0
+# How long a service may take to answer, and to come back where somebody waits for all that it has.
+_ANSWER_S, _AWAY_S = 5.0, 60.0
+
+
+class ServedLogSource:
+    """A LiveSource, or a finished one that ends with the newest record there is. For any thread.
+
+    Its partitions have the names and offsets of a LogSource over the same stream. While the service is away, a
+    live one has nothing new; it goes on once the service does.
+    """
+
+    def __init__(
+        self,
+        address: EventsAddress,
+        stream: str,
+        columns: Sequence[str] | None = None,
+        *,
+        follow: bool = True,
+        begin: Literal["beginning", "end"] = "beginning",
+        skip_lost: bool = False,
+        away_s: float = _AWAY_S,
+    ) -> None:
+        """columns, follow, begin, skip_lost: as for LogSource. away_s: how long to wait for the service now, and
+        where there is nothing to do without it.
+
+        Raises SourceError where it does not answer by then, or refuses.
+        """
+        self._address = address
+        self._stream = stream
+        self._columns = tuple(columns or ())
+        self._follow = follow
+        self._begin = begin
+        self._skip_lost = skip_lost
+        self._away_s = away_s
+        self._stub: Any = pb_grpc.EventsStub(address.open())
+        self._names = LogNames()
+        self._is_told = False
+        # Guards the feeds, and is told of whatever they receive.
+        self._changed = threading.Condition()
+        self._feeds: set[LogFeed] = set()
+        self._find(away_s)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether it goes on as records come."""
+        return self._follow
+
+    def partitions(self) -> Sequence[str]:
+        """One for each log of the stream; those that are known while the service is away."""
+        if self._follow:
+            try:
+                self._find(0.0)
+            except SourceError as error:
+                if not self._is_told:
+                    logger.warning("%s", error)
+                self._is_told = True
+            else:
+                self._is_told = False
+        return self._names.in_order()
+
+    def recognise(self, known: Collection[str]) -> list[str]:
+        self._names.keep_to(known)
+        return []
+
+    def records(self, partition: str) -> int:
+        identity, first = self._log(partition, 0)
+        ends = {log.identity: log.next for log in self._describe(self._away_s).logs}
+        return max(0, ends.get(identity, 0) - first)
+
+    def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
+        offsets = {}
+        for partition, offset in positions.items():
+            identity, first = self._log(partition, offset)
+            offsets[identity] = first + offset
+        request = pb.KeepRequest(stream=self._stream, consumer=consumer, offsets=offsets)
+        try:
+            self._stub.Keep(request, timeout=_ANSWER_S, metadata=self._address.metadata)
+        except grpc.RpcError as error:
+            raise SinkError(
+                f"the events service at {self._address.target} was not told which records of {self._stream} are "
+                f"still needed: {reason_of(error)}"
+            ) from error
+
+    def known_columns(self) -> list[str]:
+        """The columns of recent records; none if there are no records yet. Raises SourceError."""
+        return list(self._describe(self._away_s).columns)
+
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        for chunk in self._reading(partition, 0, follow=False):
+            yield chunk
+            if chunk.span.end >= PREVIEWED_RECORDS:
+                return
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        return self._reading(partition, begin, follow=self._follow)
+
+    def wait(self, timeout_s: float) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: any(feed.has_news for feed in self._feeds), timeout_s)
+
+    def why_unread(self) -> str | None:
+        with self._changed:
+            return self._away() if any(feed.is_away for feed in self._feeds) else None
+
+    def _reading(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
+        identity, first = self._log(partition, begin)
+        request = pb.ReadRequest(
+            stream=self._stream,
+            identity=identity,
+            offset=first + begin,
+            columns=self._columns,
+            skip_lost=self._skip_lost,
+        )
+        feed = LogFeed(self._call_read, request, self._changed)
+        with self._changed:
+            self._feeds.add(feed)
+        try:
+            while True:
+                patience_s = _PATIENCE_S if follow else self._away_s
+                received = feed.take(patience_s, awaits_service=not follow)
+                for chunk in self._chunks(partition, begin, received):
+                    begin = chunk.span.end
+                    yield chunk
+                if received:
+                    continue
+                if feed.failure is not None:
+                    raise SourceError(partition, begin, feed.failure)
+                if follow:
+                    yield quiet_chunk(partition, begin, is_silent=not feed.has_answered)
+                elif feed.is_at_end:
+                    return
+                else:
+                    raise SourceError(partition, begin, self._away())
+        finally:
+            with self._changed:
+                self._feeds.discard(feed)
+            feed.close()
+
+    def _chunks(
+        self, partition: str, begin: int, received: Sequence[Received]
+    ) -> Iterator[EventChunk]:
+        """What was received from position `begin` on: records that follow one another as one chunk."""
+        held = []
+        for one in received:
+            if one.records is not None:
+                held.append(one.records)
+                continue
+            if held:
+                yield _chunk(partition, begin, held)
+                begin += sum(records.num_rows for records in held)
+                held = []
+            yield from lost_chunks(partition, begin, begin + one.lost, self._columns)
+            begin += one.lost
+        if held:
+            yield _chunk(partition, begin, held)
+
+    def _call_read(self, request: pb.ReadRequest, timeout: float) -> Any:
+        return self._stub.Read(request, timeout=timeout, metadata=self._address.metadata)
+
+    def _log(self, partition: str, begin: int) -> tuple[str, int]:
+        """The identity of a partition's log, and which of its records is the partition's first."""
+        found = log_of(partition)
+        if found is not None and found[0] not in self._names:
+            self._find(self._away_s)
+        if found is None or found[0] not in self._names:
+            raise SourceError(
+                partition,
+                begin,
+                f"the events service at {self._address.target} has no log of this identity; what was left of it is "
+                "lost",
+            )
+        return found
+
+    def _find(self, away_s: float) -> None:
+        """Name the logs that are new."""
+        for log in self._describe(away_s).logs:
+            first = log.first if self._begin == "beginning" else log.next
+            self._names.add(log.name, log.identity, first)
+        # A log that is added from now on holds only new records.
+        self._begin = "beginning"
+
+    def _describe(self, away_s: float) -> pb.DescribeResponse:
+        """What the service says of the stream. away_s: how long to wait for one that is away."""
+        try:
+            found: pb.DescribeResponse = self._stub.Describe(
+                pb.DescribeRequest(stream=self._stream),
+                timeout=max(away_s, _ANSWER_S),
+                wait_for_ready=away_s > 0,
+                metadata=self._address.metadata,
+            )
+        except grpc.RpcError as error:
+            call: Any = error
+            is_away = call.code() in (
+                grpc.StatusCode.DEADLINE_EXCEEDED,
+                grpc.StatusCode.UNAVAILABLE,
+            )
+            reason = self._away() if is_away else call.details()
+            raise SourceError(self._stream, 0, reason) from error
+        return found
+
+    def _away(self) -> str:
+        return f"the events service at {self._address.target} does not answer; see that it runs"
+
+
+def _chunk(partition: str, begin: int, held: Sequence[Any]) -> EventChunk:
+    columns = concatenated(held)
+    end = begin + columns.num_rows
+    return EventChunk(Span(partition, begin, end), np.arange(begin, end), columns)

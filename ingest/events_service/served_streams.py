@@ -1,0 +1,95 @@
+"""The streams of a folder, as the events service has other machines read them."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest.arrow import encoded, in_parts
+from trilith.ingest.errors import RecordsError, StreamNameError
+from trilith.ingest.log.records import MOST_COLUMNS
+from trilith.ingest.log.retention import commit_offset
+from trilith.ingest.log.streams import is_stream_name
+from trilith.ingest.sources.log_names import partition_name
+from trilith.ingest.sources.log_source import LogSource
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+# How soon a reader that waits for records is seen to have gone.
+_LOOK_S = 0.1
+# A message is smaller, but for a single record.
+_MOST_BYTES = 4 << 20
+
+
+class ServedStreams:
+    """Reads what is durable, whoever writes it. Called by any number of threads."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def describe(self, stream: str) -> pb.DescribeResponse:
+        """The logs of a stream, which begins to exist if it is new.
+
+        Raises StreamNameError, SourceError, CorruptSegmentError, OSError.
+        """
+        source = self._source(stream)
+        return pb.DescribeResponse(
+            logs=[
+                pb.Log(
+                    name=log.folder.name,
+                    identity=log.identity,
+                    first=log.first,
+                    next=log.present_end().end,
+                )
+                for log in source.logs()
+            ],
+            columns=source.known_columns(),
+        )
+
+    def read(
+        self, request: pb.ReadRequest, is_over: Callable[[], bool]
+    ) -> Iterator[pb.ReadResponse]:
+        """The records of a log from an offset on, as they come, until is_over.
+
+        Raises StreamNameError, RecordsError; SourceError where the next record cannot be read.
+        """
+        columns = [*dict.fromkeys(request.columns)]
+        if len(columns) > MOST_COLUMNS:
+            raise RecordsError(f"columns: {len(columns):,} names; ask for at most {MOST_COLUMNS:,}")
+        source = self._source(request.stream, columns, skip_lost=request.skip_lost)
+        partition = partition_name(request.stream, request.identity, 0)
+        # A generator, though a source need not say so.
+        chunks: Any = source.read(partition, request.offset)
+        is_told = False
+        with closing(chunks):
+            for chunk in chunks:
+                if chunk.skipped:
+                    yield pb.ReadResponse(offset=chunk.span.begin, lost=chunk.skipped)
+                elif not chunk.is_quiet:
+                    offset = chunk.span.begin
+                    for part in in_parts(chunk.columns, _MOST_BYTES):
+                        yield pb.ReadResponse(offset=offset, arrow=encoded(part))
+                        offset += part.num_rows
+                elif not is_told:
+                    yield pb.ReadResponse(offset=chunk.span.end)
+                else:
+                    source.wait(_LOOK_S)
+                is_told = chunk.is_quiet
+                if is_over():
+                    return
+
+    def keep(self, request: pb.KeepRequest) -> None:
+        """Have records stay for a consumer. Raises StreamNameError, SourceError, SinkError, OSError."""
+        for log in self._source(request.stream).logs():
+            if log.identity in request.offsets:
+                commit_offset(log.folder, request.consumer, request.offsets[log.identity])
+
+    def _source(
+        self, stream: str, columns: Sequence[str] = (), *, skip_lost: bool = False
+    ) -> LogSource:
+        if not is_stream_name(stream):
+            raise StreamNameError(stream)
+        return LogSource(self._folder / stream, list(columns) or None, skip_lost=skip_lost)

@@ -1,0 +1,233 @@
+"""The Events service: turns requests into appends and reads, and every error into a gRPC status."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import threading
+import uuid
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, NoReturn
+
+import grpc
+import numpy as np
+
+from trilith.base.rpc.metadata import retry_hint, shortened
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest import events_pb2_grpc as pb_grpc
+from trilith.ingest.arrow import arrow_array
+from trilith.ingest.errors import (
+    ConsumerNameError,
+    CorruptSegmentError,
+    LogWriteError,
+    RecordsError,
+    SinkError,
+    SourceError,
+    StreamNameError,
+)
+from trilith.ingest.events_service.payload import read_records
+from trilith.ingest.events_service.screening import check_stream, unusable_records
+from trilith.ingest.events_service.served_streams import ServedStreams
+from trilith.ingest.log.records import storable
+from trilith.ingest.log.streams import is_stream_name
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    import pyarrow as pa
+
+    from trilith.base.clock import Clock
+    from trilith.ingest.events_service.stream_rules import StreamRules
+    from trilith.ingest.log.streams import LogStreams
+
+logger = logging.getLogger(__name__)
+
+# After which to try again.
+_BUSY_S, _FULL_S = 0.05, 1.0
+# How long a call may read, and how long before its deadline it ends by itself.
+_LONGEST_READ_S, _LAST_S = 300.0, 0.5
+# The log has one warning for each of this many streams that the job does not read.
+_MOST_WARNINGS = 100
+
+
+class _BusyError(Exception):
+    """More is under way than the server takes at once."""
+
+
+class _DeadlineError(Exception):
+    """A call would last longer than one may."""
+
+
+class EventsService(pb_grpc.EventsServicer):
+    """Appends what callers send, and has them read it. Called by any number of threads."""
+
+    def __init__(
+        self,
+        streams: LogStreams,
+        clock: Clock,
+        *,
+        most_bytes: int,
+        most_readers: int,
+        rules: StreamRules | None = None,
+        new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
+    ) -> None:
+        """most_bytes: of records that are under way at
+        once; at least one request is. most_readers: calls of Read at once. rules: None if the service belongs to no
+        job. new_id: makes ids of logged faults.
+        """
+        self._rules = rules
+        self._unread: set[str] = set()
+        self._streams = streams
+        self._served = ServedStreams(streams.folder)
+        self._clock = clock
+        self._most_bytes = most_bytes
+        self._new_id = new_id
+        self._lock = threading.Lock()
+        self._bytes = 0
+        self._readers = threading.BoundedSemaphore(most_readers)
+        self._is_ending = threading.Event()
+
+    def end_reads(self) -> None:
+        """End calls of Read, which would last as long as their clients like."""
+        self._is_ending.set()
+
+    def Append(  # noqa: N802  # gRPC calls this name
+        self, request: pb.AppendRequest, context: grpc.ServicerContext
+    ) -> pb.AppendResponse:
+        """Append the records of a request, durably."""
+        with self._answering(context), self._room(request.ByteSize()):
+            return self._append(request)
+
+    def Describe(  # noqa: N802
+        self, request: pb.DescribeRequest, context: grpc.ServicerContext
+    ) -> pb.DescribeResponse:
+        """The logs of a stream, and its columns."""
+        with self._answering(context):
+            return self._served.describe(request.stream)
+
+    def Read(  # noqa: N802
+        self, request: pb.ReadRequest, context: grpc.ServicerContext
+    ) -> Iterator[pb.ReadResponse]:
+        """The records of a log, until shortly before the deadline of the call.
+
+        gRPC ends a call at its deadline, even one whose client has stopped taking records.
+        """
+        with self._answering(context):
+            if context.time_remaining() > _LONGEST_READ_S:
+                raise _DeadlineError(
+                    f"the call needs a deadline of at most {_LONGEST_READ_S:g} s; read on with another one"
+                )
+
+            def is_over() -> bool:
+                is_last = context.time_remaining() < _LAST_S
+                return is_last or self._is_ending.is_set() or not context.is_active()
+
+            with self._reader():
+                yield from self._served.read(request, is_over)
+
+    def Keep(  # noqa: N802
+        self, request: pb.KeepRequest, context: grpc.ServicerContext
+    ) -> pb.KeepResponse:
+        """Have records stay for a consumer."""
+        with self._answering(context):
+            self._served.keep(request)
+            return pb.KeepResponse()
+
+    @contextmanager
+    def _answering(self, context: grpc.ServicerContext) -> Iterator[None]:
+        """End the call with the status that an error stands for."""
+        try:
+            yield
+        except (RecordsError, StreamNameError, ConsumerNameError, _DeadlineError) as error:
+            _abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
+        except _BusyError as error:
+            _abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _BUSY_S)
+        except LogWriteError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                _abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _FULL_S)
+            _abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
+        except SinkError as error:
+            _abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
+        except SourceError as error:
+            _abort(context, grpc.StatusCode.FAILED_PRECONDITION, error.reason)
+        except CorruptSegmentError as error:
+            _abort(context, grpc.StatusCode.DATA_LOSS, str(error))
+        except Exception:
+            incident = self._new_id()
+            logger.exception("a call failed, incident %s", incident)
+            _abort(
+                context,
+                grpc.StatusCode.INTERNAL,
+                f"the server failed; its log has the details under {incident}",
+            )
+
+    def _append(self, request: pb.AppendRequest) -> pb.AppendResponse:
+        records = read_records(request, self._clock.now_us())
+        response = pb.AppendResponse(records=records.num_rows)
+        if request.on_unusable != pb.AppendRequest.APPEND and records.num_rows:
+            records = self._screened(request, records, response)
+            if not records.num_rows:
+                return response
+        log = self._streams.stream(request.stream)
+        response.is_repeated = not log.append(records, request.producer, request.sequence)
+        return response
+
+    def _screened(
+        self, request: pb.AppendRequest, records: pa.RecordBatch, response: pb.AppendResponse
+    ) -> pa.RecordBatch:
+        """Return the records to append, and describe the unusable ones in the response. Raises RecordsError."""
+        stream = request.stream
+        if not is_stream_name(stream):
+            raise StreamNameError(stream)
+        records = storable(records)
+        if self._rules is not None:
+            response.warning = check_stream(stream, records, self._rules, self._streams.folder)
+        if response.warning and stream not in self._unread and len(self._unread) < _MOST_WARNINGS:
+            self._unread.add(stream)
+            logger.warning("%s", response.warning)
+        found = unusable_records(stream, records, self._rules, self._clock.now_us())
+        if not found:
+            return records
+        unusable = np.logical_or.reduce([one.rows for one in found])
+        if request.on_unusable == pb.AppendRequest.SKIP:
+            response.skipped, response.warning = int(unusable.sum()), shortened(found[0].reason)
+            return records.take(arrow_array(np.flatnonzero(~unusable)))
+        if unusable.all() or not all(one.is_quarantined for one in found):
+            raise RecordsError(f"{found[0]}; nothing was appended")
+        response.warning = shortened(f"the job will quarantine {found[0]}")
+        return records
+
+    @contextmanager
+    def _room(self, size: int) -> Iterator[None]:
+        """Hold so many bytes of what may be under way. Raises _BusyError."""
+        with self._lock:
+            if self._bytes and self._bytes + size > self._most_bytes:
+                raise _BusyError("too many records are under way; send them again in a moment")
+            self._bytes += size
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._bytes -= size
+
+    @contextmanager
+    def _reader(self) -> Iterator[None]:
+        """Be one of the readers, each of which takes a thread. Raises _BusyError."""
+        if not self._readers.acquire(blocking=False):
+            raise _BusyError("as many clients read streams as this service bears; try again later")
+        try:
+            yield
+        finally:
+            self._readers.release()
+
+
+def _abort(
+    context: grpc.ServicerContext,
+    code: grpc.StatusCode,
+    message: str,
+    retry_s: float | None = None,
+) -> NoReturn:
+    if retry_s is not None:
+        context.set_trailing_metadata(retry_hint(retry_s))
+    context.abort(code, shortened(message))
+    raise AssertionError("abort raises")

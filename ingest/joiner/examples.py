@@ -1,0 +1,96 @@
+"""Examples: the columns of impressions with those of their labels, in the order in which they were due."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.arrow import arrow_array, concatenated
+from trilith.ingest.joiner.spec import CORRECTS, MOST_WEIGHT, SCORE, TIME, WEIGHT
+from trilith.ingest.stream.events import ACTED, NOT, SHOWN, TALLY
+from trilith.model.numbers import numbers_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.base.arrays import I64, Bool
+    from trilith.ingest.joiner.entries import Chosen
+    from trilith.ingest.joiner.spec import JoinSpec
+    from trilith.model.arrow import Column
+
+
+def examples_of(
+    impressions: pa.RecordBatch, spec: JoinSpec, chosen: Chosen, told: Bool, *, corrects: bool
+) -> pa.RecordBatch:
+    """Impressions with their labels; told: bool[n, k], those of which something is said, the others are null."""
+    rows = impressions
+    columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
+    for number, label in enumerate(spec.labels):
+        found, is_told = chosen.found[:, number], told[:, number]
+        if label.keep == "occurred":
+            columns[label.name] = _masked(found.astype(np.int8), is_told)
+        else:
+            columns[label.name] = _masked(chosen.values[:, number], is_told & found)
+        if label.delay:
+            delays_us = chosen.delays_us[:, number]
+            columns[f"{label.name}_delay_us"] = _masked(delays_us, is_told & found)
+    if spec.corrects:
+        columns[CORRECTS] = arrow_array(np.full(rows.num_rows, corrects))
+        if SCORE in columns:
+            columns[WEIGHT] = _weights(columns, corrects=corrects)
+    if spec.tallied is not None:
+        columns[TALLY] = pa.repeat(NOT, rows.num_rows)
+    return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
+
+
+def tallies_of(
+    impressions: pa.RecordBatch, spec: JoinSpec, chosen: Chosen, at_us: I64, *, shown: bool
+) -> Due:
+    """Records that are only counted, of what happened at these times, int64[n]. chosen: the actions on them that are new. shown:
+    whether it is that they were shown.
+    """
+    names = [name for name in impressions.schema.names if name in (spec.tallied or ())]
+    told = np.ones(chosen.delays_us.shape, np.bool_)
+    rows = examples_of(impressions.select(names), spec, chosen, told, corrects=False)
+    columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
+    columns[TIME] = arrow_array(at_us)
+    columns[TALLY] = pa.repeat(SHOWN if shown else ACTED, rows.num_rows)
+    return Due(pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns)), at_us)
+
+
+class Due(NamedTuple):
+    """Examples, and when each was due: int64[n], ascending but for corrections."""
+
+    rows: pa.RecordBatch
+    at_us: I64
+
+
+def in_order(found: Sequence[Due]) -> pa.RecordBatch | None:
+    """All examples by the time at which they were due; None if there are none."""
+    if not found:
+        return None
+    rows = concatenated([each.rows for each in found])
+    at_us = np.concatenate([each.at_us for each in found])
+    if (at_us[1:] >= at_us[:-1]).all():
+        return rows
+    return rows.take(arrow_array(np.argsort(at_us, kind="stable")))
+
+
+def _weights(columns: Mapping[str, Column], *, corrects: bool) -> Column:
+    """What examples count; see JoinSpec. An impression may have a weight already."""
+    own = columns.get(WEIGHT)
+    weights = np.ones(len(columns[SCORE])) if own is None else numbers_of(own).values
+    if corrects:
+        scores = np.clip(np.nan_to_num(numbers_of(columns[SCORE]).values), 0.0, 1 - 1 / MOST_WEIGHT)
+        weights = weights / (1.0 - scores)
+    return arrow_array(weights.astype(np.float32))
+
+
+def _masked(values: Any, told: Bool) -> Column:
+    if told.all():
+        return arrow_array(values)
+    masked: Any = pa.array(values, mask=~told)
+    column: Column = masked
+    return column

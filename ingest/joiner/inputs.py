@@ -1,0 +1,301 @@
+"""Several streams read side by side, whoever is behind in event time first, and how far they have come.
+
+How far that is, the streams say, and not a clock: a process that stood still must not take what it has not read for what never
+came. A partition that has nothing more vouches for what had been taken when it was asked, and for nothing after that. Only the
+time counts in which it was asked again and again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
+
+from trilith.ingest.joiner.recent_times import RecentTimes
+from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, event_times, without_times_after
+from trilith.ingest.stream.clock_errors import LEAST_NEIGHBOURS
+from trilith.ingest.stream.events import recognise
+from trilith.ingest.stream.prefetch import IDLE, Prefetcher
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from trilith.base.clock import Clock
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ps.stream import Positions
+
+# Chunks of a partition that are read ahead.
+_DEPTH = 2
+# How long a source is waited for that has nothing new.
+_WAIT_S = 0.02
+# How often a source is asked for new partitions.
+_LOOK_EVERY_S = 5.0
+# How long a partition that is behind the others and has more is waited for.
+_PATIENCE_S = 0.05
+# A partition without anything new answers many times a second. What is more between two answers is a pause: of this
+# process, of the one that has the log, or of the network.
+_MOMENT_S = 1.0
+# Whoever could not deliver during a pause tries again within so long.
+_AGAIN_S = 10.0
+
+
+@runtime_checkable
+class SharedSource(Protocol):
+    """A source that knows which of its records belong to this joiner.
+
+    has_new_partitions: whether partitions() must be called before the watermark advances.
+    """
+
+    has_new_partitions: bool
+
+    def own(self, chunk: EventChunk) -> EventChunk:
+        """Return a chunk with only this joiner's rows in its columns. Raises SourceError."""
+        ...
+
+
+class Taken(NamedTuple):
+    """Records of a stream."""
+
+    stream: str
+    chunk: EventChunk
+
+
+class _Answer(NamedTuple):
+    """What a partition had for us, at answered_s. taken_us: the newest event time that had been taken when it was asked."""
+
+    chunk: EventChunk
+    answered_s: float
+    taken_us: int
+
+
+@dataclass(slots=True)
+class _Pause:
+    """A time in which a partition did not answer.
+
+    length_us: what was on its way meanwhile may come as much later. past_us: an event time after it. until_s: when all that has
+    come, in seconds listened; None: not before what had piled up is read.
+    """
+
+    length_us: int
+    past_us: int
+    until_s: float | None = None
+
+
+@dataclass(slots=True)
+class _Partition:
+    """newest_us: largest believed event time taken. answered_s: when its latest answer came.
+
+    listened_s: seconds so far in which it answered, without its pauses; quiet_from_s: of these, since when it has had
+    nothing more; None: it has. vouched_us: up to which event time it had nothing more when it was asked last.
+    """
+
+    stream: str
+    name: str
+    chunks: Prefetcher[_Answer]
+    answered_s: float
+    pauses: list[_Pause]
+    newest_us: int = BEFORE_ALL
+    next: EventChunk | None = None
+    listened_s: float = 0.0
+    quiet_from_s: float | None = None
+    vouched_us: int = BEFORE_ALL
+    has_ended: bool = False
+    recent: RecentTimes = field(default_factory=RecentTimes)
+
+    @property
+    def quiet_s(self) -> float:
+        """For how long it has said that it has nothing more."""
+        return 0.0 if self.quiet_from_s is None else self.listened_s - self.quiet_from_s
+
+    def reached_us(self, idle_s: float) -> int:
+        """Up to which event time it has been read, but for what comes late."""
+        is_idle = self.quiet_s >= idle_s
+        reached_us = max(self.newest_us, self.vouched_us) if is_idle else self.newest_us
+        return reached_us - sum(pause.length_us for pause in self.pauses)
+
+    def hear(self, answer: _Answer) -> None:
+        """Take down when it answered, and whether it has more."""
+        passed_s, self.answered_s = answer.answered_s - self.answered_s, answer.answered_s
+        self.listened_s += min(passed_s, _MOMENT_S)
+        if passed_s > _MOMENT_S:
+            length_us = int(passed_s * 1e6)
+            self.pauses.append(_Pause(length_us, max(self.newest_us, answer.taken_us) + length_us))
+        if answer.chunk.is_quiet:
+            self.vouched_us = answer.taken_us
+            if self.quiet_from_s is None:
+                self.quiet_from_s = self.listened_s
+        else:
+            self.next, self.quiet_from_s = answer.chunk, None
+        for pause in self.pauses:
+            if pause.until_s is None and (answer.chunk.is_quiet or self.newest_us >= pause.past_us):
+                pause.until_s = self.listened_s + _AGAIN_S
+        self.pauses = [
+            pause
+            for pause in self.pauses
+            if pause.until_s is None or self.listened_s < pause.until_s
+        ]
+
+
+class Inputs:
+    """The partitions of some streams; one thread's own.
+
+    The watermark is the event time up to which all of them have been read, less the lateness. A partition
+    that has had nothing new for idle_s holds it back no further than to what had been taken when it was asked last. Where none
+    has anything new, it goes on with the clock, so that nothing waits for ever. After a pause it stays behind by as much, until
+    whatever was held up had time to come.
+    """
+
+    def __init__(
+        self,
+        sources: Mapping[str, Source],
+        positions: Mapping[str, Positions],
+        clock: Clock,
+        *,
+        newest_us: int,
+        lateness_us: int,
+        idle_s: float,
+        max_ahead_us: int,
+        away_us: int = 0,
+    ) -> None:
+        """positions: by stream, where to begin. newest_us: the largest event time before that. max_ahead_us: no true event
+        time is further ahead of the clock when it is appended, or where nobody knows when that was, read. away_us: how long nobody has read them before.
+        """
+        self._sources = sources
+        self._shared = {name: one for name, one in sources.items() if isinstance(one, SharedSource)}
+        self._positions = {name: dict(positions.get(name, {})) for name in sources}
+        self._clock = clock
+        self._lateness_us = lateness_us
+        self._idle_s = idle_s
+        self._max_ahead_us = max_ahead_us
+        self._away_us = away_us
+        self._is_closed = False
+        self._partitions: dict[tuple[str, str], _Partition] = {}
+        for stream, source in sources.items():
+            recognise(source, self._positions[stream])
+        self.newest_us = newest_us
+        self._is_established = newest_us > BEFORE_ALL
+        self._looked_at_s = clock.monotonic_s()
+        self._look()
+
+    @property
+    def positions(self) -> dict[str, Positions]:
+        """By stream, the first offset of each partition that was not taken."""
+        return {name: dict(positions) for name, positions in self._positions.items()}
+
+    @property
+    def have_ended(self) -> bool:
+        """Whether there will be no more records."""
+        return all(one.has_ended and one.next is None for one in self._partitions.values())
+
+    @property
+    def latest_us(self) -> int:
+        """The latest event time that can be true."""
+        return self._clock.now_us() + self._max_ahead_us
+
+    @property
+    def held_back_s(self) -> float:
+        """By how much pauses hold the watermark back, at the partition that had the longest."""
+        held = (sum(pause.length_us for pause in one.pauses) for one in self._partitions.values())
+        return max(held, default=0) / 1e6
+
+    def close(self) -> None:
+        self._is_closed = True
+        for one in self._partitions.values():
+            one.chunks.close()
+
+    def take(self, timeout_s: float) -> Taken | None:
+        """The next records, or None if there are none within timeout_s.
+
+        Raises ingest.errors.SourceError where a partition cannot be read.
+        """
+        found = self._next(self._clock.monotonic_s() + timeout_s)
+        # Afterwards: what came during a pause must not be taken before partitions that came then are known.
+        is_due = self._clock.monotonic_s() >= self._looked_at_s + _LOOK_EVERY_S
+        if is_due or any(one.has_new_partitions for one in self._shared.values()):
+            self._look()
+        return found
+
+    def _next(self, deadline_s: float) -> Taken | None:
+        for one in self._partitions.values():
+            self._fill(one, 0.0)
+        by_age = sorted(
+            (one for one in self._partitions.values() if not one.has_ended),
+            key=lambda one: one.newest_us,
+        )
+        for one in by_age:
+            if one.next is None and one.quiet_from_s is None:
+                # It is behind the others, and is being read.
+                self._fill(one, _PATIENCE_S)
+            if one.next is not None:
+                return self._taken(one, one.next)
+        for one in by_age:
+            self._fill(one, max(0.0, deadline_s - self._clock.monotonic_s()) / len(by_age))
+            if one.next is not None:
+                return self._taken(one, one.next)
+        return None
+
+    def watermark_us(self) -> int:
+        """No record is expected any more whose event time is before."""
+        going = [one for one in self._partitions.values() if not one.has_ended]
+        if not going:
+            return AFTER_ALL
+        reached_us = min(one.reached_us(self._idle_s) for one in going)
+        quiet_s = min(one.quiet_s for one in going)
+        passed_us = int(quiet_s * 1e6) if quiet_s >= self._idle_s else 0
+        return reached_us + passed_us - self._lateness_us
+
+    def _look(self) -> None:
+        """Begin to read partitions that are new."""
+        self._looked_at_s = self._clock.monotonic_s()
+        for stream, source in self._sources.items():
+            for name in source.partitions():
+                if (stream, name) not in self._partitions:
+                    begin = self._positions[stream].setdefault(name, 0)
+                    chunks = Prefetcher(self._answers(source, name, begin), _DEPTH)
+                    away_us = self._away_us
+                    pauses = [_Pause(away_us, self.newest_us + away_us)] if away_us else []
+                    self._partitions[stream, name] = _Partition(
+                        stream, name, chunks, self._looked_at_s, pauses
+                    )
+
+    def _fill(self, one: _Partition, timeout_s: float) -> None:
+        """See whether a partition has more."""
+        if one.next is not None or one.has_ended:
+            return
+        try:
+            found = one.chunks.next_within(timeout_s)
+        except StopIteration:
+            one.has_ended = True
+            return
+        if found is IDLE:
+            return
+        one.hear(found)
+
+    def _taken(self, one: _Partition, chunk: EventChunk) -> Taken:
+        one.next = None
+        if chunk.written_us is not None:
+            # What was too far ahead when it came is no better for being read later.
+            latest_us = chunk.written_us + self._max_ahead_us
+            chunk = replace(chunk, columns=without_times_after(chunk.columns, latest_us))
+        self._positions[one.stream][one.name] = chunk.span.end
+        times_us, usable = event_times(chunk.columns, self.latest_us)
+        reached_us = self.newest_us if self._is_established else None
+        newest_us = one.recent.newest(times_us[usable], reached_us, self._clock.now_us())
+        self._is_established |= one.recent.records >= LEAST_NEIGHBOURS
+        one.newest_us = max(one.newest_us, newest_us)
+        self.newest_us = max(self.newest_us, one.newest_us)
+        shared = self._shared.get(one.stream)
+        return Taken(one.stream, chunk if shared is None else shared.own(chunk))
+
+    def _answers(self, source: Source, partition: str, begin: int) -> Iterator[_Answer]:
+        """The chunks of a partition; a live source is asked again once it may have more. For a thread of its own."""
+        taken_us = self.newest_us
+        for chunk in source.read(partition, begin):
+            if self._is_closed:
+                return  # a silent source yields nothing at which its thread could be stopped
+            if not chunk.is_silent:
+                yield _Answer(chunk, self._clock.monotonic_s(), taken_us)
+            if chunk.is_quiet:
+                wait = getattr(source, "wait", None)
+                if wait is not None:
+                    wait(_WAIT_S)
+            taken_us = self.newest_us

@@ -1,0 +1,419 @@
+"""The joiner itself: from impressions and actions to examples, without clock or I/O.
+
+Law: each impression gives exactly one example (and, where the policy corrects, at most one correction a label),
+with the labels that its actions within their windows say, in whatever order and however often records come.
+Only between actions of the same event time does their order decide which is the first or the last.
+It holds for records that come before event time has gone on by JoinSpec.remember_us; what comes later is
+counted and left out. Nothing more is written for an impression once the client has reported it as unused.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.arrow import arrow_array, where
+from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, Chosen, Entries
+from trilith.ingest.joiner.examples import Due, examples_of, in_order, tallies_of
+from trilith.ingest.joiner.keys import in_part, keys_of
+from trilith.ingest.joiner.records import (
+    AFTER_ALL,
+    BEFORE_ALL,
+    UNUSED_ITEM,
+    UNUSED_REQUEST,
+    Acted,
+    JoinCounts,
+    Shown,
+    actions_for,
+    event_times,
+    unused_in,
+)
+from trilith.ingest.joiner.segments import Segments
+from trilith.ingest.joiner.spec import UNUSED
+from trilith.ingest.joiner.written import WrittenKeys
+from trilith.ingest.kernels.joining import FIRST, LARGEST, LAST, NEVER
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from trilith.base.arrays import I32, I64, Bool
+    from trilith.ingest.joiner.spec import JoinSpec
+
+# So many examples are written in a step at most, not counting those of the same instant.
+MOST_EXAMPLES = 1 << 14
+_KEEPS = {"occurred": FIRST, "first": FIRST, "last": LAST, "largest": LARGEST}
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """What a step came to.
+
+    examples: each with the columns of its impression and those of the labels, in the order in which one would
+    have written them who looks at every instant: many corrections in a row would mislead who learns. rows: the
+    columns of the impressions in `shown`. gone: segments of which nothing is needed any more.
+    """
+
+    examples: pa.RecordBatch | None
+    shown: Shown | None
+    rows: pa.RecordBatch | None
+    acted: Acted | None
+    gone: list[int]
+
+
+class Joiner:
+    """Joins one part of the requests. One thread's own."""
+
+    def __init__(
+        self,
+        spec: JoinSpec,
+        segments: Segments | None = None,
+        *,
+        part: int = 0,
+        parts: int = 1,
+    ) -> None:
+        """segments: where impressions wait. part: which of several joiners this is, from 0 on."""
+        self.spec = spec
+        self.counts = JoinCounts()
+        self.watermark_us = BEFORE_ALL
+        self.segments = Segments() if segments is None else segments
+        self._part, self._parts = part, parts
+        self._entries = Entries()
+        self._written = WrittenKeys(spec.remember_us)
+        # The first half of the key of an unused item; the second half for an unused request.
+        self._unused = WrittenKeys(spec.close_us + spec.remember_us)
+        self._takes_unused = all(label.action != UNUSED for label in spec.labels)
+        self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
+        self._keeps = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
+        self._bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
+        # Of other labels nobody knows what they say before the example is written.
+        self._is_known_at_once = np.array([label.keep == "occurred" for label in spec.labels])
+        self._latest_us = AFTER_ALL - 1
+        self.waiting = 0
+
+    def step(
+        self,
+        impressions: pa.RecordBatch | None,
+        actions: pa.RecordBatch | None,
+        watermark_us: int,
+        latest_us: int = AFTER_ALL - 1,
+    ) -> Joined:
+        """Take new records, then write what is due.
+
+        watermark_us: no record is expected any more whose event time is before. AFTER_ALL at the end of both
+        streams. These records themselves may well be from before it. Where that ends very many windows,
+        self.watermark_us gets there in several steps. latest_us: a record with a later event time is unusable.
+        """
+        self._latest_us = latest_us
+        n = impressions.num_rows if impressions is not None else 0
+        n += actions.num_rows * len(self.spec.labels) if actions is not None else 0
+        self._entries.reserve(n)
+        shown, rows, new = (None, None, _NONE) if impressions is None else self._show(impressions)
+        acted, touched = self._act(actions) if actions is not None else (None, _NONE)
+        if actions is not None and self._takes_unused:
+            acted = self._take_unused(actions, acted)
+        tallies = [] if self.spec.tallied is None else self._tally(rows, new, touched)
+        watermark_us = max(self.watermark_us, watermark_us)
+        self.watermark_us = max(
+            self.watermark_us, self._entries.reach_us(watermark_us, MOST_EXAMPLES)
+        )
+        examples, written = self._write_due()
+        examples = tallies + examples
+        if self.spec.policy == "fake_negatives":
+            examples += self._correct(np.unique(np.concatenate([touched, *written])))
+        self._written.forget(self.oldest_us)
+        self._unused.forget(self.oldest_us)
+        return Joined(
+            in_order(examples),
+            shown,
+            rows,
+            acted,
+            self.segments.take_gone(),
+        )
+
+    def restore_shown(self, shown: Shown, written: Bool, ended: Bool) -> None:
+        """Know impressions again, the whole of a segment in order; before restore_acted() and any step.
+
+        written, ended: bool[n], whose example was written, and of which nothing will come any more. The
+        watermark is set already.
+        """
+        table, spec = self._entries, self.spec
+        ended = ended | (written & (not spec.corrects))
+        entries = table.find(shown.keys)
+        self._place(entries, shown, 0)
+        table.phase[entries] = np.where(ended, ENDED, np.where(written, WRITTEN, WAITING))
+        open_again = written & ~ended
+        table.set_due(entries[open_again], shown.shown_us[open_again] + spec.close_us)
+        table.set_due(entries[ended], np.full(np.count_nonzero(ended), NEVER))
+        self.waiting -= int(np.count_nonzero(ended | written))
+        self._written.add(shown.keys[ended, 0], shown.shown_us[ended])
+        self.segments.restore(shown.segment, int(np.count_nonzero(~ended)))
+
+    def restore_acted(self, acted: Acted) -> None:
+        """Know actions again; after all impressions."""
+        is_report = acted.labels >= UNUSED_ITEM
+        self._note_unused(acted.where(is_report))
+        acted = acted.where(~is_report)
+        entries = self._entries.find(acted.keys)
+        open_still = self._entries.phase[entries] != ENDED
+        self._link(entries[open_still], acted.where(open_still))
+
+    def restore_told(self) -> None:
+        """Know again which actions were counted, written or given up; after all of them."""
+        table = self._entries
+        if self.spec.tallied is not None:
+            self._new_actions(np.flatnonzero(table.phase[: table.used] != ENDED).astype(np.int32))
+        due = table.take_due(self.watermark_us)
+        is_shown = table.shown_us[due] != NOT_SHOWN
+        table.phase[due[~is_shown]] = ENDED
+        table.set_due(due[is_shown], np.full(np.count_nonzero(is_shown), self.watermark_us))
+        if self.spec.policy == "fake_negatives":
+            entries = np.flatnonzero(table.phase[: table.used] == WRITTEN).astype(np.int32)
+            entries = entries[table.has_actions(entries)]
+            if len(entries):
+                found = self._choose(entries, self.spec.longest_us).found
+                table.told[entries] = (found * self._bits).sum(axis=1, dtype=np.uint32)
+
+    @property
+    def oldest_us(self) -> int:
+        """Impressions that were shown until then are not known any more."""
+        return self.watermark_us - self.spec.close_us - self.spec.remember_us
+
+    def _show(self, records: pa.RecordBatch) -> tuple[Shown | None, pa.RecordBatch | None, I32]:
+        """Take impressions in; those that are new, and their entries."""
+        keys, good = keys_of(records)
+        if self._parts > 1:
+            own = in_part(keys, self._part, self._parts)
+            records, keys, good = where(records, own), keys[own], good[own]
+        shown_us, timed = event_times(records, self._latest_us)
+        usable = good & timed
+        self.counts.impressions += len(usable)
+        self.counts.unusable_impressions += int(np.count_nonzero(~usable))
+        ended = np.flatnonzero(usable & (shown_us <= self.watermark_us - self.spec.close_us))
+        if len(ended):
+            too_late = shown_us[ended] <= self.oldest_us
+            known = ~too_late & self._written.contains(keys[ended, 0], shown_us[ended])
+            self.counts.too_late += int(np.count_nonzero(too_late))
+            self.counts.duplicates += int(np.count_nonzero(known))
+            usable[ended[too_late | known]] = False
+        rows = np.flatnonzero(usable)
+        entries = self._entries.find(keys[rows])
+        first = self._first_of_each(entries)
+        self.counts.duplicates += len(rows) - len(first)
+        if not len(first):
+            return None, None, _NONE
+        rows, entries = rows[first], entries[first]
+        new = records.take(arrow_array(rows))
+        segment, begin = self.segments.add(new)
+        shown = Shown(segment, keys[rows], shown_us[rows])
+        self._place(entries, shown, begin)
+        return shown, new, entries
+
+    def _first_of_each(self, entries: I32) -> I64:
+        """Numbers of the entries that have no impression yet, each once."""
+        new = np.flatnonzero(self._entries.shown_us[entries] == NOT_SHOWN)
+        own, places = entries[new], self._entries.places
+        # Of several values for one place the last one stays.
+        places[own[::-1]] = new[::-1]
+        first: I64 = new[places[own] == new]
+        return first
+
+    def _place(self, entries: I32, shown: Shown, begin: int) -> None:
+        """Let entries wait whose impressions lie in their segment from row `begin` on."""
+        table = self._entries
+        table.shown_us[entries] = shown.shown_us
+        table.segments[entries] = shown.segment
+        table.places[entries] = np.arange(begin, begin + len(entries), dtype=np.int32)
+        wait_us = self.spec.write_us
+        at_once = np.full(len(entries), BEFORE_ALL)
+        table.set_due(entries, at_once if wait_us is None else shown.shown_us + wait_us)
+        self.waiting += len(entries)
+
+    def _act(self, records: pa.RecordBatch) -> tuple[Acted | None, I32]:
+        """Take actions in; the entries of those that may count."""
+        found = self._usable_actions(records)
+        entries = self._entries.find(found.keys)
+        late = self._entries.phase[entries] == ENDED
+        if late.any():
+            self.counts.actions_late += int(np.count_nonzero(late))
+            found = found.where(~late)
+            entries = entries[~late]
+        self._link(entries, found)
+        return (found if len(entries) else None), entries
+
+    def _link(self, entries: I32, found: Acted) -> None:
+        """Keep actions with their entries; without an impression they wait for it."""
+        table = self._entries
+        table.add_actions(entries, found.labels, found.values, found.times_us)
+        alone = np.flatnonzero(table.shown_us[entries] == NOT_SHOWN)
+        if len(alone):
+            alone = alone[np.argsort(found.times_us[alone], kind="stable")]
+            due_us = table.due_us[entries[alone]]
+            until_us = found.times_us[alone] + self.spec.remember_us
+            table.set_due(
+                entries[alone], np.where(due_us == NEVER, until_us, np.maximum(due_us, until_us))
+            )
+
+    def _usable_actions(self, records: pa.RecordBatch) -> Acted:
+        """The actions that some label wants, once for each."""
+        return self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
+
+    def _take_unused(self, records: pa.RecordBatch, acted: Acted | None) -> Acted | None:
+        """Record the reports of unused responses, and return them with `acted`, to be saved."""
+        found = unused_in(records, self._latest_us)
+        if found is None:
+            return acted
+        reports = self._own_usable(*found)
+        self._note_unused(reports)
+        return reports if acted is None else acted.followed_by(reports)
+
+    def _note_unused(self, reports: Acted) -> None:
+        low, high = reports.keys.T
+        self._unused.add(np.where(reports.labels == UNUSED_REQUEST, high, low), reports.times_us)
+
+    def _is_unused(self, entries: I32) -> Bool:
+        table, unused = self._entries, self._unused
+        return unused.contains_ever(table.low[entries]) | unused.contains_ever(table.high[entries])
+
+    def _own_usable(self, found: Acted, usable: Bool) -> Acted:
+        """Count the actions of this part, and return its usable ones."""
+        own = in_part(found.keys, self._part, self._parts)
+        self.counts.actions += int(np.count_nonzero(own))
+        self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
+        return found.where(own & usable)
+
+    def _tally(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[Due]:
+        """What is to be counted at once: new impressions, with their entries, and new actions, of entries that were touched."""
+        table, tallies = self._entries, []
+        is_used = ~self._is_unused(new)
+        if rows is not None and is_used.any():
+            if not is_used.all():
+                rows, new = where(rows, is_used), new[is_used]
+            shape = (len(new), len(self.spec.labels))
+            nothing = Chosen(np.zeros(shape), np.full(shape, -1, np.int64))
+            tallies.append(tallies_of(rows, self.spec, nothing, table.shown_us[new], shown=True))
+        entries = np.unique(np.concatenate([new, touched]))
+        entries = entries[~self._is_unused(entries)]
+        return tallies + self._outcomes(*self._new_actions(entries))
+
+    def _new_actions(self, entries: I32) -> tuple[I32, Chosen, Bool]:
+        """Of some entries those with actions, these, and bool[n, k], which of them are to be counted now, and were not before."""
+        table = self._entries
+        is_shown = table.shown_us[entries] != NOT_SHOWN
+        entries = entries[is_shown & table.has_actions(entries)]
+        chosen = self._choose(entries, self.spec.longest_us)
+        new = chosen.found & self._is_known_at_once
+        new &= table.tallied[entries, None] & self._bits == 0
+        table.tallied[entries] |= (new * self._bits).sum(axis=1, dtype=np.uint32)
+        return entries, chosen, new
+
+    def _outcomes(self, entries: I32, chosen: Chosen, new: Bool) -> list[Due]:
+        """A record to be counted for each action that is new: bool[n, k]."""
+        table, (at, labels) = self._entries, np.nonzero(new)
+        if not len(at):
+            return []
+        shape, each = (len(at), new.shape[1]), np.arange(len(at))
+        one = Chosen(np.zeros(shape), np.full(shape, -1, np.int64))
+        one.values[each, labels] = chosen.values[at, labels]
+        one.delays_us[each, labels] = chosen.delays_us[at, labels]
+        entries = entries[at]
+        rows = self.segments.take(table.segments[entries], table.places[entries])
+        at_us = table.shown_us[entries] + chosen.delays_us[at, labels]
+        return [tallies_of(rows, self.spec, one, at_us, shown=False)]
+
+    def _write_due(self) -> tuple[list[Due], list[I32]]:
+        """Examples and corrections that are due by now, and the entries of the examples."""
+        table, examples, written = self._entries, [], []
+        # What was written may be due again, to be corrected or forgotten.
+        while len(due := table.take_due(self.watermark_us)):
+            is_shown = table.shown_us[due] != NOT_SHOWN
+            alone, due = due[~is_shown], due[is_shown]
+            self.counts.actions_alone += table.count_actions(alone)
+            table.phase[alone] = ENDED
+            due = due[np.argsort(table.shown_us[due], kind="stable")]
+            is_written = table.phase[due] == WRITTEN
+            first, second = self._without_unused(due[~is_written]), due[is_written]
+            if len(first):
+                examples += self._write(first)
+                written.append(first)
+                if self.spec.corrects:
+                    table.phase[first] = WRITTEN
+                    table.set_due(first, table.shown_us[first] + self.spec.close_us)
+                else:
+                    self._end(first)
+            if len(second):
+                examples += self._correct(second)
+                self._end(second)
+        return examples, written
+
+    def _without_unused(self, entries: I32) -> I32:
+        """Discard the due impressions of unused responses, and return the others."""
+        is_unused = self._is_unused(entries)
+        if discarded := int(np.count_nonzero(is_unused)):
+            self.counts.discarded += discarded
+            self.waiting -= discarded
+            self._end(entries[is_unused])
+        return entries[~is_unused]
+
+    def _write(self, entries: I32) -> list[Due]:
+        self.counts.examples += len(entries)
+        self.waiting -= len(entries)
+        if self.spec.write_us is None:
+            shape = (len(entries), len(self.spec.labels))
+            chosen = Chosen(np.zeros(shape), np.full(shape, -1, np.int64))
+        else:
+            chosen = self._choose(entries, self.spec.write_us)
+        told = np.ones(chosen.delays_us.shape, np.bool_)
+        at_us = self._entries.shown_us[entries] + (self.spec.write_us or 0)
+        found = [Due(self._examples(entries, chosen, told, corrects=False), at_us)]
+        if self.spec.tallied is not None:
+            found += self._outcomes(entries, chosen, chosen.found & ~self._is_known_at_once)
+        return found
+
+    def _correct(self, entries: I32) -> list[Due]:
+        """What is to be said now of examples that were written."""
+        table = self._entries
+        entries = entries[(table.phase[entries] == WRITTEN) & table.has_actions(entries)]
+        entries = entries[~self._is_unused(entries)]
+        if not len(entries):
+            return []
+        chosen = self._choose(entries, self.spec.longest_us)
+        if self.spec.write_us is not None:
+            before = self._choose(entries, self.spec.write_us)
+            new = (before.delays_us != chosen.delays_us) | (before.values != chosen.values)
+        else:
+            new = chosen.found & (table.told[entries, None] & self._bits == 0)
+            table.told[entries] |= (new * self._bits).sum(axis=1, dtype=np.uint32)
+        rows = np.flatnonzero(new.any(axis=1))
+        self.counts.corrections += len(rows)
+        if not len(rows):
+            return []
+        entries, new = entries[rows], new[rows]
+        chosen = Chosen(chosen.values[rows], chosen.delays_us[rows])
+        at_once = self.spec.write_us is None
+        waits_us = (chosen.delays_us * new).max(axis=1) if at_once else self.spec.close_us
+        found = self._examples(entries, chosen, new, corrects=True)
+        return [Due(found, table.shown_us[entries] + waits_us)]
+
+    def _choose(self, entries: I32, within_us: int) -> Chosen:
+        windows_us = np.minimum(self._windows_us, within_us)
+        return self._entries.choose(entries, windows_us, self.spec.remember_us, self._keeps)
+
+    def _examples(
+        self, entries: I32, chosen: Chosen, told: Bool, *, corrects: bool
+    ) -> pa.RecordBatch:
+        """The impressions of entries with labels; null for those that are not told."""
+        table = self._entries
+        rows = self.segments.take(table.segments[entries], table.places[entries])
+        return examples_of(rows, self.spec, chosen, told, corrects=corrects)
+
+    def _end(self, entries: I32) -> None:
+        """Nothing comes of these impressions any more."""
+        table = self._entries
+        table.phase[entries] = ENDED
+        self._written.add(table.low[entries], table.shown_us[entries])
+        self.segments.release(table.segments[entries])
+
+
+_NONE: I32 = np.empty(0, np.int32)

@@ -1,0 +1,56 @@
+"""Keys of 128 bits by which impressions and actions find each other.
+
+A request id is hashed by XXH3 to 128 bits, so that two requests never share a key in practice: among 10^12 the
+chance is below 10^-14. Items are told apart by their identity as a feature (model.fids), so a clicked "12" is the
+shown 12.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+from xxhash import xxh3_128_digest
+
+from trilith.ingest.joiner.spec import ITEM, REQUEST
+from trilith.model.arrow import dictionary, empty_text
+from trilith.model.fids import column_fids
+from trilith.model.values import identifiers, texts
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import U64, Bool
+
+# Odd, so that the items of a request keep keys of their own.
+_SPREAD = np.uint64(0x9E3779B97F4A7C15)
+
+
+def keys_of(records: pa.RecordBatch) -> tuple[U64, Bool]:
+    """uint64[n, 2], the key of each record, and bool[n], whether it has a request id.
+
+    Without an item a record is about the request as a whole. The second half is the request's alone.
+    """
+    keys, has_request = hashes_of(records, REQUEST)
+    if ITEM in records.schema.names and records.num_rows:
+        items = column_fids(np.uint64(0), identifiers(records[ITEM])[0])
+        keys[:, 0] += items * _SPREAD
+    return keys, has_request
+
+
+def hashes_of(records: pa.RecordBatch, column: str) -> tuple[U64, Bool]:
+    """Hash a column's values as strings. Return uint64[n, 2], and bool[n], whether each record has a value."""
+    n = records.num_rows
+    if column not in records.schema.names or n == 0:
+        return np.zeros((n, 2), np.uint64), np.zeros(n, np.bool_)
+    values, _ = texts(records[column])
+    distinct, numbers = dictionary(values)
+    names: list[Any] = distinct.cast(pa.binary()).to_pylist()
+    digests = b"".join([xxh3_128_digest(name) for name in names]) + bytes(16)
+    hashes = np.frombuffer(digests, np.uint64).reshape(-1, 2)[numbers]
+    return hashes, (numbers >= 0) & ~empty_text(values)
+
+
+def in_part(keys: U64, part: int, parts: int) -> Bool:
+    """bool[n], the keys that belong to one of several joiners. All items of a request share a part."""
+    own: Bool = keys[:, 1] % np.uint64(parts) == np.uint64(part)
+    return own

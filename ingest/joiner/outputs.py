@@ -1,0 +1,73 @@
+"""The partitions that a joiner writes its examples to, so that several workers can train on them."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.arrow import where
+from trilith.ingest.joiner.keys import hashes_of
+from trilith.ingest.joiner.spec import REQUEST
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.sink import EventSink
+
+# An append mostly waits for a disk or a broker.
+_THREADS = 16
+
+
+def partitions_of(examples: pa.RecordBatch, partitions: int, column: str) -> I64:
+    """Return the partition of each example, int64[n], by a hash of `column`, or of the request ID if that has no value.
+
+    The result must never change between releases: a restart splits the last commit's examples again.
+    """
+    hashes, has_value = hashes_of(examples, column)
+    if not has_value.all():
+        hashes = np.where(has_value[:, None], hashes, hashes_of(examples, REQUEST)[0])
+    # The other half of the hash assigns requests to joiners.
+    return (hashes[:, 0] % np.uint64(partitions)).astype(np.int64)
+
+
+class Outputs:
+    """Append examples to several sinks, exactly once. Not thread-safe."""
+
+    def __init__(self, sinks: Sequence[EventSink]) -> None:
+        self._sinks = sinks
+        self._threads = ThreadPoolExecutor(_THREADS, "join-append")
+
+    def __len__(self) -> int:
+        return len(self._sinks)
+
+    @property
+    def last_sequence(self) -> int:
+        """The highest sequence that any sink has."""
+        return max(sink.last_sequence for sink in self._sinks)
+
+    def append(self, examples: pa.RecordBatch, sequence: int, partitions: int, column: str) -> None:
+        """Split examples over the first `partitions` sinks, in order, and return once all are durable.
+
+        After a SinkError or a crash, only some sinks may have their share. Repeat the call with the same
+        arguments: these sinks ignore the sequence.
+        """
+        if partitions == 1:
+            self._sinks[0].append(examples, sequence)
+            return
+        chosen = partitions_of(examples, partitions, column)
+        appends = [
+            self._threads.submit(self._sinks[n].append, where(examples, chosen == n), sequence)
+            for n in np.unique(chosen).tolist()
+        ]
+        wait(appends)
+        for append in appends:
+            append.result()
+
+    def close(self) -> None:
+        """Stop the threads. The sinks stay open."""
+        self._threads.shutdown()

@@ -1,0 +1,47 @@
+"""Keep event times that are ahead of their stream from moving the joiner's watermark (ADR 0078)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.joiner.records import BEFORE_ALL
+from trilith.ingest.stream.clock_errors import (
+    BELIEVED,
+    LEAST_JUMP_US,
+    LEAST_NEIGHBOURS,
+    corrected_times,
+)
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import I64
+
+_KEPT = 1_024
+
+
+class RecentTimes:
+    """The last event times of one partition. A record with a doubtful time is still joined."""
+
+    def __init__(self) -> None:
+        self.records = 0
+        self._times: I64 = np.empty(0, np.int64)
+
+    def newest(self, times: I64, reached_us: int | None, now_us: int) -> int:
+        """Add the partition's next event times, and return the largest that is believed; BEFORE_ALL if there is none.
+
+        reached_us: the newest believed time of all partitions, which stands in for missing neighbours; None: it is not reliable yet.
+        """
+        if not len(times):
+            return BEFORE_ALL
+        around = np.concatenate([self._times, times])
+        self._times = around[-_KEPT:]
+        self.records += len(times)
+        if reached_us is not None and len(around) < 2 * LEAST_NEIGHBOURS:
+            around = np.concatenate([reached_us + np.arange(-LEAST_NEIGHBOURS, 0), around])
+        offsets = np.arange(len(around)) + max(self.records - len(around), 0)
+        corrected = corrected_times(offsets, around, LEAST_JUMP_US, now_us)[-len(times) :]
+        is_believed = corrected == BELIEVED
+        if reached_us is not None:
+            is_believed |= times <= reached_us
+        return int(times[is_believed].max(initial=BEFORE_ALL))

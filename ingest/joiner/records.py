@@ -1,0 +1,158 @@
+"""Records as a joiner reads them: columns of any type, and what is wrong with them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from trilith.ingest.arrow import arrow_array
+from trilith.ingest.joiner.keys import keys_of
+from trilith.ingest.joiner.spec import ACTION, ITEM, TIME, UNUSED, VALUE
+from trilith.model.arrow import empty_text, filled_words, nulls
+from trilith.model.numbers import numbers_of
+from trilith.model.values import texts
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F64, I64, U8, U64, Bool
+    from trilith.ingest.joiner.spec import LabelSpec
+
+# Far enough from the ends of 64 bits that a window can be added.
+BEFORE_ALL, AFTER_ALL = -(1 << 61), 1 << 61
+# Stands in Acted.labels for the action UNUSED of one item, or of a whole request. Real labels have lower numbers.
+UNUSED_ITEM, UNUSED_REQUEST = 254, 255
+
+
+@dataclass(slots=True)
+class JoinCounts:
+    """What became of every record.
+
+    impressions = examples + duplicates + too_late + unusable_impressions + discarded + those that wait.
+    discarded: impressions of responses that the client reported as unused. actions: those that
+    a label wants, once for each label; late: their impression had ended; alone: none came for them, or it ended
+    before a restart and is not known any more. What belongs to other parts is not counted.
+    """
+
+    impressions: int = 0
+    duplicates: int = 0
+    too_late: int = 0
+    unusable_impressions: int = 0
+    actions: int = 0
+    actions_late: int = 0
+    actions_alone: int = 0
+    unusable_actions: int = 0
+    examples: int = 0
+    corrections: int = 0
+    discarded: int = 0
+
+    @property
+    def waiting(self) -> int:
+        """Impressions that wait for what becomes of them."""
+        ended = self.examples + self.duplicates + self.too_late + self.unusable_impressions
+        return self.impressions - ended - self.discarded
+
+
+class Shown(NamedTuple):
+    """New impressions: the segment they were added to, their keys, uint64[n, 2], and times."""
+
+    segment: int
+    keys: U64
+    shown_us: I64
+
+
+class Acted(NamedTuple):
+    """Actions that may count: keys, uint64[n, 2], numbers of labels, values and times."""
+
+    keys: U64
+    labels: U8
+    values: F64
+    times_us: I64
+
+    def where(self, mask: Bool) -> Acted:
+        """Some of them, bool[n]."""
+        return Acted(self.keys[mask], self.labels[mask], self.values[mask], self.times_us[mask])
+
+    def followed_by(self, more: Acted) -> Acted:
+        """Concatenate these actions and more."""
+        return Acted(
+            np.concatenate([self.keys, more.keys]),
+            np.concatenate([self.labels, more.labels]),
+            np.concatenate([self.values, more.values]),
+            np.concatenate([self.times_us, more.times_us]),
+        )
+
+
+def actions_for(
+    records: pa.RecordBatch, labels: Sequence[LabelSpec], latest_us: int
+) -> tuple[Acted, Bool]:
+    """The actions that labels want, once for each label, and bool[n], which can be used."""
+    # Of those that do not say what they are, each counts as one that cannot be used.
+    wanted = [np.arange(records.num_rows)]
+    if ACTION in records.schema.names:
+        names = texts(records[ACTION])[0]
+        wanted = [np.flatnonzero(_equal(names, label.action)) for label in labels]
+    numbers = np.repeat(np.arange(len(wanted), dtype=np.uint8), [len(each) for each in wanted])
+    records = records.take(arrow_array(np.concatenate(wanted)))
+    keys, usable = keys_of(records)
+    times_us, timed = event_times(records, latest_us)
+    usable &= timed & (ACTION in records.schema.names)
+    values = np.ones(len(numbers))
+    if VALUE in records.schema.names:
+        found = numbers_of(records[VALUE])
+        values = np.where(found.missing, 1.0, found.values)
+        usable &= np.isfinite(values)
+    return Acted(keys, numbers, values, times_us), usable
+
+
+def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[Acted, Bool] | None:
+    """Return the reports of unused responses among actions, and bool[n], which are valid; None if there are none."""
+    if ACTION not in records.schema.names:
+        return None
+    rows = np.flatnonzero(_equal(texts(records[ACTION])[0], UNUSED))
+    if not len(rows):
+        return None
+    records = records.take(arrow_array(rows))
+    keys, has_request = keys_of(records)
+    times_us, timed = event_times(records, latest_us)
+    labels = np.full(len(rows), UNUSED_REQUEST, np.uint8)
+    if ITEM in records.schema.names:
+        labels[~empty_text(texts(records[ITEM])[0])] = UNUSED_ITEM
+    return Acted(keys, labels, np.ones(len(rows)), times_us), has_request & timed
+
+
+def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:
+    """The records, without the event time of each that is after its latest_us, int64[n]: it cannot be used."""
+    times_us, known = event_times(records, AFTER_ALL)
+    absurd = known & (times_us > latest_us)
+    if not absurd.any():
+        return records
+    place = records.schema.get_field_index(TIME)
+    column: Any = records.column(place)
+    nothing = pa.scalar(None, column.type)
+    return records.set_column(place, TIME, pc.if_else(arrow_array(absurd), nothing, column))
+
+
+def event_times(records: pa.RecordBatch, latest_us: int) -> tuple[I64, Bool]:
+    """int64[n], event times, and bool[n], which can be used: none is after latest_us."""
+    if TIME not in records.schema.names:
+        return np.zeros(records.num_rows, np.int64), np.zeros(records.num_rows, np.bool_)
+    column = records[TIME]
+    if pa.types.is_integer(column.type):
+        times_us, known = filled_words(column), ~nulls(column)
+    else:
+        values = numbers_of(column).values
+        known = np.abs(values) < AFTER_ALL
+        times_us = np.where(known, values, 0.0).astype(np.int64)
+    return times_us, known & (times_us > BEFORE_ALL) & (times_us <= latest_us)
+
+
+def _equal(texts: Any, text: str) -> Bool:
+    """bool[n]; null equals nothing."""
+    equal: Any = pc.equal(texts, pa.scalar(text))
+    mask: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
+    return mask

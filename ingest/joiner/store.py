@@ -1,0 +1,416 @@
+"""What a joiner must not forget, in LMDB: each commit is one transaction, durable when it returns.
+
+By segment there are the columns of impressions ("p", Arrow IPC), their keys and times ("k"), and the actions
+that came meanwhile ("a"). A commit adds a part to each; when a segment is full its parts become one. Besides,
+there is one state ("s"), and the examples that were written last ("x").
+"""
+
+from __future__ import annotations
+
+import fcntl
+import struct
+from contextlib import closing, contextmanager
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+
+import lmdb
+import msgpack
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.arrow import concatenated, one_batch
+from trilith.ingest.errors import JoinStoreError
+from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, Acted, JoinCounts, Shown
+from trilith.ingest.joiner.spec import REQUEST
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.base.arrays import I64, Bool
+    from trilith.ingest.joiner.joiner import Joined
+    from trilith.ps.stream import Positions
+
+_VERSION = 3
+# Version 2 lacks some fields, whose defaults describe it.
+_READABLE = (2, _VERSION)
+# LMDB maps its file into memory. The map grows with the data, since address space may be limited.
+_FIRST_MAP_BYTES = 64 << 20
+_PAYLOAD, _KEYS, _ACTIONS, _STATE, _EXAMPLES = b"p", b"k", b"a", b"s", b"x"
+_DATA = "data.mdb"
+_PLACE = struct.Struct(">II")
+_LAST_PART = 0xFFFFFFFF
+_KEY = np.dtype([("low", "<u8"), ("high", "<u8"), ("shown_us", "<i8")])
+_ACTION = np.dtype(
+    [("low", "<u8"), ("high", "<u8"), ("time_us", "<i8"), ("value", "<f8"), ("label", "u1")]
+)
+_COMPRESSED = pa.ipc.IpcWriteOptions(compression="lz4")
+
+
+@dataclass(frozen=True, slots=True)
+class Era:
+    """How long impressions waited that came before segment `end`, and the watermark when that changed.
+
+    write_us, close_us: see JoinSpec. labels: their names, by the numbers that actions were saved with. end: None:
+    nothing has changed since.
+    """
+
+    write_us: int | None
+    close_us: int
+    labels: tuple[str, ...]
+    watermark_us: int
+    end: int | None = None
+
+    def covers(self, segment: int) -> bool:
+        """Whether the impressions of a segment came by then."""
+        return self.end is None or segment < self.end
+
+    def written(self, shown_us: I64) -> Bool:
+        """bool[n], of which impressions the example was written."""
+        if self.write_us is None:
+            return np.ones(len(shown_us), np.bool_)
+        return shown_us + self.write_us <= self.watermark_us
+
+    def ended(self, shown_us: I64) -> Bool:
+        """bool[n], for which impressions nothing more was to come."""
+        return shown_us + self.close_us <= self.watermark_us
+
+
+@dataclass(frozen=True, slots=True)
+class JoinState:
+    """As of a commit. positions: by stream, the first offset of each partition that was not taken in.
+    newest_us: the largest event time of all records.
+
+    sequence: that of the newest examples; 0: there were none. eras: the last one is that of this state.
+    partitions, partitioned_by: over how many partitions the newest examples are split, and by which column.
+    partitioner: the hash of Kafka that assigns requests to several joiners; None: ingest.joiner.keys.in_part does.
+    """
+
+    positions: dict[str, Positions] = field(default_factory=dict)
+    newest_us: int = BEFORE_ALL
+    watermark_us: int = BEFORE_ALL
+    sequence: int = 0
+    counts: JoinCounts = field(default_factory=JoinCounts)
+    eras: tuple[Era, ...] = ()
+    partitions: int = 1
+    partitioned_by: str = REQUEST
+    partitioner: str | None = None
+
+    def encode(self) -> bytes:
+        packed: bytes = msgpack.packb({"version": _VERSION, **asdict(self)})
+        return packed
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """Raises JoinStoreError for the state of another version."""
+        found = msgpack.unpackb(data)
+        if found.pop("version") not in _READABLE:
+            raise JoinStoreError(
+                "the joiner's state was written by another version; run that one until its streams have "
+                "ended, or begin with an empty folder"
+            )
+        return cls(
+            **{
+                **found,
+                "counts": JoinCounts(**found["counts"]),
+                "eras": tuple(
+                    Era(**{**era, "labels": tuple(era["labels"])}) for era in found["eras"]
+                ),
+            }
+        )
+
+
+class SavedSegment(NamedTuple):
+    """The impressions of a segment in order, without their columns, and the actions that came meanwhile."""
+
+    number: int
+    shown: Shown
+    acted: Acted
+
+
+class Changes:
+    """What steps have changed since the last commit."""
+
+    def __init__(self) -> None:
+        self.shown: list[tuple[Shown, pa.RecordBatch]] = []
+        self.acted: list[Acted] = []
+        self.gone: list[int] = []
+        self.examples: list[pa.RecordBatch] = []
+
+    def add(self, joined: Joined) -> None:
+        """Take note of a step."""
+        if joined.shown is not None and joined.rows is not None:
+            self.shown.append((joined.shown, joined.rows))
+        self.acted += [] if joined.acted is None else [joined.acted]
+        self.examples += [] if joined.examples is None else [joined.examples]
+        self.gone += joined.gone
+
+
+class JoinStore:
+    """A folder with the state of one joiner, and the right to write there. One thread at a time."""
+
+    def __init__(self, folder: Path) -> None:
+        """Raises JoinStoreError if another process holds it, or it cannot be used."""
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            self._lock = (folder / "lock").open("w")
+        except OSError as error:
+            raise JoinStoreError(f"{folder}: {error.strerror}; name another folder") from error
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            self._lock.close()
+            raise JoinStoreError(
+                f"{folder} is in use by another joiner; stop that one, or give each a part of its own"
+            ) from error
+        self._folder = folder
+        data = folder / _DATA
+        # When something was last committed, by the wall clock; where nothing ever was: after all others.
+        self.written_us = data.stat().st_mtime_ns // 1_000 if data.exists() else AFTER_ALL
+        # The lock is ours: LMDB needs none of its own.
+        try:
+            self._environment: Any = lmdb.open(
+                str(folder), map_size=_FIRST_MAP_BYTES, lock=False, readahead=False
+            )
+        except lmdb.Error as error:
+            self._lock.close()
+            raise self._unreadable(error) from error
+        # The newest event time among the keys and among the actions of a segment.
+        self._newest_us: dict[tuple[bytes, int], int] = {}
+        self._part = 0
+
+    def close(self) -> None:
+        """Give the folder back."""
+        self._environment.close()
+        self._lock.close()
+
+    @contextmanager
+    def _reading(self) -> Iterator[Any]:
+        """A transaction that changes nothing. Raises JoinStoreError where the data is damaged."""
+        try:
+            with self._environment.begin() as transaction:
+                yield transaction
+        except (lmdb.Error, pa.ArrowInvalid) as error:
+            raise self._unreadable(error) from error
+
+    def _unmappable(self) -> JoinStoreError:
+        return JoinStoreError(
+            f"{self._folder} does not fit into the address space of this process; its data is intact. Raise the "
+            "limit (ulimit -v, or LimitAS of systemd), then start the joiner again"
+        )
+
+    def _unreadable(self, error: Exception) -> JoinStoreError:
+        if isinstance(error, lmdb.MemoryError):
+            return self._unmappable()
+        return JoinStoreError(
+            f"{self._folder} cannot be read: {error}. Look at its disk; where the data is lost, join into a new "
+            "stream of examples"
+        )
+
+    def state(self) -> JoinState | None:
+        """As of the last commit; None: there was none."""
+        with self._reading() as transaction:
+            data = transaction.get(_STATE)
+        return None if data is None else JoinState.decode(data)
+
+    def examples(self) -> pa.RecordBatch | None:
+        """Those of the newest sequence, if they may not be in the sink."""
+        with self._reading() as transaction:
+            data = transaction.get(_EXAMPLES)
+        return None if data is None else _decoded(data)
+
+    def settle(self) -> None:
+        """Forget the newest examples: they are in the sink, which may not know their sequence for ever."""
+        self._write(lambda transaction: transaction.delete(_EXAMPLES))
+
+    def payload(self, segment: int) -> pa.RecordBatch:
+        """The columns of a segment's impressions."""
+        with self._reading() as transaction:
+            return concatenated(
+                [_decoded(data) for _, data in _parts(transaction, _PAYLOAD, segment)]
+            )
+
+    def segments(self) -> Iterator[SavedSegment]:
+        """All that are needed, in order."""
+        with self._reading() as transaction:
+            numbers = {
+                _number(key) for kind in (_KEYS, _ACTIONS) for key in _keys(transaction, kind)
+            }
+            for number in sorted(numbers):
+                shown, acted = (
+                    np.frombuffer(
+                        b"".join(data for _, data in _parts(transaction, kind, number)), dtype
+                    )
+                    for kind, dtype in ((_KEYS, _KEY), (_ACTIONS, _ACTION))
+                )
+                self._note(_KEYS, number, shown["shown_us"])
+                self._note(_ACTIONS, number, acted["time_us"])
+                yield SavedSegment(
+                    number,
+                    Shown(
+                        number,
+                        np.stack([shown["low"], shown["high"]], axis=1),
+                        shown["shown_us"].copy(),
+                    ),
+                    Acted(
+                        np.stack([acted["low"], acted["high"]], axis=1),
+                        acted["label"].copy(),
+                        acted["value"].copy(),
+                        acted["time_us"].copy(),
+                    ),
+                )
+
+    def commit(
+        self,
+        state: JoinState,
+        changes: Changes,
+        examples: pa.RecordBatch | None,
+        *,
+        newest: int,
+        full: Sequence[tuple[int, pa.RecordBatch]],
+        oldest_us: int,
+    ) -> None:
+        """Save what has changed; all of it or, after an error, nothing.
+
+        newest: the segment that is being filled. full: those that have become full, with their columns.
+        oldest_us: keys and actions that are older are needed no more. Raises JoinStoreError.
+        """
+        self._part += 1
+
+        def save(transaction: Any) -> None:
+            for shown, _ in changes.shown:
+                keys = np.empty(len(shown.keys), _KEY)
+                keys["low"], keys["high"] = shown.keys.T
+                keys["shown_us"] = shown.shown_us
+                self._add(transaction, _KEYS, shown.segment, keys.tobytes())
+                self._note(_KEYS, shown.segment, shown.shown_us)
+            for acted in changes.acted:
+                actions = np.empty(len(acted.keys), _ACTION)
+                actions["low"], actions["high"] = acted.keys.T
+                actions["time_us"], actions["value"] = acted.times_us, acted.values
+                actions["label"] = acted.labels
+                self._add(transaction, _ACTIONS, newest, actions.tobytes())
+                self._note(_ACTIONS, newest, acted.times_us)
+            self._save_payload(transaction, changes, dict(full))
+            for number in changes.gone:
+                _delete(transaction, _PAYLOAD, number)
+            for kind, number in self._older(oldest_us, newest):
+                _delete(transaction, kind, number)
+            if examples is not None:
+                transaction.put(_EXAMPLES, _encoded(examples))
+            else:
+                transaction.delete(_EXAMPLES)
+            transaction.put(_STATE, state.encode())
+
+        self._write(save)
+        for place in self._older(oldest_us, newest):
+            del self._newest_us[place]
+
+    def _write(self, change: Callable[[Any], object]) -> None:
+        """Apply a change in one durable transaction, or not at all. Raises JoinStoreError.
+
+        change: takes the transaction. It is called again if the map was too small.
+        """
+        try:
+            while True:
+                try:
+                    with self._environment.begin(write=True) as transaction:
+                        change(transaction)
+                except lmdb.MapFullError:
+                    self._environment.set_mapsize(2 * self._environment.info()["map_size"])
+                else:
+                    return
+        except lmdb.MemoryError as error:
+            raise self._unmappable() from error
+        except lmdb.Error as error:
+            raise JoinStoreError(
+                f"{self._folder} cannot be written: {error}; free space on its disk, then start the joiner "
+                "again: it goes on where it was"
+            ) from error
+
+    def _save_payload(self, transaction: Any, changes: Changes, full: dict[int, Any]) -> None:
+        by_segment: dict[int, list[pa.RecordBatch]] = {}
+        for shown, rows in changes.shown:
+            by_segment.setdefault(shown.segment, []).append(rows)
+        for number in full.keys() - set(changes.gone):
+            _delete(transaction, _PAYLOAD, number)
+            transaction.put(_key(_PAYLOAD, number, 0), _encoded(full[number]))
+            for kind in (_KEYS, _ACTIONS):
+                parts = [data for _, data in _parts(transaction, kind, number)]
+                if len(parts) > 1:
+                    _delete(transaction, kind, number)
+                    transaction.put(_key(kind, number, 0), b"".join(parts))
+        for number in by_segment.keys() - full.keys() - set(changes.gone):
+            self._add(transaction, _PAYLOAD, number, _encoded(concatenated(by_segment[number])))
+
+    def _add(self, transaction: Any, kind: bytes, segment: int, data: bytes) -> None:
+        key = _key(kind, segment, self._part)
+        transaction.put(key, (transaction.get(key) or b"") + data)
+
+    def _note(self, kind: bytes, segment: int, times_us: I64) -> None:
+        newest_us = int(times_us.max(initial=BEFORE_ALL))
+        self._newest_us[kind, segment] = max(
+            newest_us, self._newest_us.get((kind, segment), newest_us)
+        )
+
+    def _older(self, oldest_us: int, newest: int) -> list[tuple[bytes, int]]:
+        """Keys and actions that can be forgotten. More may come to those of the newest segment."""
+        return [
+            place
+            for place, newest_us in self._newest_us.items()
+            if newest_us < oldest_us and place[1] != newest
+        ]
+
+
+def saved_state(folder: Path) -> JoinState | None:
+    """Read the state of a joiner that is not running; None if it has none. Raises JoinStoreError."""
+    if not (folder / _DATA).exists():
+        return None
+    with closing(JoinStore(folder)) as store:
+        return store.state()
+
+
+def _key(kind: bytes, segment: int, part: int) -> bytes:
+    return kind + _PLACE.pack(segment, part)
+
+
+def _number(key: bytes) -> int:
+    return int(_PLACE.unpack_from(key, 1)[0])
+
+
+def _keys(transaction: Any, kind: bytes) -> Iterator[bytes]:
+    cursor = transaction.cursor()
+    if cursor.set_range(_key(kind, 0, 0)):
+        for key in cursor.iternext(keys=True, values=False):
+            if key[:1] != kind:
+                return
+            yield key
+
+
+def _parts(transaction: Any, kind: bytes, segment: int) -> list[tuple[bytes, bytes]]:
+    """The parts of a segment, in order."""
+    cursor = transaction.cursor()
+    found = []
+    if cursor.set_range(_key(kind, segment, 0)):
+        for key, data in cursor:
+            if key > _key(kind, segment, _LAST_PART) or len(key) != 1 + _PLACE.size:
+                break
+            found.append((key, data))
+    return found
+
+
+def _delete(transaction: Any, kind: bytes, segment: int) -> None:
+    for key, _ in _parts(transaction, kind, segment):
+        transaction.delete(key)
+
+
+def _encoded(rows: pa.RecordBatch) -> bytes:
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, rows.schema, options=_COMPRESSED) as writer:
+        writer.write_batch(rows)
+    return sink.getvalue().to_pybytes()
+
+
+def _decoded(data: bytes) -> pa.RecordBatch:
+    with pa.ipc.open_stream(pa.py_buffer(data)) as reader:
+        return one_batch(reader.read_all())

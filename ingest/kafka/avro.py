@@ -1,0 +1,278 @@
+"""Messages of Avro as records, read by fastavro.
+
+fastavro believes what a message says: a count of items that take no bytes, or a record within itself, is followed until
+memory or stack are used up. So it gets another schema for the same bytes, in which these cannot be. That schema has no
+logical types either: a date that Python cannot hold is to cost a record only where the job needs it.
+"""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from io import BytesIO
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import UUID
+
+import fastavro
+
+from trilith.ingest.kafka import decoding
+from trilith.ingest.kafka.decoding import MOST_DEPTH, BadSchemaError, Shape, UndecodableError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+    from trilith.ingest.kafka.decoding import Room
+    from trilith.ingest.kafka.registry import Schema
+
+    Convert = Callable[[Any], Any]
+
+_MISFIT = "not Avro of the schema that it names"
+_PRIMITIVES = frozenset(["null", "boolean", "int", "long", "float", "double", "bytes", "string"])
+# What no message is long enough for.
+_NEVER = {"type": "fixed", "name": "never", "size": (1 << 31) - 1}
+# Records that are mostly nulls and other records can be of any size at no cost to whoever writes them.
+_MOST_VALUES_A_BYTE = 256
+_UUID_BYTES, _DURATION_BYTES = 16, 12
+_TIMES: Mapping[tuple[str, str], Convert] = {
+    ("int", "date"): decoding.day,
+    ("int", "time-millis"): lambda ms: decoding.time_of_day(ms * 1_000),
+    ("long", "time-micros"): decoding.time_of_day,
+    ("long", "timestamp-millis"): lambda ms: decoding.instant(ms * 1_000),
+    ("long", "timestamp-micros"): decoding.instant,
+    ("long", "timestamp-nanos"): lambda ns: decoding.instant(ns // 1_000),
+    ("long", "local-timestamp-millis"): lambda ms: decoding.clock_time(ms * 1_000),
+    ("long", "local-timestamp-micros"): decoding.clock_time,
+    ("long", "local-timestamp-nanos"): lambda ns: decoding.clock_time(ns // 1_000),
+}
+
+
+class AvroDecoder:
+    """See ingest.kafka.decoding.Decoder."""
+
+    def __init__(self, schema: Schema, members: Collection[str] | None) -> None:
+        """members: of the outermost record, that somebody asks for; None: all. Raises BadSchemaError."""
+        try:
+            types = _Types(schema.references, members)
+            root = types.of(json.loads(schema.text), "", 0)
+            self._schema = fastavro.parse_schema(types.written(root.schema))
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+            raise BadSchemaError(f"{type(error).__name__}: {error}") from error
+        except fastavro.schema.SchemaParseException as error:
+            raise BadSchemaError(str(error)) from error
+        self._convert = root.convert
+        self._shape = root.shape
+
+    def decode(self, message: bytes, at: int, room: Room) -> dict[str, Any]:
+        del room  # every value has taken a part of a byte at least
+        stream = BytesIO(message)
+        stream.seek(at)
+        try:
+            record: Any = fastavro.schemaless_reader(stream, self._schema, None)
+        except (EOFError, ValueError, IndexError, OverflowError, RecursionError) as error:
+            raise UndecodableError(_MISFIT) from error
+        if stream.tell() != len(message):
+            raise UndecodableError(_MISFIT)
+        if self._convert is not None:
+            record = self._convert(record)
+        if not isinstance(record, dict):
+            raise UndecodableError("not a record of Avro")
+        return record
+
+    def declares(self, column: str) -> bool:
+        return self._shape.has(column)
+
+
+class _Type(NamedTuple):
+    """schema: for fastavro. convert: what is done with its values; None: nothing.
+
+    least_bytes, values: what the shortest one takes in a message, and is made into.
+    """
+
+    schema: Any
+    convert: Convert | None
+    shape: Shape
+    least_bytes: int = 1
+    values: int = 1
+
+
+class _Types:
+    """The types of a schema; a record is another one at each depth."""
+
+    def __init__(self, references: Mapping[str, str], members: Collection[str] | None) -> None:
+        self._members = members
+        self._named: dict[str, tuple[Any, str]] = {}
+        self._made: dict[tuple[str, int], _Type] = {}
+        self._count = 0
+        self._written: set[str] = set()
+        for text in references.values():
+            self._note(json.loads(text), "")
+
+    def of(self, schema: Any, namespace: str, depth: int) -> _Type:
+        """depth: how many records are around it."""
+        if not depth:
+            self._note(schema, namespace)
+        if isinstance(schema, list):
+            return self._union([self.of(one, namespace, depth) for one in schema])
+        if isinstance(schema, str):
+            if schema not in _PRIMITIVES:
+                return self.of(*self._found(schema, namespace), depth)
+            schema = {"type": schema}
+        kind = schema["type"]
+        if kind in ("record", "error"):
+            name = _full_name(schema, namespace)
+            if (name, depth) not in self._made:
+                self._made[name, depth] = self._record(schema, name.rpartition(".")[0], depth)
+            return self._made[name, depth]
+        if kind == "array":
+            return _array(self.of(schema["items"], namespace, depth))
+        if kind == "map":
+            return _map(self.of(schema["values"], namespace, depth))
+        if kind == "enum":
+            return _Type(self._name(type=kind, symbols=schema["symbols"]), None, Shape())
+        if kind == "fixed":
+            size = max(0, schema["size"])
+            shape = Shape(is_open=schema.get("logicalType") == "duration")
+            return _Type(self._name(type=kind, size=size), _conversion(schema), shape, size)
+        if isinstance(kind, str) and kind in _PRIMITIVES:
+            # A text may be an object.
+            shape = Shape(is_open=kind == "string")
+            return _Type(kind, _conversion(schema), shape, int(kind != "null"))
+        return self.of(kind, namespace, depth)
+
+    def written(self, schema: Any) -> Any:
+        """As Avro wants it: a type with a name is said once, and called by it from then on."""
+        if isinstance(schema, list):
+            return list(map(self.written, schema))
+        if isinstance(schema, str):
+            return schema
+        if "name" in schema:
+            if schema["name"] in self._written:
+                return schema["name"]
+            self._written.add(schema["name"])
+        if "fields" in schema:
+            fields = [{**one, "type": self.written(one["type"])} for one in schema["fields"]]
+            return {**schema, "fields": fields}
+        inner = {key: self.written(schema[key]) for key in ("items", "values") if key in schema}
+        return {**schema, **inner}
+
+    def _note(self, schema: Any, namespace: str) -> None:
+        """Remember the types that have a name."""
+        if isinstance(schema, list):
+            for one in schema:
+                self._note(one, namespace)
+        elif isinstance(schema, dict):
+            if schema["type"] in ("record", "error", "enum", "fixed"):
+                name = _full_name(schema, namespace)
+                self._named[name] = schema, namespace
+                namespace = name.rpartition(".")[0]
+            fields = [one["type"] for one in schema.get("fields", ())]
+            self._note([*fields, *map(schema.get, ("type", "items", "values"))], namespace)
+
+    def _found(self, name: str, namespace: str) -> tuple[Any, str]:
+        found = self._named.get(f"{namespace}.{name}") or self._named.get(name)
+        if found is None:
+            raise BadSchemaError(f"it uses a type {name}, which neither it nor its references have")
+        return found
+
+    def _name(self, **schema: Any) -> dict[str, Any]:
+        self._count += 1
+        return {**schema, "name": f"t{self._count}"}
+
+    def _record(self, schema: Any, namespace: str, depth: int) -> _Type:
+        if depth == MOST_DEPTH:
+            return _Type(_NEVER, None, Shape())
+        fields = {
+            one["name"]: self.of(one["type"], namespace, depth + 1) for one in schema["fields"]
+        }
+        least_bytes = sum(one.least_bytes for one in fields.values())
+        values = 1 + sum(one.values for one in fields.values())
+        if values > _MOST_VALUES_A_BYTE * (least_bytes + 1):
+            raise BadSchemaError(f"{schema['name']} makes {values:,} values of {least_bytes} bytes")
+        wanted = fields if depth or self._members is None else self._members
+        steps = [
+            (name, one.convert) for name, one in fields.items() if one.convert and name in wanted
+        ]
+
+        def convert(record: dict[str, Any]) -> dict[str, Any]:
+            for name, step in steps:
+                record[name] = step(record[name])
+            return record
+
+        own = [{"name": name, "type": one.schema} for name, one in fields.items()]
+        return _Type(
+            self._name(type="record", fields=own),
+            convert if steps else None,
+            Shape({name: one.shape for name, one in fields.items()}),
+            least_bytes,
+            values,
+        )
+
+    def _union(self, branches: list[_Type]) -> _Type:
+        shape = Shape(others=[one.shape for one in branches])
+        schemas = [one.schema for one in branches]
+        present = [one for one in branches if one.schema != "null"]
+        if not any(one.convert for one in present):
+            return _Type(schemas, None, shape)
+        if len(present) == 1:
+            only: Any = present[0].convert
+            return _Type(schemas, lambda value: None if value is None else only(value), shape)
+        # A value does not tell which branch it is of. A record around it does, and takes no bytes.
+        steps = {f"b{i}": one.convert for i, one in enumerate(branches)}
+        boxes = [
+            self._name(type="record", fields=[{"name": name, "type": schema}])
+            for name, schema in zip(steps, schemas, strict=True)
+        ]
+
+        def convert(box: dict[str, Any]) -> Any:
+            name, value = box.popitem()
+            step = steps[name]
+            return value if step is None else step(value)
+
+        return _Type(boxes, convert, shape)
+
+
+def _array(item: _Type) -> _Type:
+    schema = {"type": "array", "items": item.schema if item.least_bytes else _NEVER}
+    step = item.convert
+    # Its items may be the entries of a map, each a key and a value.
+    shape = Shape(is_open="value" in item.shape.members, others=[item.shape])
+    if step is decoding.short_float:
+        return _Type(schema, decoding.short_floats, shape)
+    return _Type(schema, None if step is None else lambda items: list(map(step, items)), shape)
+
+
+def _map(value: _Type) -> _Type:
+    schema, step = {"type": "map", "values": value.schema}, value.convert
+    if step is None:
+        return _Type(schema, None, Shape(is_open=True))
+    return _Type(
+        schema, lambda found: {key: step(one) for key, one in found.items()}, Shape(is_open=True)
+    )
+
+
+def _conversion(schema: Mapping[str, Any]) -> Convert | None:
+    """Of a primitive or fixed type. A logical type that does not fit is none, as Avro's specification says."""
+    kind, logical = schema["type"], schema.get("logicalType", "")
+    if kind == "float":
+        return decoding.short_float
+    if kind not in ("bytes", "fixed"):
+        return _TIMES.get((kind, logical))
+    scale = schema.get("scale", 0)
+    if logical == "decimal" and isinstance(scale, int):
+        return partial(decoding.decimal_number, scale=scale)
+    if (logical, schema.get("size")) == ("uuid", _UUID_BYTES):
+        return lambda value: str(UUID(bytes=value))
+    if (logical, schema.get("size")) == ("duration", _DURATION_BYTES):
+        return _duration
+    return decoding.text_or_bytes
+
+
+def _duration(value: bytes) -> dict[str, int]:
+    parts = (int.from_bytes(value[at : at + 4], "little") for at in (0, 4, 8))
+    return dict(zip(("months", "days", "milliseconds"), parts, strict=True))
+
+
+def _full_name(schema: Mapping[str, Any], namespace: str) -> str:
+    name: str = schema["name"]
+    own = schema.get("namespace", namespace)
+    return f"{own}.{name}" if own and "." not in name else name

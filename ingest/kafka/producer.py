@@ -1,0 +1,165 @@
+"""Append records to a topic at least once, partitioned by a key column. The reader must recognize duplicates.
+
+An impression is known by request and item, so one that comes twice counts once. What must not come twice goes through
+ingest.kafka.sink.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+import numpy as np
+
+from trilith.base.clock import SystemClock
+from trilith.ingest.arrow import encoded, where
+from trilith.ingest.errors import SinkError
+from trilith.ingest.kafka.connection import client, library, produce
+from trilith.ingest.kafka.partitioners import LIBRDKAFKA_NAMES, key_hashes
+from trilith.ingest.kafka.payload import ROWS_A_MESSAGE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    import pyarrow as pa
+
+    from trilith.ingest.kafka.connection import KafkaTopic
+    from trilith.ingest.kafka.partitioners import Partitioner
+    from trilith.ingest.kafka.payload import PayloadFormat
+
+logger = logging.getLogger(__name__)
+
+_ANSWER_S = 30.0
+# How long the number of partitions is cached.
+_METADATA_S = 10.0
+# librdkafka's value for a partition that it chooses itself.
+_ANY_PARTITION = -1
+
+
+class _Message(NamedTuple):
+    """The records that it holds, and they as bytes."""
+
+    records: pa.RecordBatch
+    value: bytes
+    key: bytes | None = None
+    partition: int = _ANY_PARTITION
+
+
+class TopicProducer:
+    """Appends records; from any thread. payload: what a message holds, as the reader of the topic expects it.
+
+    too_large: how many records no message could hold.
+    """
+
+    def __init__(
+        self,
+        topic: KafkaTopic,
+        payload: PayloadFormat,
+        key: str | None = None,
+        partitioner: Partitioner = "murmur2",
+    ) -> None:
+        """Create the client; no broker has to respond yet. Raises SourceSpecError if confluent_kafka is not installed.
+
+        key: the string column that chooses a record's partition; None: any partition will do.
+        """
+        self._key = key
+        self._partitioner = partitioner
+        self._partitions, self._partitions_until_s = 1, float("-inf")
+        self._topic = topic
+        self._payload = payload
+        settings = topic.client_settings(
+            linger_ms=1, compression_type="zstd", partitioner=LIBRDKAFKA_NAMES[partitioner]
+        )
+        self._appending = threading.Lock()
+        self._kafka = library()
+        self._producer = client("Producer", settings)
+        self.too_large = 0
+
+    def append(self, records: pa.RecordBatch) -> None:
+        """Return once the broker has them. Raises SinkError, after which some may be there.
+
+        What is too large for the topic is split; a record that is so by itself is left out, told and counted.
+        """
+        with self._appending:  # else another thread would hear what became of these
+            self._send(list(self._messages(records)))
+
+    def _messages(self, records: pa.RecordBatch) -> Iterator[_Message]:
+        if self._payload == "arrow":
+            for partition, rows in self._by_partition(records):
+                for at in range(0, rows.num_rows, ROWS_A_MESSAGE):
+                    part = rows.slice(at, ROWS_A_MESSAGE)
+                    yield _Message(part, encoded(part), partition=partition)
+            return
+        encode = msgspec.json.encode if self._payload == "json" else msgspec.msgpack.encode
+        for at, row in enumerate(records.to_pylist()):
+            key = None if self._key is None else row[self._key].encode()
+            yield _Message(records.slice(at, 1), encode(row), key)
+
+    def _by_partition(self, records: pa.RecordBatch) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """Group records by the partition of their key, for messages that hold many."""
+        if self._key is None:
+            yield _ANY_PARTITION, records
+            return
+        chosen = key_hashes(records, self._key, self._partitioner) % self._count_partitions()
+        for partition in np.unique(chosen).tolist():
+            yield partition, where(records, chosen == partition)
+
+    def _count_partitions(self) -> int:
+        """Return the topic's number of partitions, or 1 if it does not exist yet. Raises SinkError."""
+        name, now_s = self._topic.topic, SystemClock().monotonic_s()
+        if now_s >= self._partitions_until_s:
+            try:
+                found = self._producer.list_topics(name, timeout=_ANSWER_S).topics[name]
+            except self._kafka.KafkaException as error:
+                reason = error.args[0].str()
+                raise SinkError(f"topic {name} did not take records: {reason}") from error
+            if found.partitions:
+                self._partitions = len(found.partitions)
+                self._partitions_until_s = now_s + _METADATA_S
+        return self._partitions
+
+    def _send(self, messages: Sequence[_Message]) -> None:
+        failures = list[tuple[_Message, Any]]()
+        for message in messages:
+            try:
+                produce(
+                    self._producer,
+                    self._topic.topic,
+                    message.value,
+                    key=message.key,
+                    partition=message.partition,
+                    on_delivery=partial(_note, failures, message),
+                )
+            except self._kafka.KafkaException as error:
+                failures.append((message, error.args[0]))
+        left = self._producer.flush(_ANSWER_S)
+        size = self._kafka.KafkaError.MSG_SIZE_TOO_LARGE
+        others = [error.str() for _, error in failures if error.code() != size]
+        if left or others:
+            reason = others[0] if others else f"no answer for {_ANSWER_S:g} s"
+            raise SinkError(f"topic {self._topic.topic} did not take records: {reason}")
+        for message, _ in failures:
+            count = message.records.num_rows
+            if len(messages) > 1:
+                # The broker refuses a whole batch of messages, of which each may fit by itself.
+                self._send([message])
+            elif count > 1:
+                halves = message.records.slice(0, count // 2), message.records.slice(count // 2)
+                self._send([message._replace(records=half, value=encoded(half)) for half in halves])
+            else:
+                self.too_large += 1
+                logger.error(
+                    "topic %s: a record of %d bytes is larger than a message may be, and is left out (%d so far); "
+                    "raise max.message.bytes of the topic, and message.max.bytes in join.kafka.settings",
+                    self._topic.topic,
+                    len(message.value),
+                    self.too_large,
+                )
+
+
+def _note(failures: list[tuple[_Message, Any]], message: _Message, error: Any, _: Any) -> None:
+    if error is not None:
+        failures.append((message, error))

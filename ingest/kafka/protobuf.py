@@ -1,0 +1,308 @@
+"""Messages of Protobuf as records, with fields as the .proto file calls them.
+
+A field that is not set is missing where Protobuf can tell so (optional, oneof, a message). Elsewhere it has its default: a
+producer cannot send a 0 in any other way.
+"""
+
+from __future__ import annotations
+
+import base64
+import importlib
+import re
+import threading
+from typing import TYPE_CHECKING, Any
+
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import DecodeError
+
+from trilith.ingest.kafka import decoding
+from trilith.ingest.kafka.decoding import (
+    MOST_DEPTH,
+    BadSchemaError,
+    NotCompiledError,
+    Shape,
+    UndecodableError,
+)
+from trilith.model.canonical import text_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+    from trilith.ingest.kafka.decoding import Room
+    from trilith.ingest.kafka.registry import Schema
+
+    # Of a value, with the room of its message and the number of records around it.
+    Convert = Callable[[Any, Room, int], Any]
+
+_MISFIT = "not Protobuf of the schema that it names"
+_NO_SUCH_TYPE = "of a type of message that its schema does not have"
+# Files that a registry does not keep, since every client has them.
+_BUILT_IN = re.compile(r"(google/protobuf|google/type|confluent(?:/types?)?)/(\w+)\.proto")
+# Releases of Confluent's client differ in where they have theirs.
+_CONFLUENT = [f"confluent_kafka.schema_registry.confluent{end}" for end in ("", ".type", ".types")]
+_WRAPPER = re.compile(r"google\.protobuf\.(Double|Float|U?Int(32|64)|Bool|String|Bytes)Value")
+_FREE_FORM = ("google.protobuf.Struct", "google.protobuf.Value", "google.protobuf.ListValue")
+_US = 1_000_000
+_WELL_KNOWN: Mapping[str, Callable[[Any], Any]] = {
+    "google.protobuf.Timestamp": lambda at: decoding.instant(at.seconds * _US + at.nanos // 1_000),
+    "google.protobuf.Duration": lambda span: (span.seconds * 10**9 + span.nanos) / 10**9,
+    "google.type.Date": lambda on: decoding.calendar_day(on.year, on.month, on.day),
+    "google.type.TimeOfDay": lambda at: decoding.time_of_day(
+        (at.hours * 3_600 + at.minutes * 60 + at.seconds) * _US + at.nanos // 1_000
+    ),
+    "google.type.Decimal": lambda number: _without_zeros(number.value),
+    "confluent.type.Decimal": lambda number: decoding.decimal_number(number.value, number.scale),
+}
+_ZEROS = re.compile(r"(-?[0-9]{1,400}\.[0-9]{0,400}[1-9])0{1,400}")
+# A number of the message index has seven bits a byte; no schema has more types than three of them count.
+_MORE, _MOST_SHIFT = 0x80, 21
+
+
+class ProtobufDecoder:
+    """See ingest.kafka.decoding.Decoder. A record begins with its message index: which of the schema's types it is of."""
+
+    def __init__(self, schema: Schema, members: Collection[str] | None) -> None:
+        """members: of the outermost record, that somebody asks for; None: all. Raises BadSchemaError."""
+        self._members = members
+        # Of its own: another version has the same names.
+        self._pool: Any = descriptor_pool.DescriptorPool()
+        self._files: dict[str, Any] = {}
+        file = _compiled(schema.text)
+        try:
+            self._add("the schema", file, schema.references)
+        except (TypeError, RecursionError) as error:
+            raise BadSchemaError(str(error)) from error
+        self._file = self._indexed_file(file)
+        self._making = threading.Lock()
+        self._readers: dict[tuple[int, ...], tuple[Callable[[bytes], Any], Convert]] = {}
+        self._converts: dict[str, Convert] = {}
+        self._shapes: dict[str, Shape] = {}
+        self._roots: list[Shape] = []
+
+    def decode(self, message: bytes, at: int, room: Room) -> dict[str, Any]:
+        index, at = ((0,), at + 1) if message[at : at + 1] == b"\0" else _index(message, at)
+        parse, convert = self._readers.get(index) or self._reader(index)
+        try:
+            parsed = parse(message[at:])
+        except (DecodeError, UnicodeError) as error:
+            raise UndecodableError(_MISFIT) from error
+        record: dict[str, Any] = convert(parsed, room, 0)
+        return record
+
+    def declares(self, column: str) -> bool:
+        return any(one.has(column) for one in self._roots)
+
+    def _add(self, name: str, file: Any, references: Mapping[str, str]) -> None:
+        """Add a file after those that it imports."""
+        self._files[name] = file
+        for other in file.dependency:
+            if other not in self._files:
+                found = _compiled(references[other]) if other in references else _built_in(other)
+                self._add(other, found, references)
+        file.name = name
+        self._pool.Add(file)
+
+    def _indexed_file(self, file: Any) -> Any:
+        """Return the file that message indexes refer to.
+
+        A file without messages and with a single `import public` stands for the file that it imports.
+        """
+        # The pool has rejected cycles of imports.
+        while not file.message_type and len(file.public_dependency) == 1:
+            if not 0 <= file.public_dependency[0] < len(file.dependency):
+                raise BadSchemaError("its public import is not among its imports")
+            file = self._files[file.dependency[file.public_dependency[0]]]
+        return file
+
+    def _reader(self, index: tuple[int, ...]) -> tuple[Callable[[bytes], Any], Convert]:
+        names, types = [self._file.package], self._file.message_type
+        for place in index:
+            if place >= len(types):
+                raise UndecodableError(_NO_SUCH_TYPE)
+            names.append(types[place].name)
+            types = types[place].nested_type
+        with self._making:
+            kind = self._pool.FindMessageTypeByName(".".join(filter(None, names)))
+            parse = message_factory.GetMessageClass(kind).FromString
+            self._readers[index] = parse, self._record(kind, self._members)
+            self._roots.append(self._shape(kind))
+        return self._readers[index]
+
+    def _record(self, kind: Any, members: Collection[str] | None) -> Convert:
+        steps = [
+            (one.name, _may_lack(one), self._field(one))
+            for one in kind.fields
+            if members is None or one.name in members
+        ]
+
+        def convert(message: Any, room: Room, depth: int) -> dict[str, Any]:
+            if depth:
+                _descend(room, depth, len(steps) + 1)
+            record: dict[str, Any] = {}
+            for name, may_lack, step in steps:
+                if may_lack and not message.HasField(name):
+                    record[name] = None
+                elif step is None:
+                    record[name] = getattr(message, name)
+                else:
+                    record[name] = step(getattr(message, name), room, depth + 1)
+            return record
+
+        return convert
+
+    def _field(self, field: Any) -> Convert | None:
+        """None: its value is taken as it is."""
+        if _is_map(field):
+            value = self._value(field.message_type.fields_by_name["value"]) or _same
+            # In order: that of the library differs from process to process.
+            return lambda found, room, depth: {
+                text_of(key): value(found[key], room, depth) for key in sorted(found, key=str)
+            }
+        step = self._value(field)
+        if not field.is_repeated:
+            return step
+        if field.type == FieldDescriptor.TYPE_FLOAT:
+            return _plain(decoding.short_floats)
+        if step is None:
+            return _plain(list)
+        return lambda items, room, depth: [step(one, room, depth) for one in items]
+
+    def _value(self, field: Any) -> Convert | None:
+        """Of one value of a field."""
+        if field.enum_type is not None:
+            # Of two names for a number the first counts; a number that the schema lacks stays one.
+            names = {one.number: one.name for one in reversed(list(field.enum_type.values))}
+            return lambda number, _room, _depth: names.get(number, number)
+        if field.type == FieldDescriptor.TYPE_FLOAT:
+            return _plain(decoding.short_float)
+        if field.type == FieldDescriptor.TYPE_BYTES:
+            return _plain(decoding.text_or_bytes)
+        kind = field.message_type
+        if kind is None:
+            return None
+        name = kind.full_name
+        if name in _WELL_KNOWN:
+            return _plain(_WELL_KNOWN[name])
+        if name in _FREE_FORM:
+            return _free_form
+        if _WRAPPER.fullmatch(name):
+            step = self._value(kind.fields_by_name["value"]) or _same
+            return lambda box, room, depth: step(box.value, room, depth)
+
+        def convert(message: Any, room: Room, depth: int) -> Any:
+            # Not before there is one: a type may hold itself.
+            if name not in self._converts:
+                self._converts[name] = self._record(kind, None)
+            return self._converts[name](message, room, depth)
+
+        return convert
+
+    def _shape(self, kind: Any) -> Shape:
+        if kind.full_name not in self._shapes:
+            shape = self._shapes[kind.full_name] = Shape(is_open=kind.full_name in _FREE_FORM)
+            for one in () if kind.full_name in _WELL_KNOWN else kind.fields:
+                inner = one.message_type
+                # A text may be an object; a list may hold the entries of a map, each a key and a value.
+                is_open = one.type == FieldDescriptor.TYPE_STRING or (
+                    inner is not None and one.is_repeated and "value" in inner.fields_by_name
+                )
+                others = [] if inner is None else [self._shape(inner)]
+                shape.members[one.name] = Shape(is_open=is_open, others=others)
+        return self._shapes[kind.full_name]
+
+
+def _index(message: bytes, at: int) -> tuple[tuple[int, ...], int]:
+    """The places of a type within its file and the types around it, and the byte after them."""
+    count, at = _number(message, at)
+    if count > MOST_DEPTH:
+        raise UndecodableError(_NO_SUCH_TYPE)
+    places = []
+    for _ in range(count):
+        place, at = _number(message, at)
+        places.append(place)
+    return tuple(places) or (0,), at
+
+
+def _number(message: bytes, at: int) -> tuple[int, int]:
+    """One in zigzag that is not negative, and the byte after it."""
+    found = 0
+    for shift, byte in zip(range(0, _MOST_SHIFT, 7), message[at : at + 3], strict=False):
+        found |= (byte & ~_MORE) << shift
+        at += 1
+        if not byte & _MORE and not found & 1:
+            return found >> 1, at
+    raise UndecodableError(_NO_SUCH_TYPE)
+
+
+def _compiled(text: str) -> Any:
+    try:
+        return descriptor_pb2.FileDescriptorProto.FromString(base64.b64decode(text, validate=True))
+    except ValueError as error:
+        raise NotCompiledError("it is the text of a .proto file") from error
+    except DecodeError as error:
+        raise BadSchemaError(str(error)) from error
+
+
+def _built_in(name: str) -> Any:
+    """The file of that name among those of the libraries."""
+    found = _BUILT_IN.fullmatch(name)
+    modules = []
+    if found is not None:
+        is_googles = name.startswith("google/")
+        folders = [found[1].replace("/", ".")] if is_googles else _CONFLUENT
+        modules = [f"{folder}.{found[2]}_pb2" for folder in folders]
+    for module in modules:
+        try:
+            file = importlib.import_module(module).DESCRIPTOR
+        except ImportError:
+            continue
+        if file.name != name:
+            # It has two names, and a schema may import it by both.
+            return descriptor_pb2.FileDescriptorProto(dependency=[file.name], public_dependency=[0])
+        return descriptor_pb2.FileDescriptorProto.FromString(file.serialized_pb)
+    raise BadSchemaError(f"it imports {name}, which is not among its references")
+
+
+def _free_form(message: Any, room: Room, depth: int) -> Any:
+    """A Struct, a ListValue or a Value as the JSON that it stands for."""
+    _descend(room, depth, 1)
+    name = message.DESCRIPTOR.name
+    if name == "Struct":
+        fields = message.fields
+        return {key: _free_form(fields[key], room, depth + 1) for key in sorted(fields)}
+    if name == "ListValue":
+        return [_free_form(one, room, depth + 1) for one in message.values]
+    chosen = message.WhichOneof("kind")
+    if chosen in ("struct_value", "list_value"):
+        return _free_form(getattr(message, chosen), room, depth)
+    return None if chosen in (None, "null_value") else getattr(message, chosen)
+
+
+def _descend(room: Room, depth: int, values: int) -> None:
+    if depth >= MOST_DEPTH:
+        raise UndecodableError("Protobuf that is nested too deeply")
+    room.take(values)
+
+
+def _may_lack(field: Any) -> bool:
+    """Whether it has no value where it is not set. One of proto2 may say a default of its own."""
+    return bool(field.containing_oneof or (field.has_presence and not field.has_default_value))
+
+
+def _is_map(field: Any) -> bool:
+    return field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
+
+
+def _without_zeros(number: str) -> str:
+    """12.50 as 12.5: a text, unlike a number, would be another id with them."""
+    found = _ZEROS.fullmatch(number)
+    return number if found is None else found[1]
+
+
+def _plain(convert: Callable[[Any], Any]) -> Convert:
+    return lambda value, _room, _depth: convert(value)
+
+
+def _same(value: Any, _room: Room, _depth: int) -> Any:
+    return value

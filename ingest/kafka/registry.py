@@ -1,0 +1,223 @@
+"""How a schema registry is reached and asked, and what its errors mean to an operator."""
+
+from __future__ import annotations
+
+import base64
+import re
+import ssl
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from uuid import UUID
+
+from trilith.base.redaction import is_secret, printable_url, redacted
+from trilith.ingest.errors import SourceSpecError, WorkerError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+SchemaFormat = Literal["avro", "protobuf"]
+# Four bytes before a message, or a UUID in one of its headers.
+SchemaId = int | UUID
+
+NOT_INSTALLED = (
+    "Avro and Protobuf need packages that are not installed: pip install 'trilith[registry]'"
+)
+_ANSWER_S = 10.0
+# Of a registry that says so itself. Any other 404 may be of a server that is none.
+_NO_SUCH_SCHEMA = 40403
+_LATER = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+_NOT_ALLOWED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+# References of a schema, theirs included.
+_MOST_REFERENCES = 1_000
+_SHOWN_CHARS = 200
+# A subject outside the default context starts with the context's name: ":.eu:clicks-value".
+_CONTEXT = re.compile(r":\.[^:]*:")
+
+
+class RegistryError(WorkerError):
+    """A registry gave no schema, and no message is to blame. is_passing: it is away; else something has to be changed."""
+
+    def __init__(self, reason: str, *, is_passing: bool, status: int | None = None) -> None:
+        self.reason = reason
+        self.is_passing = is_passing
+        self.status = status
+        super().__init__(reason)
+
+
+@dataclass(frozen=True, slots=True)
+class Registry:
+    """A schema registry. settings: of Confluent's client, passwords among them, so they are never shown.
+
+    place: of its keys in the job file, for messages. max_record_bytes: a longer message is not decoded.
+    """
+
+    url: str
+    settings: Mapping[str, str] = field(default_factory=dict, repr=False)
+    place: str = "source.registry"
+    max_record_bytes: int = 1 << 20
+
+    def __str__(self) -> str:
+        return f"the schema registry at {printable_url(self.url)}"
+
+
+class Schema(NamedTuple):
+    """What messages were written by. kind: avro, protobuf or json. references: the texts of those that it needs, by name."""
+
+    kind: str
+    text: str
+    references: Mapping[str, str]
+
+
+class RegistryClient:
+    """Asks a registry once for each call, and waits for its answer. For any thread."""
+
+    def __init__(self, registry: Registry, kind: SchemaFormat, topic: str) -> None:
+        """Raises SourceSpecError if the library is not installed or rejects the settings."""
+        try:
+            from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
+        except ImportError as error:
+            raise SourceSpecError(NOT_INSTALLED) from error
+        self._registry = registry
+        self._kind = kind
+        # An ID is unique only within a context. The registry finds the context by the subject.
+        self._subject = f"{topic}-value"
+        # Compiled, so that nothing here has to read the language of .proto files.
+        self._form = "serialized" if kind == "protobuf" else None
+        self._refusal = SchemaRegistryError
+        settings = {"url": registry.url, "timeout": _ANSWER_S, "max.retries": 0}
+        try:
+            self._client: Any = SchemaRegistryClient({**settings, **registry.settings})
+        except (ValueError, TypeError, OSError) as error:
+            raise SourceSpecError(
+                f"the client of the schema registry refuses its settings: {self._told(error)}; check "
+                f"{registry.place}.tls and settings"
+            ) from None
+
+    def greet(self) -> None:
+        """Raises RegistryError where nobody answers, or who asks is not let in."""
+        self._optional(self._client.get_schema_types)
+
+    def schema(self, schema_id: SchemaId) -> Schema | None:
+        """Fetch a schema, with its references if it is of the expected kind; None if it is unknown.
+
+        Raises RegistryError.
+        """
+        if isinstance(schema_id, UUID):
+            found = self._answer(self._client.get_schema_by_guid, str(schema_id), fmt=self._form)
+            subject = None
+        else:
+            subject = self._subject
+            found = self._optional(self._client.get_schema, schema_id, subject, fmt=self._form)
+            if found is None:
+                # The producer may name its subjects after the record instead of the topic.
+                subject = None
+                found = self._answer(self._client.get_schema, schema_id, fmt=self._form)
+        if found is None:
+            return None
+        kind = str(found.schema_type or "avro").lower()
+        if kind != self._kind or not found.references:
+            return Schema(kind, self._text(found), {})
+        context = "" if subject is None else self._context(schema_id)
+        return Schema(kind, self._text(found), self._references(found, schema_id, context))
+
+    def _context(self, schema_id: SchemaId) -> str:
+        """Return the prefix of the context in which the topic's subject has this ID; "" for the default."""
+        subjects = self._optional(
+            self._client.get_subjects_by_schema_id, schema_id, self._subject, deleted=True
+        )
+        return _context_of(subjects[0]) if subjects and isinstance(subjects, list) else ""
+
+    def _references(self, schema: Any, schema_id: SchemaId, context: str) -> dict[str, str]:
+        """Fetch all references. One that names no context is in that of the schema that refers to it."""
+        texts: dict[str, str] = {}
+        waiting = [(one, context) for one in schema.references]
+        for one, parent in waiting:
+            if one.name in texts:
+                continue
+            subject = one.subject if _context_of(one.subject) else f"{parent}{one.subject}"
+            # Old messages may still need a version that was deleted.
+            found = self._answer(
+                self._client.get_version, subject, one.version, deleted=True, fmt=self._form
+            )
+            if found is None or len(texts) == _MOST_REFERENCES:
+                raise RegistryError(
+                    f"{self._registry} does not give all that schema {schema_id} refers to, such as version "
+                    f"{one.version} of {subject}; register it again",
+                    is_passing=False,
+                )
+            texts[one.name] = self._text(found.schema)
+            own = _context_of(subject) or _context_of(found.subject)
+            waiting += [(inner, own) for inner in found.schema.references or ()]
+        return texts
+
+    def _optional(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
+        """Like _answer, but also return None if the registry lacks this request or forbids it."""
+        try:
+            return self._answer(ask, *arguments, **named)
+        except RegistryError as error:
+            if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
+                raise
+        return None
+
+    def _text(self, schema: Any) -> str:
+        if not isinstance(schema.schema_str, str):
+            raise self._stranger("without a schema")
+        return schema.schema_str
+
+    def _answer(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
+        """None: there is no such schema. No error has a cause: those of the library may hold secrets."""
+        place = self._registry.place
+        try:
+            return ask(*arguments, **named)
+        except self._refusal as error:
+            status, code = error.http_status_code, error.error_code
+        except (ValueError, KeyError, TypeError, AttributeError):
+            raise self._stranger("what no registry does") from None
+        except Exception as error:  # noqa: BLE001  # of whichever library speaks HTTP for Confluent's
+            if _is_of_tls(error):
+                reason = f"there is no TLS with {self._registry} ({self._told(error)}); check {place}.url and tls"
+                raise RegistryError(reason, is_passing=False) from None
+            reason = f"{self._registry} does not answer ({self._told(error)}); check {place}"
+            raise RegistryError(reason, is_passing=True) from None
+        if code == _NO_SUCH_SCHEMA:
+            return None
+        if status in _LATER or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            reason = f"{self._registry} cannot answer now (HTTP {status}); see its log"
+            raise RegistryError(reason, is_passing=True, status=status)
+        if status in _NOT_ALLOWED:
+            reason = (
+                f"{self._registry} refuses this job (HTTP {status}); check {place}.username and password, or token, "
+                "and that they may read schemas"
+            )
+            raise RegistryError(reason, is_passing=False, status=status)
+        if status == HTTPStatus.NOT_FOUND and str(code) in ("40401", "40402"):
+            return None  # no such subject, no such version
+        raise self._stranger(f"HTTP {status}", status)
+
+    def _stranger(self, what: str, status: int | None = None) -> RegistryError:
+        reason = f"{self._registry} answers {what}; check {self._registry.place}.url"
+        return RegistryError(reason, is_passing=False, status=status)
+
+    def _told(self, error: Exception) -> str:
+        settings = self._registry.settings
+        secrets = [value for name, value in settings.items() if is_secret(name) and value]
+        if login := settings.get("basic.auth.user.info"):
+            secrets += filter(
+                None, [login.partition(":")[2], base64.b64encode(login.encode()).decode()]
+            )
+        return redacted(str(error) or type(error).__name__, *secrets)[:_SHOWN_CHARS]
+
+
+def _context_of(subject: object) -> str:
+    found = _CONTEXT.match(str(subject))
+    return "" if found is None else found[0]
+
+
+def _is_of_tls(error: BaseException | None) -> bool:
+    """Whether both sides cannot agree; not where one of them only went away."""
+    while error is not None:
+        if isinstance(error, ssl.SSLError):
+            return type(error) in (ssl.SSLError, ssl.SSLCertVerificationError)
+        error = error.__cause__ or error.__context__
+    return False

@@ -1,0 +1,168 @@
+"""The records in messages of Avro or Protobuf, each of which names its schema as Confluent's serializers do.
+
+That is a zero and four bytes of an id before the record, or a one and a UUID in a header. A message that is a JSON object is
+read as well: Trilith writes what was shown so, and a topic may have begun with them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+import numpy as np
+
+from trilith.ingest.kafka.decoding import MOST_VALUES, Room, UndecodableError, microseconds
+from trilith.ingest.kafka.payload import parted, time_ms_of, with_meta
+from trilith.ingest.kafka.registry import RegistryError
+from trilith.ingest.kafka.schemas import Unusable
+from trilith.ingest.sources.json_records import ObjectParser, object_in
+from trilith.ingest.sources.records import printable
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, Rejected, lost_chunks
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from confluent_kafka import Message
+
+    from trilith.ingest.kafka.decoding import Decoder
+    from trilith.ingest.kafka.schemas import Schemas
+    from trilith.ingest.stream.events import EventChunk
+
+_HEADER = "__value_schema_id"
+# By the first byte, where the id ends.
+_ID_ENDS = {b"\x00": 5, b"\x01": 17}
+_NO_ID = "without the id of a schema, as Confluent's serializers write it"
+# A chunk ends once its messages have so many bytes and values: a byte may become an object of two hundred.
+_CHUNK_WEIGHT = MOST_VALUES
+
+
+class _NotYetError(Exception):
+    """Nobody can tell yet what a message is."""
+
+
+class SchemaPayload:
+    """A ingest.kafka.payload.Payload. Its chunks end before a message whose schema is not there yet.
+
+    Where that is the first one, and the registry is at fault, it raises RegistryError.
+    """
+
+    stride = 1
+
+    def __init__(
+        self,
+        schemas: Schemas,
+        columns: Sequence[str] | None,
+        most_bytes: int,
+        counted_us: str | None,
+    ) -> None:
+        """columns: as of payload_of(). most_bytes: a longer message is rejected. counted_us: as of KafkaView."""
+        own, self._meta = parted(columns)
+        self.columns = (*(own or ()), *self._meta)
+        self._parser = ObjectParser(own)
+        self._schemas = schemas
+        self._most_bytes = most_bytes
+        self._counted_us = counted_us
+        # By the bytes that name a schema.
+        self._decoders: dict[bytes, Decoder] = {}
+        self._unusable: dict[bytes, Unusable] = {}
+
+    def declares(self, column: str) -> bool:
+        """Whether a schema of the messages that were read has this column."""
+        return any(one.declares(column) for one in list(self._decoders.values()))
+
+    def chunks(
+        self, partition: str, first: int, begin: int, messages: Sequence[Message]
+    ) -> Iterator[EventChunk]:
+        at = 0
+        while at < len(messages):
+            part = messages[at : at + DEFAULT_CHUNK_ROWS]
+            chunk, count = self._chunk(partition, first, part)
+            if chunk is None:
+                return
+            yield from lost_chunks(partition, begin, chunk.span.begin, self.columns)
+            yield chunk
+            at, begin = at + count, chunk.span.end
+
+    def _chunk(
+        self, partition: str, first: int, messages: Sequence[Any]
+    ) -> tuple[EventChunk | None, int]:
+        """That of the first messages, and how many they are."""
+        records, offsets, rejected = [], [], []
+        room, weight, count = Room(), 0, 0
+        for message in messages:
+            value, room.taken = message.value(), 0
+            # Tombstones say that a key is gone, and are no records.
+            if value is not None:
+                try:
+                    found = self._record(message, value, room)
+                except UndecodableError as error:
+                    found = Unusable(str(error))
+                except (_NotYetError, RegistryError) as error:
+                    if count or isinstance(error, _NotYetError):
+                        break
+                    raise
+                offset = message.offset() - first
+                if isinstance(found, Unusable):
+                    text = printable(value)
+                    rejected.append(Rejected(partition, offset, found.reason, text, found.value))
+                else:
+                    records.append(found)
+                    offsets.append(offset)
+                    weight += len(value) + room.taken
+            count += 1
+            if weight >= _CHUNK_WEIGHT:
+                break
+        if not count:
+            return None, 0
+        span = Span(
+            partition, messages[0].offset() - first, messages[count - 1].offset() - first + 1
+        )
+        if (name := self._counted_us) is not None:
+            for one in records:
+                if isinstance(one.get(name), datetime):
+                    one[name] = microseconds(one[name])
+        chunk = self._parser.of_objects(span, np.array(offsets, np.int64), records, rejected)
+        if self._meta:
+            by_offset = {one.offset() - first: one for one in messages[:count]}
+            kept = [by_offset[offset] for offset in chunk.offsets.tolist()]
+            chunk = replace(chunk, columns=with_meta(chunk.columns, self._meta, kept))
+        return chunk, count
+
+    def _record(self, message: Any, value: bytes, room: Room) -> dict[str, Any] | Unusable:
+        """Raises UndecodableError, _NotYetError, RegistryError."""
+        if len(value) > self._most_bytes:
+            raise UndecodableError(f"longer than {self._most_bytes} bytes")
+        headers = message.headers()
+        named = dict(headers).get(_HEADER) if headers else None
+        head = value if named is None else named
+        end = _ID_ENDS.get(head[:1], 0)
+        if not 0 < end <= len(head):
+            if named is not None or not value.lstrip().startswith(b"{"):
+                raise UndecodableError(_NO_ID)
+            found = object_in(value)
+            return Unusable(found) if isinstance(found, str) else found
+        decoder = self._decoders.get(head[:end]) or self._decoder(head[:end], message)
+        if isinstance(decoder, Unusable):
+            return decoder
+        if named is None:
+            return decoder.decode(value, end, room)
+        # Protobuf's message index is in the header as well.
+        return decoder.decode(head[end:] + value, 0, room)
+
+    def _decoder(self, head: bytes, message: Message) -> Decoder | Unusable:
+        if head in self._unusable:
+            return self._unusable[head]
+        schema_id = UUID(bytes=head[1:]) if head[0] else int.from_bytes(head[1:], "big")
+        at_ms = time_ms_of(message)
+        written_us = None if at_ms is None else at_ms * 1_000
+        found = self._schemas.decoder(schema_id, self._parser.members, written_us)
+        if found is None:
+            raise _NotYetError
+        if not isinstance(found, Unusable):
+            self._decoders[head] = found
+        elif found.is_final:
+            self._unusable[head] = found
+        return found

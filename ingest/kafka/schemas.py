@@ -1,0 +1,209 @@
+"""The decoders of a registry's schemas, by id: each is asked for once, and nobody waits long for it."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import math
+import threading
+from concurrent.futures import Future, wait
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.kafka.decoding import BadSchemaError, NotCompiledError
+from trilith.ingest.kafka.registry import NOT_INSTALLED, RegistryClient, RegistryError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from trilith.base.clock import Clock
+    from trilith.ingest.kafka.decoding import Decoder
+    from trilith.ingest.kafka.registry import Registry, Schema, SchemaFormat, SchemaId
+
+logger = logging.getLogger(__name__)
+
+_UNKNOWN = "the id of a schema that the registry does not know"
+# A reader has other partitions to see to, and is asked to stop: it waits so long for an answer, and then only looks.
+_GLANCE_S = 1.0
+# An answer that takes longer, however it trickles, is none.
+_MOST_S = 30.0
+# After a fault the registry is left alone for so long.
+_AGAIN_S = 0.5
+_TOLD_EVERY_S = 60.0
+# One server of a registry may not know yet what a producer has just told another. That it knows no such schema is believed
+# of a message that is so old.
+_SETTLED_US = 2_000_000
+# Damaged messages may each name another id.
+_MOST_UNKNOWN = 10_000
+_NAMES = {"avro": "Avro", "protobuf": "Protobuf", "json": "JSON"}
+
+
+class Unusable(NamedTuple):
+    """Why a message is no record; as ingest.stream.events.Rejected has it."""
+
+    reason: str
+    value: str | None = None
+
+    @property
+    def is_final(self) -> bool:
+        """Whether it holds for good: a schema may yet be registered, and none changes."""
+        return self.reason != _UNKNOWN
+
+
+@dataclass(slots=True)
+class _Question:
+    """One that the registry was asked, and when, by both readings of the clock. again_s: of one that has failed, when the next is due."""
+
+    answer: Future[Any]
+    asked_s: float
+    asked_us: int
+    again_s: float | None = None
+
+
+class Schemas:
+    """For any thread. fault: what is wrong with the registry, where nothing came of it since."""
+
+    def __init__(self, registry: Registry, kind: SchemaFormat, topic: str, clock: Clock) -> None:
+        """Raises SourceSpecError where libraries are not installed, or settings cannot be."""
+        self._registry = registry
+        self._kind = kind
+        self._clock = clock
+        self._client = RegistryClient(registry, kind, topic)
+        self._make = _maker(kind)
+        self._lock = threading.Lock()
+        self._known: dict[SchemaId, Schema] = {}
+        self._unknown_us: dict[SchemaId, int] = {}
+        self._questions: dict[SchemaId, _Question] = {}
+        self._told_s = -math.inf
+        self.fault: str | None = None
+
+    def greet(self) -> None:
+        """Raises RegistryError where the registry is away, or does not let the job in."""
+        answer = _begun(self._client.greet)
+        if not wait([answer], _MOST_S).done:
+            raise self._silence()
+        answer.result()
+
+    def decoder(
+        self, schema_id: SchemaId, members: Collection[str] | None, written_us: int | None
+    ) -> Decoder | Unusable | None:
+        """A new one for a message; None: nobody can tell yet. Raises RegistryError.
+
+        members: of the outermost record, that somebody asks for; None: all. written_us: the time of the message.
+        """
+        if schema_id not in self._known:
+            if self._is_unknown(schema_id, written_us):
+                return Unusable(_UNKNOWN, str(schema_id))
+            self._ask(schema_id)
+        if schema_id in self._known:
+            return self._decoder(schema_id, members)
+        return (
+            Unusable(_UNKNOWN, str(schema_id)) if self._is_unknown(schema_id, written_us) else None
+        )
+
+    def tell(self) -> None:
+        """Say once a minute that messages wait for the registry."""
+        now_s = self._clock.monotonic_s()
+        if self.fault is not None and now_s >= self._told_s + _TOLD_EVERY_S:
+            self._told_s = now_s
+            logger.warning("%s. Messages wait, and it is asked again", self.fault)
+
+    def _is_unknown(self, schema_id: SchemaId, written_us: int | None) -> bool:
+        """Whether the registry has said so, when it must have known of the schema of this message."""
+        asked_us, now_us = self._unknown_us.get(schema_id), self._clock.now_us()
+        if written_us is None or written_us > now_us + _SETTLED_US:
+            # Its time is no guide: the answer has to be a recent one.
+            written_us = now_us - 2 * _SETTLED_US
+        return asked_us is not None and asked_us >= written_us + _SETTLED_US
+
+    def _ask(self, schema_id: SchemaId) -> None:
+        """Take note of the answer, if it comes soon. Raises RegistryError."""
+        question = self._question(schema_id)
+        left_s = max(0.0, question.asked_s + _GLANCE_S - self._clock.monotonic_s())
+        try:
+            if wait([question.answer], left_s).done:
+                schema: Schema | None = question.answer.result()
+            elif self._clock.monotonic_s() > question.asked_s + _MOST_S:
+                raise self._silence()
+            else:
+                return
+        except RegistryError as error:
+            if question.again_s is None:
+                question.again_s = self._clock.monotonic_s() + _AGAIN_S
+            raise self._noted(error) from None
+        with self._lock:
+            self.fault = None
+            self._questions.pop(schema_id, None)
+            if schema is not None:
+                self._known[schema_id] = schema
+                return
+            if len(self._unknown_us) >= _MOST_UNKNOWN:
+                self._unknown_us.clear()
+            self._unknown_us[schema_id] = question.asked_us
+
+    def _question(self, schema_id: SchemaId) -> _Question:
+        """The one that is under way or has just failed, else a new one."""
+        with self._lock:
+            last, now_s = self._questions.get(schema_id), self._clock.monotonic_s()
+            if last is None or (last.again_s is not None and now_s >= last.again_s):
+                now_us = self._clock.now_us()
+                answer = _begun(partial(self._client.schema, schema_id))
+                last = self._questions[schema_id] = _Question(answer, now_s, now_us)
+            return last
+
+    def _decoder(self, schema_id: SchemaId, members: Collection[str] | None) -> Decoder | Unusable:
+        schema = self._known[schema_id]
+        if schema.kind != self._kind:
+            name = _NAMES.get(schema.kind, "another format")
+            advice = f"; that takes payload: {schema.kind}" if schema.kind in _NAMES else ""
+            return Unusable(f"{name}, not {_NAMES[self._kind]}{advice}", str(schema_id))
+        try:
+            return self._make(schema, members)
+        except NotCompiledError:
+            reason = (
+                f"{self._registry} gives schema {schema_id} as the text of a .proto file; Protobuf needs a release of "
+                "it that knows ?format=serialized"
+            )
+            raise self._noted(RegistryError(reason, is_passing=False)) from None
+        except BadSchemaError as error:
+            return Unusable("of a schema that cannot be read", f"{schema_id}: {error}"[:200])
+
+    def _silence(self) -> RegistryError:
+        reason = f"{self._registry} does not answer (nothing for {_MOST_S:g} s); check {self._registry.place}"
+        return RegistryError(reason, is_passing=True)
+
+    def _noted(self, error: RegistryError) -> RegistryError:
+        """An error of its own for each caller: one that is raised again and again keeps every traceback."""
+        self.fault = error.reason
+        return RegistryError(error.reason, is_passing=error.is_passing, status=error.status)
+
+
+def _begun(ask: Callable[[], Any]) -> Future[Any]:
+    """In a thread that no process waits for when it ends."""
+    answer: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            answer.set_result(ask())
+        except Exception as error:  # noqa: BLE001  # raised to whoever takes the answer
+            answer.set_exception(error)
+
+    threading.Thread(target=run, name="registry", daemon=True).start()
+    return answer
+
+
+def _maker(kind: SchemaFormat) -> Callable[[Schema, Collection[str] | None], Decoder]:
+    try:
+        if kind == "avro":
+            from trilith.ingest.kafka.avro import AvroDecoder
+
+            return AvroDecoder
+        # Schemas import google/type/… without a word to the registry.
+        importlib.import_module("google.type")
+
+        from trilith.ingest.kafka.protobuf import ProtobufDecoder
+    except ImportError as error:
+        raise SourceSpecError(NOT_INSTALLED) from error
+    return ProtobufDecoder

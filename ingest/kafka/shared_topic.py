@@ -1,0 +1,175 @@
+"""A topic that several joiners share: each reads only its own partitions while the records are partitioned by key.
+
+Joiner K of N owns the records whose key hashes to K modulo N, wherever they are. If N divides the number of partitions,
+a producer that sets this key puts them into the partitions K, K + N, and so on. Every record that is read is checked.
+A joiner that finds a misplaced one reads all partitions from then on, and commits an offset in a consumer group to make
+the other joiners do the same. Ownership never changes, so the switch loses and repeats nothing (ADR 0073).
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.arrow import where
+from trilith.ingest.errors import SourceError
+from trilith.ingest.kafka.connection import client, library
+from trilith.ingest.kafka.partitioners import NO_KEY, key_hashes
+from trilith.ingest.kafka.source import KafkaSource
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.kafka.connection import KafkaTopic
+    from trilith.ingest.kafka.partitioners import Partitioner
+    from trilith.ingest.kafka.source import KafkaView
+    from trilith.ingest.stream.events import EventChunk
+
+logger = logging.getLogger(__name__)
+
+# A broker may have to create its topic of offsets first.
+_ANSWER_S = 30.0
+_POLL_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """The records of one joiner.
+
+    part, parts: which of how many joiners it is, from 0.
+    column: holds the key of a record.
+    group: the consumer group in which these joiners report misplaced records.
+    """
+
+    part: int
+    parts: int
+    column: str
+    partitioner: Partitioner
+    group: str
+
+
+class SharedTopic(KafkaSource):
+    """One joiner's view of a topic; a ingest.joiner.inputs.SharedSource. Only read() and wait() are thread-safe."""
+
+    def __init__(self, topic: KafkaTopic, view: KafkaView, share: Share) -> None:
+        """Open the joiner's partitions. Raises SourceError, SourceSpecError."""
+        self._share = share
+        self._numbers: Sequence[int] = ()
+        self._reads_all = self._has_reported = self.has_new_partitions = False
+        super().__init__(topic, view)
+        self._group = client("Consumer", {**topic.consumer_settings(), "group.id": share.group})
+
+    def recognise(self, known: Collection[str]) -> list[str]:
+        """Decide which partitions to read. known: those that the joiner read before its restart."""
+        prefix = f"{self._topic.topic}/"
+        numbers = [self._parsed(name)[0] for name in known if name.startswith(prefix)]
+        if not all(map(self._is_own, numbers)):
+            self._read_all("it did so before its restart")
+        if error := self._poll_reports(_ANSWER_S):
+            reason = f"consumer group {self._share.group} does not respond: {error}"
+            raise SourceError(self._topic.topic, 0, f"{reason}; check the broker")
+        if not numbers and not self._reads_all:
+            self._sample_others()
+        return super().recognise(known)
+
+    def partitions(self) -> Sequence[str]:
+        """List the partitions to read: the joiner's own, or all."""
+        if error := self._poll_reports(_POLL_S):
+            logger.warning("consumer group %s does not respond: %s", self._share.group, error)
+        self.has_new_partitions = False
+        return super().partitions()
+
+    def own(self, chunk: EventChunk) -> EventChunk:
+        """Return a chunk with only the joiner's rows in its columns. Raises SourceError."""
+        is_own = self._owners(chunk) == self._share.part
+        return chunk if is_own.all() else replace(chunk, columns=where(chunk.columns, is_own))
+
+    def _select(self, numbers: Sequence[int]) -> Sequence[int]:
+        self._numbers = numbers or self._numbers
+        if len(numbers) % self._share.parts:
+            self._note_fallback(
+                f"its {len(numbers)} partitions are not a multiple of the {self._share.parts} joiners"
+            )
+        return numbers if self._reads_all else [n for n in numbers if self._is_own(n)]
+
+    def _is_own(self, number: int) -> bool:
+        return number % self._share.parts == self._share.part
+
+    def _owners(self, chunk: EventChunk) -> I64:
+        """Return the joiner of each record, and handle misplaced records."""
+        share, number = self._share, self._parsed(chunk.span.partition)[0]
+        hashes = key_hashes(chunk.columns, share.column, share.partitioner)
+        # The joiner of the partition counts a record without a key as unusable.
+        owners = np.where(hashes == NO_KEY, number, hashes) % share.parts
+        is_misplaced = owners != number % share.parts
+        # With any other number of partitions, all joiners read everything anyway.
+        if is_misplaced.any() and not self._has_reported and not len(self._numbers) % share.parts:
+            key = chunk.columns[share.column][int(is_misplaced.argmax())]
+            self._report(number)
+            self._read_all(
+                f"{share.column} {str(key)[:100]} is in partition {number}, where {share.partitioner} does not put "
+                f"it. Other joiners may have missed such records so far. Use {share.column} as the message key, "
+                "with the partitioner in join.kafka.partitioner"
+            )
+        return owners
+
+    def _sample_others(self) -> None:
+        """Check the oldest records of the other partitions, whose joiners may not have started yet."""
+        whole = KafkaSource(self._topic, replace(self._view, follow=False, vouch=False))
+        for name in whole.partitions():
+            if not self._reads_all and not self._is_own(self._parsed(name)[0]):
+                for chunk in whole.preview(name) if whole.records(name) else ():
+                    self._owners(chunk)
+
+    def _poll_reports(self, timeout_s: float) -> str | None:
+        """Read all partitions if a joiner has reported a misplaced record. Return the error if the poll failed."""
+        if self._reads_all:
+            return None
+        kafka = library()
+        partitions = [kafka.TopicPartition(self._topic.topic, n) for n in self._numbers]
+        try:
+            reports = self._group.committed(partitions, timeout=timeout_s)
+        except kafka.KafkaException as failure:
+            error = failure.args[0]
+            if error.code() != kafka.KafkaError.GROUP_AUTHORIZATION_FAILED:
+                return str(error.str())
+            self._has_reported = True  # the other joiners are denied too
+            self._read_all(f"the broker denies access to consumer group {self._share.group}")
+            return None
+        for report in reports:
+            if report.offset >= 0:
+                self._read_all(f"a joiner found a misplaced record in partition {report.partition}")
+        return next((str(one.error.str()) for one in reports if one.error is not None), None)
+
+    def _report(self, number: int) -> None:
+        """Make the other joiners read all partitions. Raises SourceError."""
+        kafka = library()
+        report = kafka.TopicPartition(self._topic.topic, number, 1)
+        try:
+            [result] = self._group.commit(offsets=[report], asynchronous=False)
+            error = result.error
+        except kafka.KafkaException as failure:
+            error = failure.args[0]
+        if error is not None:
+            raise SourceError(
+                f"{self._topic.topic}/{number}",
+                0,
+                f"it holds records of another joiner, which cannot be notified: {error.str()}. Allow the joiners to "
+                f"commit offsets in consumer group {self._share.group}",
+            )
+        self._has_reported = True
+
+    def _read_all(self, reason: str) -> None:
+        """Add the other joiners' partitions, from their oldest messages. Raises SourceError."""
+        if not self._reads_all:
+            self._note_fallback(reason)
+            self._find("beginning", _ANSWER_S)
+
+    def _note_fallback(self, reason: str) -> None:
+        if not self._reads_all:
+            self._reads_all = self.has_new_partitions = True
+            logger.warning("this joiner reads all partitions of %s: %s", self._topic.topic, reason)

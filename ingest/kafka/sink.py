@@ -1,0 +1,308 @@
+"""An event sink that produces to one partition of a topic, so that a restart doubles nothing.
+
+An append is a message for each record, all in one transaction. Each says in its headers who produced it, under which
+sequence, and which of how many it is. Whoever begins under the same name ends the transaction of the one before and
+fences it off: what that one still has on the way is refused. Then the newest messages that are committed tell which
+append was the last.
+
+A broker may not support transactions. An append can then be cut short, and its missing records are sent again: the same
+sequence holds the same records. A sink that has used transactions never falls back to writing without them.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from trilith.base.clock import SystemClock
+from trilith.ingest.errors import SinkError, SourceSpecError, WorkerError
+from trilith.ingest.kafka.connection import client, library, produce
+from trilith.ingest.kafka.consumer import TopicConsumer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping
+
+    import pyarrow as pa
+
+    from trilith.ingest.kafka.connection import KafkaTopic
+
+logger = logging.getLogger(__name__)
+
+_PRODUCER, _NUMBER = "trilith.producer", "trilith.number"
+# Sequence, place of the record in its append, and how many that has.
+_Number = struct.Struct("<QII")
+_ANSWER_S = 30.0
+# The newest append is searched backwards from the end of the partition. Each step reads twice as many offsets.
+_FIRST_STEP = 10_000
+
+
+@dataclass
+class _Append:
+    """What the topic has of an append. places: of its records."""
+
+    sequence: int = 0
+    count: int = 0
+    places: Collection[int] = ()
+
+
+class KafkaSink:
+    """An EventSink; records are JSON objects. Producers that share a partition must have names of their own.
+
+    topic_partitions: how many partitions the topic has.
+    """
+
+    def __init__(self, topic: KafkaTopic, producer: str, partition: int = 0) -> None:
+        """producer: the same after a restart, and nobody else's.
+
+        Raises SinkError where no broker answers, or there is no such partition.
+        """
+        self._kafka = library()
+        self._topic = topic
+        self._partition = partition
+        self._name = producer
+        self._where = f"{topic.topic}/{partition}"
+        self._transactional_id = f"trilith-{topic.topic}-{partition}-{producer}"
+        # None: between an error and the next append.
+        self._producer: Any = None
+        self._has_transactions = False
+        # A client whose init_transactions timed out. It keeps trying in the background.
+        self._pending: Any = None
+        self._is_begun = False
+        # Whether each message is sent by itself: the topic refuses batches of the usual size.
+        self._is_alone = False
+        # Why the broker did not take messages, by their places.
+        self._refused: dict[int, Any] = {}
+        self._newest = _Append()
+        self.topic_partitions = 0
+        self._begin()
+
+    @property
+    def last_sequence(self) -> int:
+        newest = self._newest
+        return newest.sequence if len(newest.places) == newest.count else newest.sequence - 1
+
+    def append(self, records: pa.RecordBatch, sequence: int) -> None:
+        """A record that is too large for the topic is left out, and told."""
+        if self._producer is None:
+            self._begin()
+        elif self._pending is not None:
+            self._poll_pending()
+        if sequence <= self.last_sequence:
+            return
+        values = dict(enumerate(map(msgspec.json.encode, records.to_pylist())))
+        count = len(values)
+        while too_large := self._write(values, sequence, count):
+            if self._refused and not self._is_alone:
+                self._is_alone = True
+            else:
+                logger.error(
+                    "%s: %d records are larger than a message may be, and are left out; raise max.message.bytes of "
+                    "the topic, and message.max.bytes in join.kafka.settings",
+                    self._where,
+                    len(too_large),
+                )
+                values = {place: value for place, value in values.items() if place not in too_large}
+            self._begin()
+        self._newest = _Append(sequence, count, range(count))
+
+    def _write(self, values: Mapping[int, bytes], sequence: int, count: int) -> set[int]:
+        """Send what the topic lacks of an append; the places of what is too large, and then nothing is committed."""
+        there = self._newest.places if sequence == self._newest.sequence else set()
+        too_large, self._refused = set(), {}
+        size = self._kafka.KafkaError.MSG_SIZE_TOO_LARGE
+        try:
+            for place, value in values.items():
+                if place not in there:
+                    try:
+                        self._produce(value, _Number.pack(sequence, place, count))
+                    except self._kafka.KafkaException as error:
+                        if error.args[0].code() != size:
+                            raise
+                        too_large.add(place)
+            left = self._producer.flush(_ANSWER_S)
+            others = [error for error in self._refused.values() if error.code() != size]
+            if left or others:
+                raise self._failure(others[0].str() if others else f"no answer for {_ANSWER_S:g} s")
+            too_large |= self._refused.keys()
+            if self._is_begun and not too_large:
+                self._producer.commit_transaction(_ANSWER_S)
+                self._is_begun = False
+        except (self._kafka.KafkaException, SystemError) as error:
+            # After a fatal error the client still calls _delivered, and Python makes a SystemError of the two.
+            cause: Any = error.__cause__ if isinstance(error, SystemError) else error
+            reason = cause.args[0].str() if cause else self._fatal_reason() or str(error)
+            raise self._failure(reason) from error
+        return too_large
+
+    def _fatal_reason(self) -> str | None:
+        """Of a client that has lost its exception: it refuses the next transaction with the same words."""
+        try:
+            self._producer.begin_transaction()
+        except self._kafka.KafkaException as error:
+            return str(error.args[0].str()) if error.args[0].fatal() else None
+        return None
+
+    def _failure(self, reason: str) -> SinkError:
+        """Give the client up: the next one sees what the topic has."""
+        self._producer.purge()
+        self._producer = None
+        return SinkError(f"{self._where} did not take records: {reason}; they are sent again")
+
+    def _produce(self, value: bytes, number: bytes) -> None:
+        if self._has_transactions and not self._is_begun:
+            self._producer.begin_transaction()
+            self._is_begun = True
+        produce(
+            self._producer,
+            self._topic.topic,
+            value,
+            partition=self._partition,
+            headers=[(_PRODUCER, self._name.encode()), (_NUMBER, number)],
+            on_delivery=partial(self._delivered, _Number.unpack(number)[1]),
+        )
+
+    def _delivered(self, place: int, error: Any, message: Any) -> None:
+        del message
+        if error is not None:
+            self._refused[place] = error
+
+    def _begin(self) -> None:
+        """Take over from whoever wrote under this name. Raises SinkError; then the next append does it."""
+        own: dict[str, Any] = {"linger_ms": 1, "compression_type": "zstd"}
+        if self._is_alone:
+            own["batch_num_messages"] = 1
+        self._is_begun, self._pending = False, None
+        try:
+            reason = self._fence(
+                self._topic.client_settings(transactional_id=self._transactional_id, **own)
+            )
+            if reason is None:
+                self._has_transactions = True
+            else:
+                self._fall_back(reason, self._topic.client_settings(enable_idempotence=True, **own))
+            self._newest = self._recovered()
+        except WorkerError:
+            self._producer = self._pending = None
+            raise
+
+    def _fence(self, settings: Mapping[str, Any]) -> str | None:
+        """End the last transaction under this name. Return the reason if transactions are unavailable."""
+        codes = self._kafka.KafkaError
+        try:
+            self._producer = client("Producer", settings)
+            self._producer.init_transactions(_ANSWER_S)
+        except SourceSpecError as refusal:
+            return str(refusal)
+        except self._kafka.KafkaException as failure:
+            error = failure.args[0]
+            is_timeout = error.code() == codes._TIMED_OUT  # noqa: SLF001
+            is_rejected = error.code() in {
+                codes._UNSUPPORTED_FEATURE,  # noqa: SLF001
+                codes.UNSUPPORTED_VERSION,
+                codes.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+                codes.CLUSTER_AUTHORIZATION_FAILED,
+            }
+            if self._has_transactions or not (is_timeout or is_rejected):
+                raise self._failure(error.str()) from failure
+            if is_timeout:
+                self._answered(self._producer.list_topics, self._topic.topic)
+                # The coordinator may be away for a while, or for good: its own topic cannot be created.
+                if self._has_open_transaction():
+                    raise self._failure(f"a transaction is still open ({error.str()})") from failure
+                self._pending = self._producer
+            return str(error.str())
+        return None
+
+    def _has_open_transaction(self) -> bool:
+        """Check for messages that may yet be committed. Sending them again could duplicate them."""
+        written, decided = (
+            self._answered(self._reader(level).bounds, self._partition)[1]
+            for level in ("read_uncommitted", "read_committed")
+        )
+        return bool(decided < written)
+
+    def _fall_back(self, reason: str, settings: Mapping[str, Any]) -> None:
+        self._producer = client("Producer", settings)
+        logger.warning(
+            "%s is written without transactions (%s). Examples can be duplicated if a joiner loses its connection "
+            "to the broker and restarts; %s",
+            self._where,
+            reason,
+            f"allow the transactional id {self._transactional_id}"
+            if self._pending is None
+            else "transactions will be used as soon as the broker's transaction coordinator responds",
+        )
+
+    def _poll_pending(self) -> None:
+        """Switch to transactions if the coordinator has responded by now. Does not wait."""
+        try:
+            self._pending.init_transactions(0)
+        except self._kafka.KafkaException as failure:
+            if not failure.args[0].retriable():
+                self._pending = None
+            return
+        self._producer, self._pending, self._has_transactions = self._pending, None, True
+        logger.warning("%s is written with transactions from now on", self._where)
+
+    def _recovered(self) -> _Append:
+        """Find this producer's newest append, however long it is and however much was written after it."""
+        reader = self._reader("read_committed")
+        self.topic_partitions = len(self._answered(reader.partitions))
+        if self._partition >= self.topic_partitions:
+            raise SinkError(f"there is no partition {self._where}; make the topic first")
+        oldest, end = self._answered(reader.bounds, self._partition)
+        sequence, count, places = 0, 0, set[int]()
+        step, has_earlier = _FIRST_STEP, False
+        while end > oldest:
+            begin = max(oldest, end - step)
+            for number, place, of in self._numbers(reader, begin, end):
+                has_earlier |= sequence not in (0, number)
+                if number > sequence:
+                    sequence, count, places = number, of, set()
+                if number == sequence:
+                    places.add(place)
+            if has_earlier or (sequence and len(places) == count):
+                return _Append(sequence, count, places)
+            end, step = begin, step * 2
+        if places and self._answered(reader.bounds, self._partition)[0] > 0:
+            # Retention has deleted the start of the append.
+            places.update(range(min(places)))
+        return _Append(sequence, count, places)
+
+    def _numbers(self, reader: TopicConsumer, at: int, end: int) -> Iterator[tuple[int, ...]]:
+        """Yield the _Number of this producer's messages from offset `at` to at least `end`."""
+        reader.open(self._partition, at)
+        clock, name = SystemClock(), self._name.encode()
+        heard_s = clock.monotonic_s()
+        while at < end and not reader.is_at_end(self._partition):
+            for message in reader.take(self._partition):
+                at, heard_s = (message.offset() or 0) + 1, clock.monotonic_s()
+                headers: Any = dict(message.headers() or ())
+                if headers.get(_PRODUCER) == name:
+                    yield _Number.unpack(headers[_NUMBER])
+            if reader.is_gone(self._partition):
+                # Retention deletes messages while they are read.
+                oldest, _ = self._answered(reader.bounds, self._partition)
+                at = max(oldest, at)
+                reader.open(self._partition, at)
+            if clock.monotonic_s() > heard_s + _ANSWER_S:
+                raise SinkError(f"{self._where} cannot be read: no answer for {_ANSWER_S:g} s")
+        reader.close(self._partition)
+
+    def _reader(self, isolation: str) -> TopicConsumer:
+        settings = {**self._topic.settings, "isolation.level": isolation}
+        return TopicConsumer(replace(self._topic, settings=settings))
+
+    def _answered(self, ask: Callable[..., Any], *about: Any) -> Any:
+        """What the broker answers. Raises SinkError where none does."""
+        try:
+            return ask(*about, _ANSWER_S)
+        except self._kafka.KafkaException as error:
+            raise SinkError(
+                f"no broker answers at {self._topic.servers}: {error.args[0].str()}"
+            ) from error

@@ -1,0 +1,394 @@
+"""A source over the partitions of a Kafka topic.
+
+Where a job stands is kept with what it learned, in its shards, and not at the broker: a consumer group would not
+know which of its positions a restored model has seen.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+from bisect import bisect_left
+from dataclasses import dataclass, replace
+from operator import methodcaller
+from typing import TYPE_CHECKING, Literal
+
+from trilith.base.clock import SystemClock
+from trilith.base.stopwatch import Attention
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.kafka.connection import library
+from trilith.ingest.kafka.consumer import TopicConsumer
+from trilith.ingest.kafka.identity import TopicIdentity
+from trilith.ingest.kafka.payload import payload_of
+from trilith.ingest.kafka.registry import RegistryError
+from trilith.ingest.kafka.schema_payload import SchemaPayload
+from trilith.ingest.kafka.schemas import Schemas
+from trilith.ingest.sources.stored_columns import names_within
+from trilith.ingest.stream.events import PREVIEWED_RECORDS, lost_chunks, quiet_chunk
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from confluent_kafka import Message
+
+    from trilith.base.clock import Clock
+    from trilith.ingest.kafka.connection import KafkaTopic
+    from trilith.ingest.kafka.payload import Payload, PayloadFormat
+    from trilith.ingest.kafka.registry import Registry, SchemaFormat
+    from trilith.ingest.stream.events import EventChunk
+
+logger = logging.getLogger(__name__)
+
+# TOPIC/NUMBER+FIRST: the message of offset FIRST is at position 0.
+_PARTITION = re.compile(r"(?P<topic>.*)/(?P<number>[0-9]+)(?:\+(?P<first>[0-9]+))?", re.DOTALL)
+_ANSWER_S = 10.0
+# Whoever looks for new partitions has other things to see to.
+_GLANCE_S = 1.0
+# A finished stream ends with what the broker has; one that does not answer for so long is an error.
+_MOST_SILENT_S = 60.0
+# A broker that has just taken a partition over may know of fewer messages than there are, for so long.
+_SETTLED_S = 1.0
+# How often the broker is asked again for a message that is not there.
+_AGAIN_S = 0.1
+# How often it is asked whether a partition is still quiet.
+_VOUCH_EVERY_S = 0.25
+_OFFSET = methodcaller("offset")
+_ANOTHER = "the topic was deleted, and this is another one of the same name. Give the job another name, or the topic"
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaView:
+    """How a topic is read. payload: what a message holds. columns: to read; None: all. follow: go on as
+    messages come. begin: where a partition is begun that nothing was read of. skip_lost: pass over messages
+    that are gone; else that is an error. vouch: ask the broker again and again whether a quiet partition still is; else one
+    counts as quiet whose end was reached, also where the broker has gone since. registry: who has the schemas of Avro
+    and Protobuf. counted_us: a member of these whose timestamps are wanted as microseconds since the Unix epoch.
+    """
+
+    payload: PayloadFormat | SchemaFormat = "json"
+    columns: tuple[str, ...] | None = None
+    follow: bool = True
+    begin: Literal["beginning", "end"] = "beginning"
+    skip_lost: bool = False
+    vouch: bool = False
+    registry: Registry | None = None
+    counted_us: str | None = None
+
+
+class KafkaSource:
+    """A LiveSource, or a finished one that ends with the newest message there is. For any thread.
+
+    Partitions that are added to the topic meanwhile are read from their beginning.
+    """
+
+    def __init__(self, topic: KafkaTopic, view: KafkaView, clock: Clock | None = None) -> None:
+        """Raises SourceError where no broker or no registry answers, or there is no such topic; SourceSpecError."""
+        self._clock = SystemClock() if clock is None else clock
+        self._topic = topic
+        self._view = view
+        self._schemas: Schemas | None = None
+        self._payload = self._open_payload()
+        # Partitions whose next message waits for its schema.
+        self._held: set[str] = set()
+        self._consumer = TopicConsumer(topic)
+        self._names: dict[int, str] = {}
+        self._naming = threading.Lock()
+        self._identity = TopicIdentity(topic, self._clock) if view.follow else None
+        # Partitions whose log was cut off, and up to where they had been read.
+        self._cut_off: set[tuple[str, int]] = set()
+        self._find(view.begin, _ANSWER_S)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether it goes on as messages come."""
+        return self._view.follow
+
+    def partitions(self) -> Sequence[str]:
+        """One for each of the topic."""
+        if self._view.follow:
+            try:
+                self._find("beginning", _GLANCE_S)
+            except SourceError as error:
+                logger.warning("%s", error)
+        return [name for _, name in sorted(self._names.items())]
+
+    def recognise(self, known: Collection[str]) -> list[str]:
+        for partition in known:
+            found = _PARTITION.fullmatch(partition)
+            if (
+                found
+                and found["topic"] == self._topic.topic
+                and int(found["number"]) in self._names
+            ):
+                self._names[int(found["number"])] = partition
+        return []
+
+    def records(self, partition: str) -> int:
+        """By what the broker says, deleted ones included."""
+        number, first = self._parsed(partition)
+        return max(0, self._bounds(number)[1] - first) * self._payload.stride
+
+    def wait(self, timeout_s: float) -> None:
+        if self._held:
+            # The consumer has messages, and would not wait at all.
+            _pause(min(timeout_s, _AGAIN_S))
+        else:
+            self._consumer.wait(timeout_s)
+
+    def why_unread(self) -> str | None:
+        if self._held and self._schemas is not None and self._schemas.fault is not None:
+            return self._schemas.fault
+        answered_s = 0.0 if self._identity is None else self._identity.answered_s
+        if not self._consumer.is_down(answered_s):
+            return None
+        return f"no Kafka broker answers at {self._topic.servers}"
+
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        """By the oldest messages there are."""
+        number, first = self._parsed(partition)
+        begin = max(0, self._bounds(number)[0] - first) * self._payload.stride
+        for chunk in self._reading(partition, begin):
+            if chunk.is_quiet:
+                return
+            yield chunk
+            # Before the first record there may be others that are gone, or have no value.
+            if len(chunk.offsets) or chunk.rejected:
+                return
+
+    def known_columns(self) -> list[str]:
+        """The columns of the oldest records of each partition; none if there are no records yet.
+
+        Where messages have schemas, also what those of the oldest and the newest have of the columns that are read.
+        """
+        view = replace(self._view, columns=None, follow=False, begin="beginning", skip_lost=False)
+        return KafkaSource(self._topic, view)._columns(self._view.columns or ())  # noqa: SLF001
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        return self._reading(partition, begin)
+
+    def _open_payload(self) -> Payload:
+        view = self._view
+        if view.payload != "avro" and view.payload != "protobuf":  # so mypy follows
+            return payload_of(view.payload, view.columns)
+        if view.registry is None:
+            raise SourceSpecError(f"messages of {view.payload} need a registry for their schemas")
+        self._schemas = Schemas(view.registry, view.payload, self._topic.topic, self._clock)
+        try:
+            self._schemas.greet()
+        except RegistryError as error:
+            raise SourceError(self._topic.topic, 0, error.reason) from None
+        return SchemaPayload(
+            self._schemas, view.columns, view.registry.max_record_bytes, view.counted_us
+        )
+
+    def _columns(self, wanted: Sequence[str]) -> list[str]:
+        found: dict[str, None] = {}
+        for partition in self.partitions():
+            for chunk in self.preview(partition):
+                found |= dict.fromkeys(names_within(chunk.columns, wanted))
+        payload = self._payload
+        if not found or not isinstance(payload, SchemaPayload):
+            return list(found)
+        for partition in self.partitions():
+            if any(name not in found and not payload.declares(name) for name in wanted):
+                found |= dict.fromkeys(self._newest_columns(partition, wanted))
+        return list(found | dict.fromkeys(filter(payload.declares, wanted)))
+
+    def _newest_columns(self, partition: str, wanted: Sequence[str]) -> Iterator[str]:
+        number, first = self._parsed(partition)
+        oldest, end = self._bounds(number)
+        for chunk in self._reading(partition, max(oldest, end - PREVIEWED_RECORDS) - first):
+            yield from names_within(chunk.columns, wanted)
+            if chunk.span.end >= end - first:
+                return
+
+    def _chunks(
+        self, partition: str, first: int, begin: int, messages: Sequence[Message]
+    ) -> Iterator[EventChunk]:
+        """The records of all these messages. While one waits for its schema, a live partition is silent."""
+        if self._schemas is None:
+            yield from self._payload.chunks(partition, first, begin, messages)
+            return
+        attention, heard_s = Attention(self._clock), 0.0
+        try:
+            while True:
+                try:
+                    for chunk in self._payload.chunks(partition, first, begin, messages):
+                        self._held.discard(partition)
+                        begin = chunk.span.end
+                        yield chunk
+                        heard_s = attention.look()
+                except RegistryError as error:
+                    is_over = not error.is_passing or attention.look() > heard_s + _MOST_SILENT_S
+                    if is_over and not self._view.follow:
+                        raise SourceError(partition, begin, error.reason) from None
+                    self._schemas.tell()
+                messages = messages[bisect_left(messages, first + begin, key=_OFFSET) :]
+                if not messages:
+                    return
+                attention.look()
+                self._held.add(partition)
+                if self._view.follow:
+                    yield quiet_chunk(partition, begin, is_silent=True)
+                else:
+                    _pause(_AGAIN_S)
+        finally:
+            self._held.discard(partition)
+
+    def _reading(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        number, first = self._parsed(partition)
+        stride = self._payload.stride
+        opened = self._consumer.open(number, first + begin // stride)
+        attention = Attention(self._clock)
+        heard_s = again_s = vouched_s = 0.0
+        try:
+            while True:
+                messages = self._consumer.take(number, opened)
+                now_s = attention.look()
+                if self._identity is not None and self._identity.is_another:
+                    raise SourceError(partition, begin, _ANOTHER)
+                if messages:
+                    for chunk in self._chunks(partition, first, begin, messages):
+                        begin = chunk.span.end
+                        yield chunk
+                    heard_s = attention.look()
+                elif opened.is_replaced:
+                    # A partition that moves between two workers of a process has two readers for a moment.
+                    _pause(_AGAIN_S)
+                    opened = self._consumer.open(number, first + begin // stride)
+                elif opened.is_gone and not opened.messages:
+                    if now_s >= again_s:
+                        again_s = now_s + _AGAIN_S
+                        offset = first + begin // stride
+                        oldest = self._next_left(
+                            partition, offset, now_s - heard_s, opened.cut_off_at
+                        )
+                        end = (oldest - first) * stride
+                        yield from lost_chunks(partition, begin, end, self._payload.columns)
+                        begin = max(begin, end)
+                        opened = self._consumer.open(number, oldest)
+                elif not self._view.follow and opened.is_at_end and not opened.messages:
+                    return
+                if self._identity is not None:
+                    self._identity.look()
+                if messages:
+                    continue
+                if self._view.follow:
+                    is_at_end = opened.is_at_end and not opened.messages
+                    if self._view.vouch and is_at_end:
+                        is_at_end = now_s >= vouched_s and self._consumer.is_still_at_end(
+                            number, _GLANCE_S
+                        )
+                        if is_at_end:
+                            vouched_s = now_s + _VOUCH_EVERY_S
+                    yield quiet_chunk(partition, begin, is_silent=not is_at_end)
+                elif now_s > heard_s + _MOST_SILENT_S:
+                    fault = self._consumer.fault(number)
+                    reason = f": {fault}; check source.topic, tls and sasl" if fault else ""
+                    raise SourceError(partition, begin, f"the broker has stopped answering{reason}")
+                else:
+                    self._consumer.wait(_AGAIN_S)
+        finally:
+            self._consumer.close(number, opened)
+
+    def _next_left(
+        self, partition: str, offset: int, silent_s: float, cut_off_at: int | None
+    ) -> int:
+        """The oldest message that is left from an offset on, where a broker said that there is none.
+
+        silent_s: since when nothing came. cut_off_at: see Reading. Raises SourceError.
+        """
+        number, _ = self._parsed(partition)
+        oldest, end = self._bounds(number)
+        if cut_off_at is not None and oldest <= offset:
+            self._outlast(partition, offset, min(end, cut_off_at), is_same=True)
+        elif offset > end and silent_s > _SETTLED_S:
+            is_same = self._identity is not None and self._identity.is_known
+            self._outlast(partition, offset, end, is_same=is_same)
+        lost = oldest - offset
+        if lost <= 0:
+            return offset
+        if not self._view.skip_lost:
+            raise SourceError(
+                partition,
+                offset,
+                f"{lost:,} messages that come next were deleted; keep them longer, or set source.on_lost: "
+                "skip to go on with the oldest there is",
+            )
+        logger.warning("%s: %d messages were deleted unread, and are passed over", partition, lost)
+        return oldest
+
+    def _outlast(self, partition: str, offset: int, end: int, *, is_same: bool) -> None:
+        """Let a log that was cut off become as long as it was. Raises SourceError where that will not do.
+
+        What comes after the cut has offsets whose messages were read before. is_same: the topic is known to be the
+        one that was read.
+        """
+        if not is_same:
+            raise SourceError(
+                partition,
+                offset,
+                f"the topic ends before this, at {end}: it is another one of the same name, or has lost its newest "
+                "messages. Give the job another name, or the topic",
+            )
+        lost = (
+            f"the newest {offset - end:,} messages that were read are gone from the topic, as where a broker leads "
+            "that was behind; as many that come next take their places"
+        )
+        if not self._view.skip_lost:
+            raise SourceError(
+                partition,
+                offset,
+                f"{lost}. Set source.on_lost: skip to pass over these, or give the job another name",
+            )
+        if (partition, offset) not in self._cut_off:
+            self._cut_off.add((partition, offset))
+            logger.warning("%s: %s, and are passed over", partition, lost)
+
+    def _find(self, begin: Literal["beginning", "end"], timeout_s: float) -> None:
+        """Name the partitions that are new here."""
+        with self._naming:
+            try:
+                numbers = self._consumer.partitions(timeout_s)
+            except library().KafkaException as error:
+                reason = self._consumer.newest_error or error.args[0].str()
+                raise SourceError(
+                    self._topic.topic,
+                    0,
+                    f"no broker answers at {self._topic.servers} ({reason}); check source.servers, tls and sasl",
+                ) from error
+            if not numbers and not self._names:
+                raise SourceError(
+                    self._topic.topic, 0, f"there is no such topic at {self._topic.servers}"
+                )
+            for number in self._select(numbers):
+                if number not in self._names:
+                    first = self._bounds(number)[0 if begin == "beginning" else 1]
+                    suffix = f"+{first}" if first else ""
+                    self._names[number] = f"{self._topic.topic}/{number}{suffix}"
+
+    def _select(self, numbers: Sequence[int]) -> Sequence[int]:
+        """Choose which of the topic's partitions to read."""
+        return numbers
+
+    def _bounds(self, number: int) -> tuple[int, int]:
+        try:
+            return self._consumer.bounds(number, _ANSWER_S)
+        except library().KafkaException as error:
+            raise SourceError(
+                f"{self._topic.topic}/{number}",
+                0,
+                f"the broker does not answer: {error.args[0].str()}",
+            ) from error
+
+    def _parsed(self, partition: str) -> tuple[int, int]:
+        """Its number, and the offset at position 0."""
+        found = _PARTITION.fullmatch(partition)
+        if found is None:
+            raise SourceError(partition, 0, "not a partition of a topic")
+        return int(found["number"]), int(found["first"] or 0)
+
+
+def _pause(seconds: float) -> None:
+    threading.Event().wait(seconds)

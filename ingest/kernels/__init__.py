@@ -1,0 +1,1 @@
+"""Numba kernels for the joiner and for synthetic data."""

@@ -1,0 +1,180 @@
+"""An index of 128-bit keys, lists of actions by impression, and what is due.
+
+An entry is a key that was seen, of an impression, an action or both; entries are numbered as they come.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from trilith.base.arrays import F64, I32, I64, U8, U64, Int
+from trilith.base.jit.decorators import called_with, inlined, kernel
+
+# Entries that share one lower bound of their due times.
+BLOCK_BITS = 12
+NEVER = np.int64(np.iinfo(np.int64).max)
+# Ways to choose among several actions for one label.
+FIRST, LAST, LARGEST = 0, 1, 2
+
+
+@called_with(matrices="keys")
+@kernel
+def entries_of(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I32) -> np.int64:
+    """Write the entry of each key to out, int32[n]; keys that are new get the next ones.
+
+    slots: int32[2^k], -1 where empty, more than `used` will be. low, high: the halves of the keys of
+    entries, with room for all new ones. keys: uint64[n, 2]. Returns how many entries there are then.
+    """
+    mask = np.uint64(slots.shape[0] - 1)
+    n_entries = np.int64(used)
+    for i in range(keys.shape[0]):
+        at = keys[i, 0] & mask
+        while True:
+            entry = np.int64(slots[np.int64(at)])
+            if entry < 0:
+                entry = n_entries
+                low[entry] = keys[i, 0]
+                high[entry] = keys[i, 1]
+                slots[np.int64(at)] = np.int32(entry)
+                n_entries += 1
+                break
+            if low[entry] == keys[i, 0] and high[entry] == keys[i, 1]:
+                break
+            at = (at + np.uint64(1)) & mask
+        out[i] = np.int32(entry)
+    return n_entries
+
+
+@kernel
+def link(heads: I32, following: I32, owners: I32, begin: Int, end: Int) -> None:
+    """Put actions [begin, end) into the lists of their entries.
+
+    heads: the newest action of an entry, -1: none. following: the action after each, likewise.
+    owners: the entry of each action.
+    """
+    for action in range(begin, end):
+        following[action] = heads[owners[action]]
+        heads[owners[action]] = np.int32(action)
+
+
+@kernel
+def set_due(due_us: I64, bounds_us: I64, entries: I32, times_us: I64) -> None:
+    """Let entries be due at times_us, int64[n]. bounds_us: the lower bound of each block."""
+    for i in range(entries.shape[0]):
+        entry = np.int64(entries[i])
+        due_us[entry] = times_us[i]
+        block = entry >> BLOCK_BITS
+        bounds_us[block] = min(bounds_us[block], times_us[i])
+
+
+@kernel
+def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) -> np.int64:
+    """Write the entries that are due at until_us or before to out, ascending, and let them be due never.
+
+    Returns how many there are; at most len(out) are taken.
+    """
+    n = np.int64(0)
+    for block in range(bounds_us.shape[0]):
+        if bounds_us[block] > until_us:
+            continue
+        least = NEVER
+        begin = np.int64(block) << BLOCK_BITS
+        for entry in range(begin, min(np.int64(used), begin + (1 << BLOCK_BITS))):
+            if due_us[entry] <= until_us and n < out.shape[0]:
+                out[n] = np.int32(entry)
+                n += 1
+                due_us[entry] = NEVER
+            else:
+                least = min(least, due_us[entry])
+        bounds_us[block] = least
+    return n
+
+
+@kernel
+def count_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int) -> np.int64:
+    """How many entries are due at until_us or before."""
+    n = np.int64(0)
+    for block in range(bounds_us.shape[0]):
+        if bounds_us[block] <= until_us:
+            begin = np.int64(block) << BLOCK_BITS
+            for entry in range(begin, min(np.int64(used), begin + (1 << BLOCK_BITS))):
+                n += due_us[entry] <= until_us
+    return n
+
+
+@kernel
+def count_actions(entries: I32, heads: I32, following: I32) -> np.int64:
+    """How many actions some entries have."""
+    n = np.int64(0)
+    for i in range(entries.shape[0]):
+        action = heads[entries[i]]
+        while action >= 0:
+            n += 1
+            action = following[action]
+    return n
+
+
+@inlined
+def _is_repeat(action: Int, following: I32, labels: U8, values: F64, times_us: I64) -> bool:
+    """Return whether the same action came before."""
+    older = following[action]
+    while older >= 0:
+        is_same = times_us[older] == times_us[action] and values[older] == values[action]
+        if is_same and labels[older] == labels[action]:
+            return True
+        older = following[older]
+    return False
+
+
+@called_with(matrices="out_values out_delays_us")
+@kernel
+def choose_actions(
+    entries: I32,
+    shown_us: I64,
+    heads: I32,
+    following: I32,
+    labels: U8,
+    values: F64,
+    times_us: I64,
+    windows_us: I64,
+    early_us: Int,
+    keeps: U8,
+    out_values: F64,
+    out_delays_us: I64,
+) -> None:
+    """Choose the action that counts for each impression and label: by event time, then by position in the stream.
+
+    entries: int32[n]; shown_us: int64[n], when. labels, values, times_us: of each action. windows_us and
+    keeps: of each of k labels, how long after its impression an action counts, and which of several.
+    early_us: how long before it one counts, as at once. out_values, out_delays_us: [n, k]; a delay of -1:
+    there is no action.
+    """
+    for i in range(entries.shape[0]):
+        out_delays_us[i, :] = -1
+        out_values[i, :] = 0.0
+        action = heads[entries[i]]
+        # The list runs from the newest action to the oldest.
+        while action >= 0:
+            label = np.int64(labels[action])
+            delay = times_us[action] - shown_us[i]
+            value = values[action]
+            if -early_us <= delay <= windows_us[label]:
+                # Shifted until the end, so that early actions keep their order and -1 stays free.
+                delay += early_us
+                had = out_delays_us[i, label]
+                had_value = out_values[i, label]
+                if keeps[label] == FIRST:
+                    better = delay <= had
+                elif keeps[label] == LAST:
+                    better = delay > had and not _is_repeat(
+                        action, following, labels, values, times_us
+                    )
+                else:
+                    better = value > had_value or (value == had_value and delay < had)
+                if better or (had < 0 and keeps[label] != LAST):
+                    out_delays_us[i, label] = delay
+                    out_values[i, label] = value
+            action = following[action]
+        for number in range(out_delays_us.shape[1]):
+            if out_delays_us[i, number] >= 0:
+                out_delays_us[i, number] = max(out_delays_us[i, number] - early_us, np.int64(0))

@@ -1,0 +1,194 @@
+"""The segment of a log that gets records: the only one that is ever written to."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING, Self
+
+import msgpack
+
+from trilith.ingest.log.frame import Kind, encode_frame
+from trilith.ingest.log.records import encode_records, encode_schema
+from trilith.ingest.log.segment import (
+    INDEXED_BYTES,
+    NEW_SUFFIX,
+    encode_start,
+    index_entry,
+    segment_at,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from pathlib import Path
+
+    import pyarrow as pa
+
+    from trilith.ingest.log.segment import Producer, Segment
+
+    # Records that become one frame, and the producers and sequences of the appends they come from.
+    Merged = tuple[pa.RecordBatch, Sequence[tuple[str, int]]]
+
+
+class ActiveSegment:
+    """Writes frames at the end of a segment. For one thread at a time.
+
+    position: the bytes that are whole frames; durable: those of them that are synced. After an error
+    nothing was written: what may be there beyond position is cut off before anything else is.
+    """
+
+    def __init__(self, segment: Segment, fd: int, position: int, indexed_at: int) -> None:
+        """fd: owned from now on. position: where to go on, all before it is durable. indexed_at: of the last
+        frame that has an entry in the index.
+        """
+        self.segment = segment
+        self.position = self.durable = position
+        self._fd = fd
+        self._index_fd = os.open(segment.index, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._indexed_at = indexed_at
+        # Where each schema stands. To look one up takes longer than to compare it with the latest.
+        self._schemas: dict[pa.Schema, int] = {}
+        self._latest: tuple[pa.Schema, int] | None = None
+        self._has_torn_tail = False
+
+    @classmethod
+    def begin(
+        cls,
+        folder: Path,
+        identity: str,
+        producers: Mapping[str, Producer],
+        offset: int,
+        now_us: int,
+    ) -> Self:
+        """Make a log's next segment, which begins at this offset:
+
+        1. write its first frame under another name
+        2. make it durable
+        3. rename it: from now on it is the newest segment
+        4. make the name durable, before any record is
+
+        A crash before 3 leaves a file that the next writer deletes. Raises OSError.
+        """
+        segment = segment_at(folder, offset)
+        draft = segment.path.with_suffix(NEW_SUFFIX)
+        start = encode_start(identity, producers, offset, now_us)
+        fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        try:
+            _write(fd, start, 0)  # 1
+            os.fsync(fd)  # 2
+            segment.index.unlink(missing_ok=True)
+            draft.rename(segment.path)  # 3
+            _sync_folder(folder)  # 4
+            return cls(segment, fd, len(start), 0)
+        except BaseException:
+            os.close(fd)
+            raise
+
+    def write(self, parts: Sequence[Merged], offset: int, now_us: int) -> int:
+        """Append a frame for each part, from this offset on; the offset after them.
+
+        They are not durable yet. Raises OSError, RecordsError.
+        """
+        if self._has_torn_tail:
+            os.ftruncate(self._fd, self.position)
+            self._has_torn_tail = False
+        try:
+            return self._append(parts, offset, now_us)
+        except BaseException:
+            self.take_back(self.position)
+            raise
+
+    def _append(self, parts: Sequence[Merged], offset: int, now_us: int) -> int:
+        frames: list[bytes] = []
+        at, entry = self.position, b""
+        for records, notes in parts:
+            schema_at = self._schema_at(records.schema)
+            if schema_at is None:
+                schema_at = at
+                self._schemas[records.schema] = at
+                body = encode_schema(records.schema)
+                frames.append(self._frame(Kind.SCHEMA, offset, now_us, body=body))
+                at += len(frames[-1])
+            self._latest = (records.schema, schema_at)
+            if not entry and at - self._indexed_at >= INDEXED_BYTES:
+                entry, self._indexed_at = index_entry(offset, at), at
+            frame = self._frame(
+                Kind.RECORDS,
+                offset,
+                now_us,
+                note=msgpack.packb(notes),
+                records=records.num_rows,
+                schema_at=schema_at,
+                body=encode_records(records),
+            )
+            frames.append(frame)
+            at += len(frame)
+            offset += records.num_rows
+        _write(self._fd, b"".join(frames), self.position)
+        self.position = at
+        if entry:
+            # A hint: readers do without it where it is absent or wrong.
+            with suppress(OSError):
+                _write(self._index_fd, entry, os.fstat(self._index_fd).st_size)
+        return offset
+
+    def _schema_at(self, schema: pa.Schema) -> int | None:
+        if self._latest is not None and self._latest[0].equals(schema):
+            return self._latest[1]
+        return self._schemas.get(schema)
+
+    def take_back(self, position: int) -> None:
+        """Forget the frames from a position on, which are not durable: nobody has read them."""
+        self.position, self._has_torn_tail = position, True
+        self._schemas = {schema: at for schema, at in self._schemas.items() if at < position}
+        self._latest = None
+        with suppress(OSError):  # then it is done before the next frame is written
+            os.ftruncate(self._fd, position)
+            self._has_torn_tail = False
+
+    def sync(self) -> None:
+        """Make all frames durable. Raises OSError."""
+        if self.durable < self.position:
+            os.fdatasync(self._fd)
+            self.durable = self.position
+
+    def close(self) -> None:
+        os.close(self._fd)
+        os.close(self._index_fd)
+
+    def _frame(
+        self,
+        kind: Kind,
+        offset: int,
+        now_us: int,
+        *,
+        body: memoryview,
+        note: bytes = b"",
+        records: int = 0,
+        schema_at: int = 0,
+    ) -> bytes:
+        return encode_frame(
+            kind,
+            offset=offset,
+            durable=self.durable,
+            written_us=now_us,
+            note=note,
+            records=records,
+            schema_at=schema_at,
+            body=body,
+        )
+
+
+def _write(fd: int, data: bytes, position: int) -> None:
+    view = memoryview(data)
+    while view:
+        count = os.pwrite(fd, view, position)
+        view, position = view[count:], position + count
+
+
+def _sync_folder(folder: Path) -> None:
+    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

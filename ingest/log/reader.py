@@ -1,0 +1,286 @@
+"""Reading a log in any process, beside its writer or after it: only what is durable is seen."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Self
+
+import pyarrow as pa
+
+from trilith.ingest.arrow import one_batch
+from trilith.ingest.errors import CorruptSegmentError, RecordsGoneError
+from trilith.ingest.log.frame import Kind, next_frame, read_frames
+from trilith.ingest.log.lease import NoWriter
+from trilith.ingest.log.records import decode_records, decode_schema
+from trilith.ingest.log.recovery import read_tail
+from trilith.ingest.log.segment import position_near, read_start, segments
+from trilith.ingest.log.watermark import Watermark, WatermarkFile
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from trilith.ingest.log.frame import Frame
+    from trilith.ingest.log.segment import Segment
+
+
+def is_log(folder: Path) -> bool:
+    return bool(segments(folder))
+
+
+class LogReader:
+    """A log as a reader sees it. For any thread; a cursor is for one at a time."""
+
+    def __init__(self, folder: Path) -> None:
+        """Raises FileNotFoundError if there is no log; CorruptSegmentError, OSError."""
+        self.folder = folder
+        self.identity = read_start(self._segments()[-1]).identity
+        self._marks: WatermarkFile | None = None
+        # A writer that opens a log for the first time sets the watermark last.
+        self._seen = Watermark(0, 0, 0)
+
+    @property
+    def first(self) -> int:
+        """The offset of the oldest record that is left. Raises OSError."""
+        return self._segments()[0].first
+
+    def watermark(self) -> Watermark:
+        """Up to where the writer lets read; takes a microsecond. Raises OSError."""
+        if self._marks is None:
+            try:
+                self._marks = WatermarkFile(self.folder)
+            except FileNotFoundError:  # a copy of segments alone
+                return self._seen
+        found = self._marks.read()
+        if found is not None and found.end >= self._seen.end:
+            self._seen = found
+        return self._seen
+
+    def signs_of_life(self) -> tuple[int, int]:
+        """Raises OSError."""
+        self.watermark()
+        return (0, 0) if self._marks is None else self._marks.signs_of_life()
+
+    def present_end(self) -> Watermark:
+        """Up to where records are durable, whatever happened to the writer.
+
+        A writer that was killed may leave whole frames behind the watermark. They are made durable here:
+        the next writer keeps the same ones. Raises CorruptSegmentError, OSError.
+        """
+        mark, newest = self.watermark(), self._segments()[-1]
+        if mark.segment == newest.first and mark.position == newest.path.stat().st_size:
+            return mark
+        with NoWriter(self.folder) as lock:
+            if not lock.is_held:
+                return self.watermark()
+            newest = self._segments()[-1]
+            fd = os.open(newest.path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                tail = read_tail(fd, newest, os.fstat(fd).st_size, self.watermark())
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+            self._seen = Watermark(newest.first, tail.position, tail.end)
+        return self._seen
+
+    def _segments(self) -> list[Segment]:
+        found = segments(self.folder)
+        if not found:
+            raise FileNotFoundError(f"{self.folder} holds no log")
+        return found
+
+    def schemas(self) -> list[pa.Schema]:
+        """Those of the newest segment that has records; none if the log has none.
+
+        Raises CorruptSegmentError, OSError.
+        """
+        end = self.present_end()
+        for segment in reversed(self._segments()):
+            if segment.first > end.segment:
+                continue
+            with _open(segment) as file:
+                # Behind the end, the writer may be in the middle of a frame.
+                limit = end.position if segment.first == end.segment else file.size()
+                found = [
+                    decode_schema(frame.body)
+                    for frame in file.frames(0, limit)
+                    if frame.kind == Kind.SCHEMA
+                ]
+            if found:
+                return found
+        return []
+
+
+class LogCursor:
+    """Reads a log from an offset on, again and again as it grows.
+
+    offset: of the next record. written: of each append that was read since somebody emptied it, the offset after its last
+    record, and when it was made; None: nobody wants to know.
+    """
+
+    def __init__(self, log: LogReader, offset: int, *, is_timed: bool = False) -> None:
+        self.offset = offset
+        self.written: list[tuple[int, int]] | None = [] if is_timed else None
+        self._log = log
+        self._file: _SegmentFile | None = None
+        self._position = 0
+
+    def batches(self, end: Watermark, most_rows: int = 0) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """The records up to `end`, each batch with the offset of its first.
+
+        most_rows: appends that follow one another and have the same columns come as one batch of up to so
+        many. Raises RecordsGoneError where the next are gone, CorruptSegmentError where they are damaged,
+        OSError; after the records before them.
+        """
+        while self.offset < end.end:
+            file = self._file or self._seek()
+            is_newest = file.segment.first == end.segment
+            yield from self._in_segment(
+                file, end.position if is_newest else file.size(), max(1, most_rows)
+            )
+            if self.offset < end.end:
+                first = self._log.first
+                if first > self.offset:
+                    raise RecordsGoneError(str(self._log.folder), self.offset, first)
+                if is_newest or self._next_segment(file.segment) != self.offset:
+                    raise CorruptSegmentError(
+                        str(file.segment.path), self._position, f"record {self.offset} is missing"
+                    )
+                self.close()
+
+    def _in_segment(
+        self, file: _SegmentFile, limit: int, most_rows: int
+    ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """The records of the open segment up to a position."""
+        held: list[pa.RecordBatch] = []
+        begin, schema_at, failure = self.offset, 0, None
+        try:
+            for frame in file.frames(self._position, limit):
+                if frame.kind == Kind.RECORDS and frame.end > self.offset:
+                    is_other = frame.schema_at != schema_at
+                    if held and (is_other or frame.end - begin > most_rows):
+                        yield begin, _joined(held)
+                        held, begin = [], self.offset
+                    schema_at = frame.schema_at
+                    held.append(self._next_records(file, frame))
+                    if self.written is not None:
+                        self.written.append((frame.end, frame.written_us))
+                self._position = frame.position + frame.size
+                self.offset = max(self.offset, frame.end)
+        except (CorruptSegmentError, OSError) as error:
+            failure = error
+        if held:
+            yield begin, _joined(held)
+        if failure is not None:
+            raise failure
+
+    def _next_records(self, file: _SegmentFile, frame: Frame) -> pa.RecordBatch:
+        """Those of a frame that were not read yet."""
+        skipped = self.offset - frame.offset
+        if skipped < 0:
+            raise CorruptSegmentError(
+                str(file.segment.path), frame.position, f"{-skipped} records before it are missing"
+            )
+        records = file.records(frame)
+        return records.slice(skipped) if skipped else records
+
+    def skip_lost(self) -> int:
+        """After an error of batches(), go on with the next record that can be read; how many are lost."""
+        before, first = self.offset, self._log.first
+        if self.offset < first:
+            self.offset = first
+        elif self._file is not None:
+            file = self._file
+            frame = next_frame(file.fd, str(file.segment.path), self._position, file.size())
+            while frame is not None and (frame.kind != Kind.RECORDS or not file.can_read(frame)):
+                last = frame.position + frame.size - 1
+                frame = next_frame(file.fd, str(file.segment.path), last, file.size())
+            if frame is not None:
+                self._position, self.offset = frame.position, max(frame.offset, self.offset)
+                return self.offset - before
+            self.offset = max(self.offset, self._next_segment(file.segment) or self.offset)
+        self.close()
+        return self.offset - before
+
+    def close(self) -> None:
+        """Let go of the segment; batches() finds it again."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def _seek(self) -> _SegmentFile:
+        known = segments(self._log.folder)
+        holding = [one for one in known if one.first <= self.offset]
+        if not holding:
+            first = known[0].first if known else self.offset
+            raise RecordsGoneError(str(self._log.folder), self.offset, first)
+        file = self._file = _open(holding[-1])
+        offset, self._position = position_near(holding[-1], self.offset)
+        if self._position and not file.begins(offset, self._position):
+            self._position = 0
+        return file
+
+    def _next_segment(self, segment: Segment) -> int | None:
+        """The offset with which the segment after this one begins."""
+        later = [one.first for one in segments(self._log.folder) if one.first > segment.first]
+        return min(later, default=None)
+
+
+class _SegmentFile:
+    """An open segment."""
+
+    def __init__(self, segment: Segment, fd: int) -> None:
+        self.segment = segment
+        self.fd = fd
+        self._schemas: dict[int, pa.Schema] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        os.close(self.fd)
+
+    def size(self) -> int:
+        return os.fstat(self.fd).st_size
+
+    def frames(self, position: int, limit: int) -> Iterator[Frame]:
+        return read_frames(self.fd, str(self.segment.path), position, limit)
+
+    def begins(self, offset: int, position: int) -> bool:
+        """Whether a frame with this offset begins at a position, as an index says."""
+        try:
+            frame = next(self.frames(position, self.size()), None)
+        except CorruptSegmentError:
+            return False
+        return frame is not None and frame.offset == offset
+
+    def records(self, frame: Frame) -> pa.RecordBatch:
+        schema = self._schemas.get(frame.schema_at)
+        if schema is None:
+            found = next(self.frames(frame.schema_at, frame.position), None)
+            if found is None or found.kind != Kind.SCHEMA:
+                raise CorruptSegmentError(
+                    str(self.segment.path), frame.schema_at, "a schema is missing"
+                )
+            schema = self._schemas[frame.schema_at] = decode_schema(found.body)
+        return decode_records(frame.body, schema)
+
+    def can_read(self, frame: Frame) -> bool:
+        """Whether the schema of its records is whole."""
+        try:
+            self.records(frame)
+        except CorruptSegmentError:
+            return False
+        return True
+
+
+def _open(segment: Segment) -> _SegmentFile:
+    return _SegmentFile(segment, os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC))
+
+
+def _joined(held: list[pa.RecordBatch]) -> pa.RecordBatch:
+    """Batches with one schema as one."""
+    return held[0] if len(held) == 1 else one_batch(pa.Table.from_batches(held))

@@ -1,0 +1,137 @@
+"""The files of a log: segments by the offset of their first record, and the sparse index of each.
+
+    00000000000000000000.log     frames
+    00000000000000000000.index   offset u64, position u64 of a frame every 256 KiB
+    00000000000000131072.log     …
+
+A segment begins with a frame that has the log's identity and the last sequence of every producer. An index
+is a hint: a reader makes sure that the frame is there, and without an index reads from the beginning.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import msgpack
+import numpy as np
+
+from trilith.ingest.errors import CorruptSegmentError
+from trilith.ingest.log.frame import Kind, encode_frame, read_frames
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from trilith.ingest.log.frame import Frame
+
+SUFFIX, INDEX_SUFFIX, NEW_SUFFIX = ".log", ".index", ".new"
+_DIGITS = 20
+_ENTRY = np.dtype("<u8")
+INDEXED_BYTES = 256 << 10
+
+
+@dataclass(frozen=True, slots=True)
+class Segment:
+    """A file of frames. first: the offset of its first record."""
+
+    path: Path
+    first: int
+
+    @property
+    def index(self) -> Path:
+        """Its sparse index, which may be absent."""
+        return self.path.with_suffix(INDEX_SUFFIX)
+
+
+@dataclass(frozen=True, slots=True)
+class Producer:
+    """What a log remembers of who appended to it. seen_us: when it last did."""
+
+    sequence: int
+    seen_us: int
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The first frame of a segment. identity: of the log, 12 hexadecimal digits."""
+
+    identity: str
+    producers: Mapping[str, Producer]
+    written_us: int
+    size: int
+
+
+def segment_at(folder: Path, first: int) -> Segment:
+    """The segment that begins with this offset, whether it exists or not."""
+    return Segment(folder / f"{first:0{_DIGITS}}{SUFFIX}", first)
+
+
+def segments(folder: Path) -> list[Segment]:
+    """Those of a log in order; none where there is no folder."""
+    try:
+        names = sorted(path.name for path in folder.iterdir())
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return [
+        Segment(folder / name, int(name[:_DIGITS]))
+        for name in names
+        if name.endswith(SUFFIX)
+        and len(name) == _DIGITS + len(SUFFIX)
+        and name[:_DIGITS].isdecimal()
+    ]
+
+
+def encode_start(
+    identity: str, producers: Mapping[str, Producer], offset: int, written_us: int
+) -> bytes:
+    """The first frame of a segment."""
+    known = [[name, one.sequence, one.seen_us] for name, one in producers.items()]
+    return encode_frame(
+        Kind.START,
+        offset=offset,
+        durable=0,
+        written_us=written_us,
+        note=msgpack.packb([identity, known]),
+    )
+
+
+def read_start(segment: Segment) -> Start:
+    """The first frame of a segment. Raises CorruptSegmentError, OSError."""
+    fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        frame = next(read_frames(fd, str(segment.path), 0, os.fstat(fd).st_size), None)
+    finally:
+        os.close(fd)
+    if frame is None or frame.kind != Kind.START or frame.offset != segment.first:
+        raise CorruptSegmentError(str(segment.path), 0, "it does not begin as a segment does")
+    return start_of(frame)
+
+
+def start_of(frame: Frame) -> Start:
+    """What the first frame of a segment says."""
+    identity, known = msgpack.unpackb(frame.note)
+    producers = {name: Producer(sequence, seen_us) for name, sequence, seen_us in known}
+    return Start(identity, producers, frame.written_us, frame.size)
+
+
+def position_near(segment: Segment, offset: int) -> tuple[int, int]:
+    """Where a frame should begin that holds this offset or comes before it: its own offset, and its position.
+
+    The beginning of the segment if the index is absent or makes no sense.
+    """
+    try:
+        entries: Any = np.fromfile(segment.index, _ENTRY)
+    except OSError:
+        entries = np.empty(0, _ENTRY)
+    entries = entries[: len(entries) // 2 * 2].reshape(-1, 2)
+    found = int(np.searchsorted(entries[:, 0], offset, "right")) - 1
+    if found < 0:
+        return segment.first, 0
+    at, position = entries[found].tolist()
+    return at, position
+
+
+def index_entry(offset: int, position: int) -> bytes:
+    return np.array([offset, position], _ENTRY).tobytes()

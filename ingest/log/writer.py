@@ -1,0 +1,403 @@
+"""The writer of a log: appends of many threads, made durable together."""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import threading
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import pairwise
+from typing import TYPE_CHECKING, Self
+
+import pyarrow as pa
+
+from trilith.ingest.arrow import one_batch
+from trilith.ingest.errors import CorruptSegmentError, LogWriteError, RecordsError, SinkError
+from trilith.ingest.log.active_segment import ActiveSegment
+from trilith.ingest.log.frame import MOST_FRAME_BYTES
+from trilith.ingest.log.lease import LogLease
+from trilith.ingest.log.records import filled_nulls, storable
+from trilith.ingest.log.recovery import read_tail
+from trilith.ingest.log.retention import FullSegment, Retention, committed_offsets, removable
+from trilith.ingest.log.segment import NEW_SUFFIX, Producer, read_start, segment_at, segments
+from trilith.ingest.log.turns import Turns
+from trilith.ingest.log.watermark import Watermark, WatermarkFile
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from pathlib import Path
+
+    from trilith.base.clock import Clock
+    from trilith.ingest.log.active_segment import Merged
+    from trilith.ingest.log.segment import Segment
+
+logger = logging.getLogger(__name__)
+
+# What one sync may cover: more would keep the first waiting.
+_MOST_GROUP_BYTES = 16 << 20
+# Small appends with one schema become one frame of up to so many records.
+_MOST_MERGED_RECORDS = 16_384
+_MOST_APPEND_BYTES = MOST_FRAME_BYTES // 4
+_MOST_NAME = 200
+# Whoever was refused tries again within so long.
+_AGAIN_S = 5.0
+# Each segment begins with them, so that clients which come and go by the thousand must not stay.
+_MOST_PRODUCERS = 20_000
+
+
+@dataclass(frozen=True, slots=True)
+class LogSettings:
+    """How a log is written.
+
+    segment_bytes: a segment with as many gets no more records. sync_every_s: appends return before their
+    records are durable, and a crash of the machine loses up to so many seconds; None: they return once
+    their records are durable. producers_s: how long a producer's last sequence is remembered.
+    """
+
+    segment_bytes: int = 64 << 20
+    sync_every_s: float | None = None
+    retention: Retention = field(default_factory=partial(Retention, age_s=None))
+    producers_s: float = 7 * 86_400.0
+
+
+@dataclass(slots=True, eq=False)
+class _Append:
+    """What one thread has to append, and what came of it."""
+
+    records: pa.RecordBatch
+    producer: str
+    sequence: int
+    is_new: bool = False
+    error: SinkError | None = None
+
+
+@dataclass(slots=True, eq=False)
+class _Chore:
+    """Anything else that is done while nobody appends."""
+
+    do: Callable[[], None]
+    error: SinkError | None = None
+
+
+class LogWriter:
+    """Appends to a log, which has one writer at a time. For any thread.
+
+    Whoever finds nobody writing writes what all have to append, and syncs once for all of them.
+    """
+
+    def __init__(self, folder: Path, clock: Clock, settings: LogSettings | None = None) -> None:
+        """Open a log, whatever happened to its last writer, or begin one:
+
+        1. take the lease
+        2. read the newest segment to its last whole frame, and cut off what is torn
+        3. make the rest durable; or make the first segment
+        4. set the watermark: from now on the rest is read
+
+        A crash in between changes nothing that anybody has read. Raises LogInUseError, LogWriteError;
+        CorruptSegmentError where not even the beginning of the newest segment can be read.
+        """
+        self.folder = folder
+        self._clock = clock
+        self._settings = settings or LogSettings()
+        self._turns: Turns[_Append | _Chore] = Turns(_group_size, self._do)
+        self._is_closed = False
+        self._producers: dict[str, Producer] = {}
+        self._end = self._signs = 0
+        self._refused_until_s = 0.0
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            self._lease = LogLease(folder)  # 1
+        except OSError as error:
+            raise LogWriteError(str(folder), error) from error
+        try:
+            self._mark = WatermarkFile(folder, writable=True)
+            self._mark.give_sign(0)
+            self._active = self._opened()
+            self._publish()  # 4
+            self._mark.sync()
+        except BaseException as error:
+            self._lease.release()
+            if isinstance(error, OSError):
+                raise LogWriteError(str(folder), error) from error
+            raise
+        self._closing = threading.Event()
+        self._syncing: threading.Thread | None = None
+        if self._settings.sync_every_s is not None:
+            self._syncing = threading.Thread(target=self._sync_often, name="log-sync", daemon=True)
+            self._syncing.start()
+
+    def _opened(self) -> ActiveSegment:
+        """The segment to write to; sets all that a log remembers."""
+        for draft in self.folder.glob(f"*{NEW_SUFFIX}"):
+            draft.unlink()
+        known = segments(self.folder)
+        self._full = [_full(one, after) for one, after in pairwise(known)]
+        if not known:
+            self.identity = secrets.token_hex(6)
+            return self._begin_segment()
+        newest = known[-1]
+        fd = os.open(newest.path, os.O_RDWR | os.O_CLOEXEC)
+        try:
+            size = os.fstat(fd).st_size
+            tail = read_tail(fd, newest, size, self._mark.read())
+            if tail.position < size:
+                logger.info("%s: cut off %d torn bytes", newest.path, size - tail.position)
+                os.ftruncate(fd, tail.position)  # 2
+            os.fsync(fd)  # 3
+            self.identity, self._producers, self._end = tail.identity, tail.producers, tail.end
+            if not tail.is_damaged:
+                newest.index.write_bytes(tail.index)
+                return ActiveSegment(newest, fd, tail.position, tail.indexed_at)
+        except BaseException:
+            os.close(fd)
+            raise
+        os.close(fd)
+        self._full.append(FullSegment(newest.first, self._end, size, self._clock.now_us()))
+        return self._begin_segment()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def end(self) -> int:
+        """The offset after the last durable record."""
+        return self._durable_end
+
+    def last_sequence(self, producer: str) -> int:
+        """The sequence of a producer's last append; 0: none yet, or forgotten after settings.producers_s."""
+        known = self._producers.get(producer)
+        return 0 if known is None else known.sequence
+
+    def append(self, records: pa.RecordBatch, producer: str = "", sequence: int = 0) -> bool:
+        """Append all records or none, and return once they are durable (or written; see LogSettings).
+
+        producer: appends of one are in the order of their sequences, from 1 on; one that is not above the
+        last was taken before, and False is returned. Without a producer nothing is recognised. Raises
+        RecordsError for what cannot be stored, LogWriteError; nothing was appended then, and the same
+        append may be tried again.
+        """
+        if producer and not 0 < sequence < 1 << 63:
+            raise RecordsError(
+                f"sequence {sequence} of producer {producer!r}: they go from 1 to 2^63 - 1"
+            )
+        if len(producer) > _MOST_NAME:
+            raise RecordsError(f"a producer's name has at most {_MOST_NAME} characters")
+        records = storable(records)
+        if records.nbytes > _MOST_APPEND_BYTES:
+            raise RecordsError(
+                f"{records.nbytes:,} bytes in one append; at most {_MOST_APPEND_BYTES:,}: append them in parts"
+            )
+        one = _Append(records, producer, sequence)
+        self._turns.take(one)
+        if one.error is not None:
+            raise one.error
+        return one.is_new
+
+    def _do(self, group: Sequence[_Append | _Chore]) -> None:
+        """Several appends, or one chore; errors are for those who wait."""
+        failure: SinkError | None = SinkError("it was interrupted; try it again")
+        try:
+            if isinstance(group[0], _Chore):
+                group[0].do()
+            else:
+                self._commit([one for one in group if isinstance(one, _Append)])
+            failure = None
+        except OSError as error:
+            failure = LogWriteError(str(self.folder), error)
+            self._refused_until_s = self._clock.monotonic_s() + _AGAIN_S
+        except SinkError as error:
+            failure = error
+        finally:
+            for one in group:
+                one.error = failure
+
+    def _commit(self, group: Sequence[_Append]) -> None:
+        """Append a group, to a new segment if this one is full:
+
+        1. write the frames
+        2. make them durable
+        3. set the watermark, so that readers see them
+
+        After an error nothing of the group is in the log. After a crash all or some of its appends may be,
+        and none that was not acknowledged has been read.
+        """
+        if self._is_closed:
+            raise SinkError(f"log {self.folder} is closed")
+        if self._active.position >= self._settings.segment_bytes and self._end > self._first:
+            self._roll()
+        now_us = self._clock.now_us()
+        taken: dict[str, Producer] = {}
+        for one in group:
+            known = taken.get(one.producer) or self._producers.get(one.producer)
+            one.is_new = known is None or one.sequence > known.sequence
+            if one.is_new and one.producer:
+                taken[one.producer] = Producer(one.sequence, now_us)
+        parts = _merged([one for one in group if one.is_new])
+        if not parts:
+            return
+        before = self._active.position
+        end = self._active.write(parts, self._end, now_us)  # 1
+        if self._settings.sync_every_s is None:
+            try:
+                self._active.sync()  # 2
+            except OSError:
+                self._active.take_back(before)
+                raise
+        self._producers.update(taken)
+        self._end = end
+        if self._settings.sync_every_s is None:
+            self._publish()  # 3
+
+    @property
+    def _first(self) -> int:
+        return self._active.segment.first
+
+    def _publish(self) -> None:
+        """All that was written is durable: let it be read."""
+        self._mark.write(Watermark(self._first, self._active.position, self._end))
+        self._durable_end = self._end
+
+    def _roll(self) -> None:
+        """Begin the next segment, and delete what need not be kept."""
+        full, now_us = self._active, self._clock.now_us()
+        full.sync()
+        self._publish()
+        oldest_us = now_us - int(self._settings.producers_s * 1e6)
+        latest = sorted(self._producers.items(), key=lambda entry: entry[1].seen_us)
+        self._producers = {
+            name: one for name, one in latest[-_MOST_PRODUCERS:] if one.seen_us >= oldest_us
+        }
+        self._active = self._begin_segment()
+        full.close()
+        self._full.append(FullSegment(full.segment.first, self._end, full.position, now_us))
+        self._remove_old()
+
+    def _begin_segment(self) -> ActiveSegment:
+        return ActiveSegment.begin(
+            self.folder, self.identity, self._producers, self._end, self._clock.now_us()
+        )
+
+    def sync(self) -> None:
+        """Make durable what was appended, and let it be read; with settings.sync_every_s that is done by itself.
+
+        Raises LogWriteError.
+        """
+        self._alone(self._sync)
+
+    def _sync(self) -> None:
+        if not self._is_closed and self._durable_end < self._end:
+            self._active.sync()
+            self._publish()
+
+    def _sync_often(self) -> None:
+        while not self._closing.wait(self._settings.sync_every_s):
+            try:
+                self.sync()
+            except LogWriteError as error:
+                logger.error("%s", error)  # noqa: TRY400  # the error says it all
+
+    def give_sign(self) -> None:
+        """Let readers know that they have all there is, and nobody is kept from appending; whoever begins with it goes on.
+
+        It waits for a disk that hangs, and says nothing while appends fail or wait to be durable. Raises LogWriteError.
+        """
+        self._alone(self._give_sign)
+
+    def _give_sign(self) -> None:
+        is_all_read = self._durable_end == self._end
+        if is_all_read and self._clock.monotonic_s() >= self._refused_until_s:
+            self._signs += 1
+            self._mark.give_sign(self._signs)
+
+    def remove_old(self) -> None:
+        """Delete the segments that settings.retention no longer keeps and no consumer needs.
+
+        That is done as well whenever a segment is full. Raises LogWriteError.
+        """
+        self._alone(self._remove_old)
+
+    def _remove_old(self) -> None:
+        """The oldest first, so that a crash leaves no gap."""
+        needed = min(committed_offsets(self.folder).values(), default=self._end)
+        for one in removable(
+            self._full,
+            self._active.position,
+            self._settings.retention,
+            needed,
+            self._clock.now_us(),
+        ):
+            segment = segment_at(self.folder, one.first)
+            segment.path.unlink(missing_ok=True)
+            segment.index.unlink(missing_ok=True)
+            self._full.remove(one)
+            logger.info("%s deleted: records before %d are gone", segment.path, one.end)
+
+    def _alone(self, do: Callable[[], None]) -> None:
+        """Do something while nobody appends. Raises LogWriteError."""
+        chore = _Chore(do)
+        self._turns.take(chore)
+        if chore.error is not None:
+            raise chore.error
+
+    def close(self) -> None:
+        """Sync, and let others write. Appends under way finish; later ones are refused. Idempotent."""
+        if self._syncing is not None:
+            self._closing.set()
+            self._syncing.join()
+        self._alone(self._close)
+
+    def _close(self) -> None:
+        if self._is_closed:
+            return
+        try:
+            self._sync()
+            self._mark.sync()
+        finally:
+            self._is_closed = True
+            self._active.close()
+            self._mark.close()
+            self._lease.release()
+
+
+def _full(segment: Segment, after: Segment) -> FullSegment:
+    """A segment that was followed by another."""
+    try:
+        newest_us = read_start(after).written_us
+    except CorruptSegmentError:  # for whoever reads it
+        newest_us = after.path.stat().st_mtime_ns // 1_000
+    return FullSegment(segment.first, after.first, segment.path.stat().st_size, newest_us)
+
+
+def _group_size(waiting: Sequence[_Append | _Chore]) -> int:
+    """How many of those that wait are done together: a chore alone, appends up to so many bytes."""
+    count = size = 0
+    for one in waiting:
+        if isinstance(one, _Chore) or size >= _MOST_GROUP_BYTES:
+            break
+        count, size = count + 1, size + one.records.nbytes
+    return max(1, count)
+
+
+def _merged(appends: Sequence[_Append]) -> list[Merged]:
+    """What becomes one frame each: appends that follow one another and have the same columns."""
+    groups: list[tuple[list[pa.RecordBatch], list[tuple[str, int]]]] = []
+    rows = 0
+    for one in appends:
+        count = one.records.num_rows
+        fitting = filled_nulls(one.records, groups[-1][0][0].schema) if groups else None
+        if fitting is None or rows + count > _MOST_MERGED_RECORDS:
+            groups.append(([], []))
+            fitting, rows = one.records, 0
+        rows += count
+        groups[-1][0].append(fitting)
+        if one.producer:
+            groups[-1][1].append((one.producer, one.sequence))
+    return [
+        (each[0] if len(each) == 1 else one_batch(pa.Table.from_batches(each)), notes)
+        for each, notes in groups
+    ]

@@ -1,0 +1,282 @@
+"""Parquet and Feather files, Arrow IPC files and streams: columns come out as they are stored, with their types."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, Protocol, cast
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
+from trilith.ingest.sources.content import FileChangedError, WatchedFile, unreadable
+from trilith.ingest.sources.files import READ_ERRORS
+from trilith.ingest.sources.stored_columns import (
+    column_names,
+    is_list_in,
+    locate,
+    names_within,
+    project,
+    undecodable_rows,
+)
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, reject_rows
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from io import IOBase
+    from typing import IO
+
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.stored_columns import ColumnPath
+
+_ARROW_FILE = b"ARROW1"
+_BATCH_ROWS = 65_536
+_BATCH_BYTES = 64 << 20
+
+
+class StoredTable(Protocol):
+    """An open file of record batches. n_rows: their rows, known once batches() is exhausted."""
+
+    schema: pa.Schema
+    n_rows: int
+
+    def batches(
+        self, paths: Sequence[ColumnPath] | None, begin: int
+    ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """Batches that hold row begin and what follows, each with the ordinal of its first row.
+
+        paths: columns that must be there, under the names of their outermost fields; None: all.
+        """
+        ...
+
+
+class ColumnarReader:
+    """What the columnar formats share: selecting columns, and cutting batches into chunks.
+
+    A record with text that is not UTF-8 is rejected. select: the columns to read, in this order;
+    "user.id" is member id of the structs in user, or of the lists of structs. None: all columns as
+    they are. One that a file lacks is null there, unless the file has none of them.
+    """
+
+    def __init__(
+        self,
+        opener: Callable[[DataFile, IOBase], StoredTable],
+        select: Sequence[str] | None,
+        chunk_rows: int,
+    ) -> None:
+        if chunk_rows < 1:
+            raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
+        self.opener = opener
+        self._select = list(select) if select is not None else None
+        self._chunk_rows = chunk_rows
+
+    def columns(self, file: DataFile) -> Sequence[str]:
+        """The names of a file's columns; none if it is empty. See ingest.sources.reader.Reader."""
+        with closing(WatchedFile(file, appends=False)) as raw:
+            try:
+                stored = self._opened(file, raw)
+                if stored is None:
+                    return ()
+                names = column_names(stored.schema)
+                lacking = [name for name in self._select or () if name not in names]
+                if any("." in name for name in lacking):
+                    # What lies in maps and texts only rows can tell.
+                    _, batch = next(stored.batches(None, 0), (0, None))
+                    names += [] if batch is None else names_within(batch, lacking)
+                return list(dict.fromkeys(names))
+            except READ_ERRORS as error:
+                raise _damaged(file, 0, error) from error
+
+    def head(self, file: DataFile) -> EventChunk | None:
+        return next(self.read(file, 0), None)
+
+    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        """Chunks of at most chunk_rows records from ordinal begin; see ingest.sources.reader.Reader."""
+        at = begin
+        with closing(WatchedFile(file, appends=False)) as raw:
+            try:
+                stored = self._opened(file, raw)
+                if stored is None:
+                    if begin:
+                        raise CutShortError(file.partition, begin, str(file), 0)
+                    return
+                paths = self._paths(file, stored.schema)
+                there = None if paths is None else [path for path in paths if path is not None]
+                for first, batch in stored.batches(there, begin):
+                    for start in range(max(begin - first, 0), batch.num_rows, self._chunk_rows):
+                        rows = batch.slice(start, self._chunk_rows)
+                        undecodable = undecodable_rows(rows)
+                        if paths is not None and self._select is not None:
+                            rows = project(rows, paths, self._select)
+                        raw.check()
+                        at = first + start + rows.num_rows
+                        span = Span(file.partition, at - rows.num_rows, at)
+                        chunk = EventChunk(span, np.arange(span.begin, span.end), rows)
+                        yield reject_rows(chunk, undecodable)
+                if begin > stored.n_rows:
+                    raise CutShortError(file.partition, begin, str(file), stored.n_rows)
+            except READ_ERRORS as error:
+                raise _damaged(file, at, error) from error
+
+    def _opened(self, file: DataFile, raw: WatchedFile) -> StoredTable | None:
+        """None if the file has no bytes at all."""
+        return self.opener(file, cast("IOBase", raw)) if raw.size_bytes() else None
+
+    def _paths(self, file: DataFile, schema: pa.Schema) -> Sequence[ColumnPath | None] | None:
+        fields: Any = schema
+        paths = None if self._select is None else [locate(fields, name) for name in self._select]
+        counts = Counter(schema.names)
+        read = counts if paths is None else {path[0] for path in paths if path is not None}
+        if twice := sorted(name for name in read if counts[name] > 1):
+            raise SourceError(
+                file.partition,
+                0,
+                f"{file} names a column twice: {', '.join(twice)}. Write it with another name for one of them",
+            )
+        if self._select is None or paths is None:
+            return None
+        if not any(paths):
+            raise SourceError(
+                file.partition,
+                0,
+                f"{file} has no column {', '.join(self._select)}; it has "
+                f"{', '.join(column_names(schema))}",
+            )
+        return paths
+
+
+class ParquetReader(ColumnarReader):
+    """Reads Parquet files.
+
+    Row groups before begin are skipped unread. Memory: the selected columns of a row group as they are
+    stored, and a batch of at most 65,536 rows.
+    """
+
+    def __init__(
+        self, *, select: Sequence[str] | None = None, chunk_rows: int = DEFAULT_CHUNK_ROWS
+    ) -> None:
+        super().__init__(ParquetTable, select, chunk_rows)
+
+
+class ArrowReader(ColumnarReader):
+    """Reads Arrow IPC files, which includes Feather version 2, and streams, one record batch at a time.
+
+    What a file begins with tells which of both it is: either may have any name.
+    """
+
+    def __init__(
+        self, *, select: Sequence[str] | None = None, chunk_rows: int = DEFAULT_CHUNK_ROWS
+    ) -> None:
+        super().__init__(_arrow_table, select, chunk_rows)
+
+
+class ParquetTable:
+    """An open Parquet file; see StoredTable."""
+
+    def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
+        self._file = pq.ParquetFile(cast("IO[bytes]", raw))
+        self.schema = self._file.schema_arrow
+        self.n_rows = self._file.metadata.num_rows
+
+    def groups(self, begin: int) -> Iterator[tuple[int, int, Any]]:
+        """The row groups with records at begin or after it: number, first row, metadata."""
+        first = 0
+        for number in range(self._file.num_row_groups):
+            group = self._file.metadata.row_group(number)
+            if first + group.num_rows > begin:
+                yield number, first, group
+            first += group.num_rows
+
+    def batches(
+        self, paths: Sequence[ColumnPath] | None, begin: int
+    ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        columns = parquet_columns(self.schema, paths)
+        for number, first, group in self.groups(begin):
+            n = batch_rows(group.num_rows, group.total_byte_size)
+            for batch in self._file.iter_batches(n, row_groups=[number], columns=columns):
+                yield first, batch
+                first += batch.num_rows
+
+
+def batch_rows(rows: int, size_bytes: int) -> int:
+    """How many rows of a row group to decode at once: fewer if they are long."""
+    return max(1, min(_BATCH_ROWS, _BATCH_BYTES * rows // max(size_bytes, 1)))
+
+
+def parquet_columns(schema: pa.Schema, paths: Sequence[ColumnPath] | None) -> list[str] | None:
+    """The names by which pyarrow reads no more than these columns: of lists, all members."""
+    if paths is None:
+        return None
+    names = (path[0] if is_list_in(schema, path) else ".".join(path) for path in paths)
+    return list(dict.fromkeys(names))
+
+
+def _arrow_table(file: DataFile, raw: IOBase) -> StoredTable:
+    begin = raw.read(len(_ARROW_FILE))
+    raw.seek(0)
+    return _ArrowTable(file, raw) if begin == _ARROW_FILE else _ArrowStream(file, raw)
+
+
+class _ArrowStream:
+    """An open Arrow IPC stream; see StoredTable."""
+
+    def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
+        self._raw = raw
+        self.schema = self._reading(None).schema
+        self.n_rows = 0
+
+    def batches(
+        self, paths: Sequence[ColumnPath] | None, begin: int
+    ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """What comes before begin has to be read."""
+        names = self.schema.names
+        wanted = None if paths is None else sorted({names.index(path[0]) for path in paths})
+        for batch in self._reading(wanted):
+            first = self.n_rows
+            self.n_rows += batch.num_rows
+            if self.n_rows > begin:
+                yield first, batch
+
+    def _reading(self, fields: list[int] | None) -> pa.RecordBatchStreamReader:
+        self._raw.seek(0)
+        options = pa.ipc.IpcReadOptions(included_fields=fields)
+        return pa.ipc.open_stream(self._raw, options=options)
+
+
+class _ArrowTable:
+    """An open Arrow IPC file; see StoredTable. Batches own their memory."""
+
+    def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
+        self._raw = raw
+        self.schema = pa.ipc.open_file(raw).schema
+        self.n_rows = 0
+
+    def batches(
+        self, paths: Sequence[ColumnPath] | None, begin: int
+    ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        names = self.schema.names
+        wanted = range(len(names)) if paths is None else {names.index(path[0]) for path in paths}
+        whole = self._reading(sorted(wanted))
+        narrow = self._reading([0])  # for the lengths of batches before begin
+        for i in range(whole.num_record_batches):
+            first = self.n_rows
+            batch = (narrow if first < begin else whole).get_batch(i)
+            self.n_rows += batch.num_rows
+            if self.n_rows > begin:
+                yield first, whole.get_batch(i) if first < begin else batch
+
+    def _reading(self, fields: list[int]) -> pa.RecordBatchFileReader:
+        return pa.ipc.open_file(self._raw, options=pa.ipc.IpcReadOptions(included_fields=fields))
+
+
+def _damaged(file: DataFile, at: int, error: Exception) -> SourceError:
+    if isinstance(error, FileChangedError):
+        return unreadable(file, at, error)
+    return SourceError(
+        file.partition,
+        at,
+        f"{file} is damaged or not a whole file of its format: {error}. Fetch or write it again",
+    )

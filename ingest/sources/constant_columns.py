@@ -1,0 +1,116 @@
+"""Columns that hold one value for a whole file, such as those that Hive and Spark write into its path."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import PurePosixPath
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from trilith.ingest.stream.events import close_stream
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from trilith.ingest.arrow import ArrowArray
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.stream.events import EventChunk
+
+    Constants = Mapping[str, pa.Scalar[Any]]
+
+# What Hive calls the folder of records without a value.
+_NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
+
+
+def path_values(path: str) -> dict[str, str | None]:
+    """What the folders of a path say: "clicks/day=2026-03-02/country=DE/part-0.parquet" has a day and a country.
+
+    As text, which is the same id, number and time as a value of any type; None: the records have no value.
+    """
+    if "=" not in path:
+        return {}
+    named = (part.partition("=") for part in PurePosixPath(path).parts[:-1])
+    return {
+        unquote(name): None if value == _NO_VALUE else unquote(value)
+        for name, equals, value in named
+        if name and equals
+    }
+
+
+def path_constants(file: DataFile) -> Constants:
+    """Those of path_values() as columns have them."""
+    return {name: pa.scalar(value, pa.string()) for name, value in path_values(file.path).items()}
+
+
+class ConstantColumnsReader:
+    """Another reader's records, with columns that stand outside of the files.
+
+    A record that has a value of its own in a column of that name keeps it. select: the columns that are read, as
+    the other reader was told; None: all. constants: those of a file.
+    """
+
+    def __init__(
+        self,
+        reader: Reader,
+        select: Sequence[str] | None,
+        constants: Callable[[DataFile], Constants] = path_constants,
+    ) -> None:
+        self._reader = reader
+        self._select = None if select is None else frozenset(select)
+        self._constants = constants
+
+    def columns(self, file: DataFile) -> Sequence[str]:
+        own = self._reader.columns(file)
+        return [*own, *(name for name in self._constants(file) if name not in own)] if own else own
+
+    def head(self, file: DataFile) -> EventChunk | None:
+        chunk = self._reader.head(file)
+        wanted = self._wanted(file)
+        return chunk if chunk is None or not wanted else _with_constants(chunk, wanted)
+
+    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        wanted = self._wanted(file)
+        chunks = self._reader.read(file, begin)
+        return _with_all(chunks, wanted) if wanted else chunks
+
+    def _wanted(self, file: DataFile) -> Constants:
+        found = self._constants(file)
+        if self._select is None or not found:
+            return found
+        return {name: value for name, value in found.items() if name in self._select}
+
+
+def _with_all(chunks: Iterator[EventChunk], constants: Constants) -> Iterator[EventChunk]:
+    try:
+        for chunk in chunks:
+            yield _with_constants(chunk, constants)
+    finally:
+        close_stream(chunks)
+
+
+def _with_constants(chunk: EventChunk, constants: Constants) -> EventChunk:
+    if chunk.is_quiet:
+        return chunk
+    columns = dict(zip(chunk.columns.schema.names, chunk.columns.columns, strict=True))
+    for name, value in constants.items():
+        columns[name] = _filled(columns.get(name), value, chunk.columns.num_rows)
+    return replace(chunk, columns=pa.RecordBatch.from_pydict(columns))
+
+
+def _filled(column: ArrowArray | None, value: Any, rows: int) -> ArrowArray:
+    """The column with this value where it has none."""
+    if column is None or column.null_count == rows:
+        same: ArrowArray = pa.repeat(value, rows)
+        return same
+    if not column.null_count:
+        return column
+    try:
+        value = value.cast(column.type)
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        return column  # what it has itself is of another kind
+    filled: ArrowArray = pc.fill_null(column, value)
+    return filled

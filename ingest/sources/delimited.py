@@ -1,0 +1,180 @@
+"""CSV, TSV and similar files: one record per line, fields separated by a delimiter."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.sources.content import BLOCK_BYTES
+from trilith.ingest.sources.delimited_format import DelimitedFormat
+from trilith.ingest.sources.delimited_text import RecordParser
+from trilith.ingest.sources.headers import MOST_LINES, find_header, header_names, split_fields
+from trilith.ingest.sources.last_line import LastLines
+from trilith.ingest.sources.records import PREVIEW_BYTES, Records
+from trilith.ingest.stream.events import (
+    DEFAULT_CHUNK_ROWS,
+    PREVIEWED_RECORDS,
+    EventChunk,
+    quiet_chunk,
+)
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.plain_numbers import PlainNumbers
+
+
+class DelimitedReader:
+    """Reads delimited files, plain or compressed; every column is pa.string().
+
+    An empty field is the empty string, never null: features decide what it means. A record with a
+    wrong number of fields, an undecodable byte, a NUL byte or an unclosed quote is rejected.
+    Memory: about chunk_rows records.
+
+    select: the columns to read, in this order; None: all of them. One that a file lacks is null
+    there, unless the file has none of them.
+    """
+
+    def __init__(
+        self,
+        file_format: DelimitedFormat | None = None,
+        *,
+        select: Sequence[str] | None = None,
+        chunk_rows: int = DEFAULT_CHUNK_ROWS,
+        known: Sequence[str] = (),
+        numbers: PlainNumbers | None = None,
+        last_lines: LastLines | None = None,
+    ) -> None:
+        """known: names by which the header is found, beside those of select. numbers: how those of some columns are
+        written; None: plainly. last_lines: None: half a record waits for its end.
+        """
+        if chunk_rows < 1:
+            raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
+        self._format = file_format or DelimitedFormat()
+        self._select = select
+        self._known = frozenset([*known, *(select or ())])
+        self._chunk_rows = chunk_rows
+        self._numbers = numbers
+        self._last_lines = last_lines or LastLines()
+        # That of the last header, which mostly is that of all files.
+        self._parser: tuple[object, RecordParser] | None = None
+
+    def columns(self, file: DataFile) -> Sequence[str]:
+        """The names of a file's columns; none if it is empty. See ingest.sources.reader.Reader."""
+        with self._records(file) as records:
+            return self._header(file, records)[0]
+
+    def head(self, file: DataFile) -> EventChunk | None:
+        """Columns are text, as in read(); records of another width are
+        left out.
+        """
+        with self._records(file, PREVIEW_BYTES) as records:
+            names, file_format = self._header(file, records)
+            text = next(records.read(0, PREVIEWED_RECORDS), None)
+            if text is None or text.is_quiet:
+                return None
+            lines = text.data.decode(records.encoding, "replace").splitlines()
+        rows = [split_fields(line, file_format) for line in lines]
+        rows = [row for row in rows if len(row) == len(names)]
+        columns = {
+            name: pa.array([row[i] for row in rows], pa.string())
+            for i, name in enumerate(names)
+            if self._select is None or name in self._select
+        }
+        chunk = EventChunk(
+            Span(file.partition, 0, len(rows)),
+            np.arange(len(rows)),
+            pa.RecordBatch.from_pydict(columns),
+        )
+        return chunk if self._numbers is None else self._numbers.plain(chunk)
+
+    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        """Chunks of chunk_rows records from ordinal begin; see ingest.sources.reader.Reader."""
+        with self._records(file) as records:
+            names, file_format = self._header(file, records)
+            parser: RecordParser | None = None
+            for text in records.read(begin, self._chunk_rows):
+                if text.is_quiet:
+                    yield quiet_chunk(file.partition, text.end)
+                    continue
+                if parser is None:  # the encoding is known now
+                    parser = self._parser_for(file, file_format, records.encoding, names)
+                    chunk = parser.parse(file.partition, text)
+                    if self._numbers is not None:
+                        self._numbers.check(file, chunk.columns)
+                else:
+                    chunk = parser.parse(file.partition, text)
+                if self._numbers is not None:
+                    chunk = self._numbers.plain(chunk)
+                if self._last_lines.count(file, text, chunk):
+                    yield chunk
+
+    def _records(self, file: DataFile, block_bytes: int = BLOCK_BYTES) -> Records:
+        return Records(file, self._format.framing, self._format.encoding, block_bytes)
+
+    def _parser_for(
+        self, file: DataFile, file_format: DelimitedFormat, encoding: str, names: Sequence[str]
+    ) -> RecordParser:
+        key, known = (file_format, encoding, list(names)), self._parser
+        if known is not None and known[0] == key:
+            return known[1]
+        parser = RecordParser(file_format, encoding, names, self._selected(file, names))
+        self._parser = (key, parser)
+        return parser
+
+    def _selected(self, file: DataFile, names: Sequence[str]) -> Sequence[str]:
+        selected = self._select if self._select is not None else names
+        if twice := sorted({name for name in selected if names.count(name) > 1}):
+            raise SourceError(
+                file.partition,
+                0,
+                f"{file} names a column twice: {', '.join(name or 'one without a name' for name in twice)}. If its first line is not a "
+                "header, set header: false and give columns",
+            )
+        if not set(selected) & set(names):
+            raise SourceError(
+                file.partition,
+                0,
+                f"{file} has no column {', '.join(selected)}; it has {', '.join(names)}. "
+                "If its first line is not a header, set header: false and give columns",
+            )
+        return selected
+
+    def _header(self, file: DataFile, records: Records) -> tuple[Sequence[str], DelimitedFormat]:
+        """The names of all fields, none if the file is empty; and how it is written. The header is taken off."""
+        columns = self._format.columns
+        if not self._format.header:
+            return columns or (), self._format
+        lines = records.first(MOST_LINES)
+        if columns is not None or not lines:
+            records.drop(1)
+            return columns or (), self._format
+        try:
+            header = lines[0].decode(records.encoding)
+        except UnicodeDecodeError as error:
+            raise SourceError(
+                file.partition,
+                0,
+                f"the header of {file} is not {records.encoding} text; set source.encoding to "
+                "that of the file, such as latin-1",
+            ) from error
+        if "\0" in header:
+            raise SourceError(
+                file.partition,
+                0,
+                f"{file} is not text; check source.format, or set source.encoding to utf-16 "
+                "if it is text of that kind",
+            )
+        names = header_names(header, self._format)
+        if self._known and self._known.issubset(names):
+            records.drop(1)
+            return names, self._format
+        texts = [header, *(line.decode(records.encoding, "replace") for line in lines[1:])]
+        found = find_header(texts, self._format, self._known)
+        records.drop(found.before + 1)
+        return found.names, found.file_format

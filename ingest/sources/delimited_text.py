@@ -1,0 +1,288 @@
+"""Records of delimited text as columns, by Arrow's CSV parser."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from dataclasses import replace
+from operator import attrgetter
+from typing import TYPE_CHECKING, Literal, cast
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as compute
+import pyarrow.csv as pc
+
+from trilith.ingest.arrow import one_batch, readable, where
+from trilith.ingest.sources.delimited_format import DelimitedFormat
+from trilith.ingest.sources.headers import split_fields
+from trilith.ingest.sources.quoting import FieldRewriter
+from trilith.ingest.sources.records import printable, split_records
+from trilith.ingest.stream.events import EventChunk, Rejected
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.sources.records import RecordText
+
+__all__ = ["DelimitedFormat", "RecordParser", "parse_options"]
+
+# Replaces a delimiter of several characters before parsing: Arrow takes single characters only.
+_UNIT_SEPARATOR = "\x1f"
+
+
+_LINE_ENDS = re.compile(rb"\r+\n")
+# A rejected record: its index within the chunk, the reason, its text.
+_Bad = tuple[int, str, str]
+
+
+class RecordParser:
+    """Turns RecordText into EventChunks of one schema.
+
+    Arrow parses a chunk in one call. If it finds a wrong number of records, because a stray quote
+    swallowed line ends, the chunk is halved until each bad record stands alone and is rejected.
+    """
+
+    def __init__(
+        self,
+        file_format: DelimitedFormat,
+        encoding: str,
+        names: Sequence[str],
+        select: Sequence[str],
+    ) -> None:
+        """encoding: that of the text. names: all fields. select: the columns to make of them."""
+        self._format = file_format
+        self._encoding = encoding
+        self._is_utf8 = codecs.lookup(encoding).name == "utf-8"
+        self._all_names = list(names)
+        # Arrow wants names that differ, also those that nobody reads.
+        self._names = [name if name in select else f"\0{i}" for i, name in enumerate(names)]
+        self._quote = file_format.quote.encode() if file_format.quote is not None else None
+        self._sentinel = _single(file_format.delimiter).join("0" * len(names)).encode() + b"\n"
+        self._rewriter = (
+            FieldRewriter(
+                file_format.delimiter,
+                file_format.quote,
+                len(names),
+                is_spaced=file_format.is_spaced,
+            )
+            if file_format.quote is not None and file_format.delimiter.isascii()
+            else None
+        )
+        self._select = select
+        self._found = [name for name in select if name in names]
+        self._empty = pa.schema([pa.field(name, pa.string()) for name in self._found]).empty_table()
+        self._convert = pc.ConvertOptions(
+            check_utf8=False,  # _screen has done it
+            column_types=dict.fromkeys(self._names, pa.string()),
+            strings_can_be_null=False,
+            include_columns=self._found,
+        )
+
+    def parse(self, partition: str, text: RecordText) -> EventChunk:
+        """The chunk of these records of a partition. Never raises: a record that cannot be parsed is rejected."""
+        bad: list[_Bad] = []
+        data, kept = self._screen(text.data, len(text.offsets), bad)
+        tables = self._parse(data, kept, bad)
+        if len(tables) == 1 and tables[0].num_rows:
+            columns = one_batch(tables[0])
+        else:
+            columns = one_batch(pa.concat_tables([self._empty, *tables]))
+        if self._format.is_spaced:
+            columns = _trimmed(columns)
+        offsets, rejected = text.offsets, text.rejected
+        if bad:
+            good = np.ones(len(offsets), np.bool_)
+            good[[i for i, _, _ in bad]] = False
+            found = (Rejected(partition, int(offsets[i]), why, what) for i, why, what in bad)
+            rejected = sorted([*rejected, *found], key=attrgetter("offset"))
+            offsets = offsets[good]
+        span = Span(partition, text.begin, text.end)
+        chunk = EventChunk(span, offsets, self._with_missing(columns), rejected)
+        return self._without_headers(chunk, text)
+
+    def _without_headers(self, chunk: EventChunk, text: RecordText) -> EventChunk:
+        """Without records that repeat the header, as in files that were joined; they are skipped."""
+        if not self._found or not len(chunk.offsets):
+            return chunk
+        name = self._found[-1]
+        column = chunk.columns[name]
+        # Where no text is as long as the name, none is the name.
+        ends = np.frombuffer(cast("memoryview[int]", column.buffers()[1]), np.int32)[
+            column.offset :
+        ]
+        if not (np.diff(ends[: len(column) + 1]) == len(name.encode())).any():
+            return chunk
+        is_name = compute.equal(column, pa.scalar(name)).to_numpy(zero_copy_only=False)
+        rows = np.flatnonzero(is_name)
+        if not len(rows):
+            return chunk
+        records = split_records(text.data, self._format.framing)
+        numbers = np.searchsorted(text.offsets, chunk.offsets[rows]).tolist()
+        headers = [
+            row
+            for row, number in zip(rows.tolist(), numbers, strict=True)
+            if self._is_header(records[number])
+        ]
+        kept = np.ones(len(chunk.offsets), np.bool_)
+        kept[headers] = False
+        return replace(
+            chunk,
+            offsets=chunk.offsets[kept],
+            columns=where(chunk.columns, kept),
+            skipped=len(headers),
+        )
+
+    def _is_header(self, record: bytes) -> bool:
+        line = record.decode(self._encoding).rstrip("\r\n").lstrip("\ufeff")
+        return split_fields(line, self._format) == self._all_names
+
+    def _with_missing(self, columns: pa.RecordBatch) -> pa.RecordBatch:
+        """The selected columns, with nulls for those that the file lacks."""
+        if len(self._found) == len(self._select):
+            return columns
+        lacking = pa.nulls(columns.num_rows)
+        return pa.RecordBatch.from_pydict(
+            {name: columns[name] if name in self._found else lacking for name in self._select}
+        )
+
+    def _screen(self, data: bytes, n: int, bad: list[_Bad]) -> tuple[bytes, I64]:
+        """The parsable records as UTF-8 text, and their indices among the n; others go to bad."""
+        if self._is_utf8 and data.isascii() and self._forbidden(data) is None:
+            return self._prepared(data), np.arange(n)
+        try:
+            encoded = data if self._is_utf8 and data.decode() else self._recoded(data)
+            if self._forbidden(encoded) is None:
+                return self._prepared(encoded), np.arange(n)
+        except UnicodeDecodeError:
+            pass
+        lines: list[bytes] = []
+        kept: list[int] = []
+        for i, record in enumerate(split_records(data, self._format.framing)):
+            try:
+                line = self._recoded(record)
+            except UnicodeDecodeError:
+                reason = f"not {self._encoding} text; is source.encoding that of the file?"
+                bad.append((i, reason, printable(record)))
+                continue
+            if forbidden := self._forbidden(line):
+                bad.append((i, forbidden, printable(record)))
+                continue
+            lines.append(line)
+            kept.append(i)
+        return self._prepared(b"".join(lines)), np.array(kept, np.int64)
+
+    def _recoded(self, data: bytes) -> bytes:
+        """The text as UTF-8. Raises UnicodeDecodeError."""
+        return data.decode(self._encoding).encode()
+
+    def _forbidden(self, text: bytes) -> str | None:
+        """Why a text cannot be parsed safely; None: it can."""
+        if b"\0" in text:
+            return "NUL byte"
+        if len(self._format.delimiter) > 1 and _UNIT_SEPARATOR.encode() in text:
+            return "unit separator in the data"
+        return None
+
+    def _prepared(self, text: bytes) -> bytes:
+        delimiter = self._format.delimiter
+        if len(delimiter) > 1:
+            text = text.replace(delimiter.encode(), _UNIT_SEPARATOR.encode())
+        if self._rewriter is not None and self._rewriter.may_change(text):
+            records = split_records(text, self._format.framing)
+            text = b"".join(map(self._rewriter.rewritten, records))
+        return text
+
+    def _parse(self, data: bytes, indices: I64, bad: list[_Bad]) -> list[pa.Table]:
+        """Tables of the good records of data, in order; record k of data has index indices[k]."""
+        n = len(indices)
+        if n == 0:
+            return []
+        wrong: list[_Bad] = []
+        table = self._parse_whole(data, indices, wrong)
+        if table is not None and table.num_rows + len(wrong) == n:
+            bad += wrong
+            return [table]
+        if n == 1:
+            text = self._restored(printable(data))
+            bad.append((int(indices[0]), "unclosed quote or stray carriage return", text))
+            return []
+        records = split_records(data, self._format.framing)
+        half = n // 2
+        return [
+            *self._parse(b"".join(records[:half]), indices[:half], bad),
+            *self._parse(b"".join(records[half:]), indices[half:], bad),
+        ]
+
+    def _parse_whole(self, data: bytes, indices: I64, wrong: list[_Bad]) -> pa.Table | None:
+        """One call of Arrow's parser; None if it fails, or if data has a lone carriage return.
+
+        Where there are quotes, a sentinel record is appended and must come out as the last row. If it
+        does not, the last record of data has an unclosed quote, which Arrow closes silently at the end.
+        """
+        quoted = self._quote is not None and self._quote in data
+        if quoted:
+            data += self._sentinel
+        if b"\r" in data and data.count(b"\r") != data.count(b"\r\n"):
+            # Line ends that were written as text on Windows have a sign more.
+            data = _LINE_ENDS.sub(b"\n", data)
+            if b"\r" in data:
+                return None
+
+        def skip(row: pc.InvalidRow) -> Literal["skip", "error"]:
+            if row.number is None or row.number > len(indices):
+                return "error"
+            few = row.actual_columns < row.expected_columns
+            reason = f"{'fewer' if few else 'more'} than {row.expected_columns} fields"
+            text = self._restored(printable((row.text or "").encode()))
+            wrong.append((int(indices[row.number - 1]), reason, text))
+            return "skip"
+
+        try:
+            table = pc.read_csv(
+                readable(data),
+                read_options=pc.ReadOptions(
+                    use_threads=False,
+                    column_names=self._names,
+                    block_size=len(data) + 1,  # row numbers are known within one block only
+                ),
+                parse_options=parse_options(self._format, skip),
+                convert_options=self._convert,
+            )
+        except pa.ArrowInvalid:
+            return None
+        if not quoted:
+            return table
+        complete = table.num_rows + len(wrong) == len(indices) + 1
+        return table.slice(0, table.num_rows - 1) if complete else None
+
+    def _restored(self, text: str) -> str:
+        delimiter = self._format.delimiter
+        return text.replace(_UNIT_SEPARATOR, delimiter) if len(delimiter) > 1 else text
+
+
+def parse_options(
+    file_format: DelimitedFormat,
+    on_invalid: Callable[[pc.InvalidRow], Literal["skip", "error"]] | None = None,
+) -> pc.ParseOptions:
+    """Arrow's options for this format. Record ends are found by us, not by Arrow."""
+    return pc.ParseOptions(
+        delimiter=_single(file_format.delimiter),
+        quote_char=file_format.quote if file_format.quote is not None else False,
+        newlines_in_values=True,
+        ignore_empty_lines=False,
+        invalid_row_handler=on_invalid,
+    )
+
+
+def _trimmed(columns: pa.RecordBatch) -> pa.RecordBatch:
+    """Without blanks around values."""
+    names = columns.schema.names
+    trimmed = [compute.utf8_trim(columns[name], " ") for name in names]
+    return pa.RecordBatch.from_arrays(trimmed, names=names)
+
+
+def _single(delimiter: str) -> str:
+    return delimiter if len(delimiter) == 1 else _UNIT_SEPARATOR

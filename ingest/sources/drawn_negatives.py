@@ -1,0 +1,207 @@
+"""Negatives for logs that hold only clicks: beside each record the same one with items that others chose before.
+
+Record b of a partition becomes records b * (1 + k) and on: itself with label 1, then k with label 0, whose items are
+those of earlier records of the partition. Each of the latest `pool` is as likely, so an item is drawn as
+often as it was chosen lately. What is drawn is a function of the partition and the offset.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+from xxhash import xxh3_64_intdigest
+
+from trilith.base.section import Text, key, section
+from trilith.ingest.arrow import arrow_array, concatenated
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.sources.parts import go_on
+from trilith.ingest.stream.events import EventChunk, KnownByContent, preview, recognise
+from trilith.ingest.stream.hashing import mixed, uniform
+from trilith.model.explode import LABEL
+from trilith.model.fids import column_fids
+from trilith.model.slates import DRAWN_SLATE
+from trilith.model.values import identifiers
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import I64, U64
+    from trilith.ingest.stream.events import Source
+
+# Where the same item is drawn again, or none, it is drawn anew so many times; then there is one negative less.
+_DRAWS = 4
+
+
+@section
+class DrawSection:
+    """Negatives for logs that hold only clicks: the same record with an item that others chose lately."""
+
+    per_record: int = key(
+        "Negatives beside each record.", 8, ge=1, le=1_000, default=4, kw_only=True
+    )
+    columns: tuple[Text, ...] = key(
+        "Columns that describe the item, the item itself first. The others stay as they are.",
+        ["article", "category"],
+        min_length=1,
+    )
+    pool: int = key(
+        "How many of the latest records of the partition items are drawn from: one is drawn as "
+        "often as it was chosen among them.",
+        100_000,
+        ge=1,
+        le=10_000_000,
+        default=20_000,
+    )
+
+
+class DrawnNegatives:
+    """A source with negatives beside its records; see this module."""
+
+    def __init__(self, source: Source, spec: DrawSection) -> None:
+        self._source = source
+        self._spec = spec
+        self._each = 1 + spec.per_record
+
+    @property
+    def is_live(self) -> bool:
+        return bool(getattr(self._source, "is_live", False))
+
+    def wait(self, timeout_s: float) -> None:
+        wait: Any = getattr(self._source, "wait", None)
+        if wait is not None:
+            wait(timeout_s)
+
+    def partitions(self) -> Sequence[str]:
+        return self._source.partitions()
+
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        return self._drawn(partition, 0, preview(self._source, partition))
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        """Reads the pool before `begin` again."""
+        first = max(0, begin // self._each - self._spec.pool)
+        return self._drawn(partition, begin, self._source.read(partition, first))
+
+    def _drawn(
+        self, partition: str, begin: int, chunks: Iterator[EventChunk]
+    ) -> Iterator[EventChunk]:
+        pool = _Pool(self._spec)
+        salt = np.uint64(xxh3_64_intdigest(partition.encode()))
+        for chunk in chunks:
+            pool.add(chunk)
+            if chunk.span.end * self._each > begin or chunk.span.begin == chunk.span.end:
+                yield self._with_negatives(chunk, begin, pool, salt)
+
+    def _with_negatives(
+        self, chunk: EventChunk, begin: int, pool: _Pool, salt: np.uint64
+    ) -> EventChunk:
+        """The records of a chunk from offset `begin` on, which counts negatives as well."""
+        each = self._each
+        first = max(begin, chunk.span.begin * each)
+        span = Span(chunk.span.partition, first, max(first, chunk.span.end * each))
+        rows = np.repeat(np.arange(len(chunk.offsets)), each)
+        offsets = chunk.offsets[rows] * each + np.tile(np.arange(each), len(chunk.offsets))
+        rows, offsets = rows[offsets >= first], offsets[offsets >= first]
+        chosen = pool.choose(
+            chunk.offsets[rows], mixed(np.full(len(rows), salt), offsets.view(np.uint64))
+        )
+        own = offsets % each == 0
+        kept = own | (chosen >= 0)
+        rows, offsets, chosen, own = rows[kept], offsets[kept], chosen[kept], own[kept]
+        items = np.where(own, pool.rows_of(chunk.offsets[rows]), chosen)
+        columns = {
+            name: (
+                pool.items[name].take(arrow_array(items))
+                if name in self._spec.columns
+                else chunk.columns[name].take(arrow_array(rows))
+            )
+            for name in chunk.columns.schema.names
+        }
+        columns[LABEL] = arrow_array(own.astype(np.int8))
+        clicks = mixed(np.full(len(rows), salt), chunk.offsets[rows].view(np.uint64))
+        columns[DRAWN_SLATE] = arrow_array((clicks >> np.uint64(17)).view(np.int64))
+        rejected = [
+            replace(one, offset=one.offset * each)
+            for one in chunk.rejected
+            if one.offset * each >= first
+        ]
+        return EventChunk(
+            span,
+            offsets,
+            pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns)),
+            rejected,
+            span.end - span.begin - len(offsets) - len(rejected),
+            chunk.is_silent,
+        )
+
+
+class DrawnNegativesOfKnown(DrawnNegatives):
+    """The same of a source whose partitions are known by what they hold."""
+
+    def recognise(self, known: Collection[str]) -> list[str]:
+        return recognise(self._source, known)
+
+    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+        own = {name: at // self._each for name, at in learned.items()}
+        go_on(self._source, own, event_ts_us)
+
+    def records(self, partition: str) -> int:
+        assert isinstance(self._source, KnownByContent)  # noqa: S101  # see with_negatives()
+        return self._source.records(partition) * self._each
+
+
+def with_negatives(source: Source, spec: DrawSection) -> DrawnNegatives:
+    """A source with negatives beside its records."""
+    kind = DrawnNegativesOfKnown if isinstance(source, KnownByContent) else DrawnNegatives
+    return kind(source, spec)
+
+
+class _Pool:
+    """The items of the latest records: items[i] is that of the record at offsets[i]."""
+
+    def __init__(self, spec: DrawSection) -> None:
+        self._spec = spec
+        self.items = pa.RecordBatch.from_pylist([])
+        self._offsets: I64 = np.empty(0, np.int64)
+        self._ids: U64 = np.empty(0, np.uint64)
+
+    def add(self, chunk: EventChunk) -> None:
+        """Take the records of a chunk in, and forget those that none of them draws from."""
+        if not len(chunk.offsets):
+            return
+        missing = [n for n in self._spec.columns if n not in chunk.columns.schema.names]
+        if missing:
+            raise SourceSpecError(f"records have no column {missing[0]!r} to draw negatives from")
+        items = chunk.columns.select(list(self._spec.columns))
+        first = int(np.searchsorted(self._offsets, chunk.offsets[0] - self._spec.pool))
+        before = self.items.slice(first)
+        self.items = concatenated([before, items]) if before.num_rows else items
+        self._offsets = np.concatenate([self._offsets[first:], chunk.offsets])
+        ids = column_fids(np.uint64(0), identifiers(items[self._spec.columns[0]])[0])
+        self._ids = np.concatenate([self._ids[first:], ids])
+
+    def rows_of(self, offsets: I64) -> I64:
+        """Where the items of these records are: int64[n]."""
+        return np.searchsorted(self._offsets, offsets)
+
+    def choose(self, offsets: I64, keys: U64) -> I64:
+        """For records at offsets, int64[n], another item that was chosen before: int64[n], -1: none."""
+        chosen = np.full(len(offsets), -1)
+        open_still = np.flatnonzero(offsets > 0)
+        for draw in range(_DRAWS):
+            if not len(open_still):
+                break
+            own = offsets[open_still]
+            reach = np.minimum(own, self._spec.pool)
+            wanted = own - 1 - (uniform(keys[open_still], draw) * reach).astype(np.int64)
+            rows = self.rows_of(wanted)
+            is_there = self._offsets[rows] == wanted
+            is_other = self._ids[rows] != self._ids[self.rows_of(own)]
+            good = is_there & is_other
+            chosen[open_still[good]] = rows[good]
+            open_still = open_still[~good]
+        return chosen

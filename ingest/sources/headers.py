@@ -1,0 +1,126 @@
+"""The header of a delimited file: in which line it is, and how that file is written."""
+
+from __future__ import annotations
+
+import csv
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from trilith.ingest.sources.delimited_format import DelimitedFormat
+
+# A title and what a report says of itself are fewer lines.
+MOST_LINES = 50
+# What tells spreadsheets the delimiter, in a line of its own.
+_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\1*', re.IGNORECASE)
+_DELIMITERS = (",", ";", "\t", "|")
+
+
+class Header(NamedTuple):
+    """The names of all fields, how many records come before the header, and how the file is written."""
+
+    names: Sequence[str]
+    before: int
+    file_format: DelimitedFormat
+
+
+def split_fields(line: str, file_format: DelimitedFormat) -> list[str]:
+    """The fields of one line, split by the same rules as records."""
+    if file_format.is_spaced:
+        return _cells(line, file_format, file_format.delimiter)
+    if file_format.quote is None or (line and file_format.quote not in line):
+        return line.split(file_format.delimiter)
+    # Arrow takes a fifth of a millisecond for a line, which adds up over thousands of files.
+    return _unquoted(line, file_format, file_format.delimiter)
+
+
+def header_names(line: str, file_format: DelimitedFormat) -> list[str]:
+    names = split_fields(line, file_format)
+    return [name.partition(":")[0] for name in names] if file_format.typed_header else names
+
+
+def find_header(
+    lines: Sequence[str], file_format: DelimitedFormat, known: Collection[str]
+) -> Header:
+    """The header among the first lines of a file.
+
+    It is the first line, unless only another one has columns that are known: below a title, or with another
+    delimiter than was said, or with blanks around names. A line such as sep=; is none, and says the delimiter.
+    """
+    first = Header(header_names(lines[0], file_format), 0, file_format)
+    if len(file_format.delimiter) > 1:
+        return first
+    told = _DELIMITER_LINE.fullmatch(lines[0].strip())
+    if told and lines[1:]:
+        file_format = replace(file_format, delimiter=told[1])
+        found = find_header(lines[1:], file_format, known)
+        return found._replace(before=found.before + 1)
+    if not known:
+        return _by_shape(lines, first)
+    best, most = first, _count(first.names, known)
+    for before, line in enumerate(lines):
+        if before and most:
+            break
+        for delimiter in dict.fromkeys((file_format.delimiter, *_DELIMITERS)):
+            cells = _cells(line, file_format, delimiter)
+            count = _count(cells, known)
+            # A value may be called as a column is, but hardly two of a line.
+            if count > most and (count > 1 or not before):
+                is_spaced = cells != _unquoted(line, file_format, delimiter)
+                written = replace(file_format, delimiter=delimiter, is_spaced=is_spaced)
+                best, most = Header(header_names(line, written), before, written), count
+    return best._replace(names=_as_known(best.names, known))
+
+
+def _by_shape(lines: Sequence[str], first: Header) -> Header:
+    """What lines tell where no column is known: another delimiter, or blanks behind each."""
+    if len(first.names) > 1:
+        if not all(name.startswith(" ") for name in first.names[1:]):
+            return first
+        written = replace(first.file_format, is_spaced=True)
+        return Header(header_names(lines[0], written), 0, written)
+    for delimiter in _DELIMITERS:
+        written = replace(first.file_format, delimiter=delimiter)
+        widths = {len(split_fields(line, written)) for line in lines}
+        if len(widths) == 1 and widths != {1}:
+            return Header(header_names(lines[0], written), 0, written)
+    return first
+
+
+def _as_known(names: Sequence[str], known: Collection[str]) -> list[str]:
+    """The names as they are known, where only letter case, blanks, hyphens and underscores differ."""
+    plain = [_plain(name) for name in names]
+    wanted = {_plain(name): name for name in sorted(known) if name not in names}
+    return [
+        wanted[key] if key in wanted and name not in known and plain.count(key) == 1 else name
+        for name, key in zip(names, plain, strict=True)
+    ]
+
+
+def _plain(name: str) -> str:
+    return re.sub(r"[\s_-]", "", name).casefold()
+
+
+def _cells(line: str, file_format: DelimitedFormat, delimiter: str) -> list[str]:
+    """The fields of a line without the blanks around them."""
+    return [cell.strip(" \ufeff") for cell in _unquoted(line, file_format, delimiter, spaced=True)]
+
+
+def _unquoted(
+    line: str, file_format: DelimitedFormat, delimiter: str, *, spaced: bool = False
+) -> list[str]:
+    quote = file_format.quote
+    if quote is None:
+        return [cell.lstrip(" ") if spaced else cell for cell in line.split(delimiter)]
+    reader = csv.reader([line], delimiter=delimiter, quotechar=quote, skipinitialspace=spaced)
+    try:
+        return next(reader, [""])
+    except csv.Error:  # a line end outside quotes, or a field of more than 128 KiB
+        return line.split(delimiter)
+
+
+def _count(names: Collection[str], known: Collection[str]) -> int:
+    return len(set(names) & set(known))

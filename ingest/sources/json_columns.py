@@ -1,0 +1,149 @@
+"""Arrow columns of JSON values, whatever a member mixes: no value is lost, and none is guessed at."""
+
+from __future__ import annotations
+
+import json
+import math
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+
+from trilith.ingest.sources.json_values import member, names_within
+from trilith.model.canonical import text_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from trilith.ingest.arrow import ArrowArray
+
+__all__ = ["all_members", "json_column", "member", "member_names", "objects_as_columns"]
+
+# A float64 holds every whole number up to here.
+_EXACT = 1 << 53
+_INT64 = range(-(1 << 63), 1 << 63)
+_UINT64 = range(1 << 64)
+
+
+def json_column(values: list[Any]) -> ArrowArray:
+    """A column of the values of one member; None, a missing member, is null.
+
+    Values of one kind keep it: bool, int64 or uint64, float64 (also for whole numbers among fractions
+    if all are exact), string, or a list of these. Where kinds are mixed, and for whole numbers beyond
+    64 bits, values become the text that a CSV file would have of them. A scalar among lists is a list
+    of one. An object is its JSON text. Timestamps and bytes, which other encodings have, keep their kind as well.
+    """
+    try:
+        column: ArrowArray = pa.array(values)
+    except (pa.ArrowException, OverflowError, UnicodeEncodeError):
+        return _mixed(values)
+    kind: Any = column.type
+    if pa.types.is_list(kind):
+        kinds = {type(item) for value in values if value for item in value} - {type(None)}
+        return column if len(kinds) <= 1 and not kinds & {dict, list} else _mixed(values)
+    # Among fractions, Arrow takes booleans for numbers; among timestamps, numbers for microseconds.
+    hides = (pa.types.is_floating(kind) and bool in set(map(type, values))) or (
+        pa.types.is_timestamp(kind) and not set(map(type, values)) <= {datetime, type(None)}
+    )
+    return _mixed(values) if hides or pa.types.is_struct(kind) else column
+
+
+def all_members(objects: Sequence[dict[str, Any]]) -> list[str]:
+    """The names of all members of all objects, those of nested ones too; as often as there are such members."""
+    return [name for value in objects for name in _plain_names(value)]
+
+
+def objects_as_columns(
+    objects: Sequence[dict[str, Any]], names: Iterable[str]
+) -> Iterator[tuple[str, list[Any]]]:
+    """Some members by name, with the value that each object has."""
+    for name in names:
+        if "." in name:
+            yield name, [member(value, name) for value in objects]
+        else:
+            yield name, [value.get(name) for value in objects]
+
+
+def member_names(value: dict[str, Any]) -> list[str]:
+    """The names of all members that are no objects, and of what lies within lists and texts, as member() takes them."""
+    names: dict[str, None] = {}
+    for name, inner in value.items():
+        if not isinstance(inner, dict):
+            names[name] = None
+        names |= dict.fromkeys(names_within(inner, name))
+    return list(names)
+
+
+def _plain_names(value: dict[str, Any], prefix: str = "") -> list[str]:
+    names: list[str] = []
+    for name, inner in value.items():
+        if isinstance(inner, dict):
+            names += _plain_names(inner, f"{prefix}{name}.")
+        else:
+            names.append(prefix + name)
+    return names
+
+
+def _mixed(values: list[Any]) -> ArrowArray:
+    """The column of values that Arrow finds no type for."""
+    if any(isinstance(value, list) for value in values):
+        offsets = [0]
+        items: list[Any] = []
+        for value in values:
+            if value is not None:
+                items += value if isinstance(value, list) else [value]
+            offsets.append(len(items))
+        mask = pa.array([value is None for value in values])
+        inner = _scalars([_text(v) if isinstance(v, list) else v for v in items])
+        lists: Any = pa.ListArray.from_arrays(pa.array(offsets, pa.int32()), inner, mask=mask)
+        column: ArrowArray = lists
+        return column
+    return _scalars(values)
+
+
+def _scalars(values: list[Any]) -> ArrowArray:
+    kinds = {type(value) for value in values} - {type(None)}
+    if kinds == {int}:
+        for kind, allowed in ((pa.int64(), _INT64), (pa.uint64(), _UINT64)):
+            if _all_in(values, allowed):
+                numbers: ArrowArray = pa.array(values, kind)
+                return numbers
+    if kinds == {int, float} and _all_in(
+        (v for v in values if type(v) is int), range(-_EXACT, _EXACT + 1)
+    ):
+        return pa.array([None if v is None else float(v) for v in values], pa.float64())
+    if len(kinds) <= 1 and kinds <= {bool, float, str, datetime}:
+        column: ArrowArray = pa.array(values)
+        return column
+    if bytes in kinds:
+        raw = [v if v is None or isinstance(v, bytes) else _text(v) for v in values]
+        binary: ArrowArray = pa.array(raw, pa.binary())
+        return binary
+    return pa.array([None if value is None else _text(value) for value in values], pa.string())
+
+
+def _all_in(values: Iterable[int | None], allowed: range) -> bool:
+    return all(value is None or value in allowed for value in values)
+
+
+def _text(value: Any) -> str | None:
+    """What a CSV file would have for this value; of a list or an object, its JSON text."""
+    match value:
+        case str():
+            return value
+        case float() if math.isnan(value):
+            return None
+        case float() if value.is_integer():
+            return str(int(value))
+        case float() | int() if not isinstance(value, bool):
+            return repr(value)
+        case datetime():
+            return text_of(value)
+    return json.dumps(value, ensure_ascii=False, default=_within)
+
+
+def _within(value: Any) -> str | None:
+    """The text of what JSON has no type for, within an object."""
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "backslashreplace")
+    return text_of(value) if isinstance(value, datetime) else str(value)

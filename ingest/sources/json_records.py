@@ -1,0 +1,321 @@
+"""JSON and msgpack objects as columns: one record an object, its members by name."""
+
+from __future__ import annotations
+
+import json
+import re
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.sources.json_columns import all_members, json_column, member, objects_as_columns
+from trilith.ingest.sources.json_types import misfits
+from trilith.ingest.sources.plain_json import LEAST_BYTES, is_plain, plain_columns
+from trilith.ingest.sources.records import printable
+from trilith.ingest.stream.events import EventChunk, Rejected, reject_rows
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.sources.json_types import JsonType
+    from trilith.ps.stream import Span
+
+    Encoding = Literal["json", "msgpack"]
+
+# What msgspec raises for bytes that it refuses.
+_REFUSALS = (msgspec.MsgspecError, UnicodeError, RecursionError)
+# null in JSON and in msgpack.
+_NOTHING = (b"null", b"\xc0")
+
+
+class ObjectParser:
+    """Parses objects into columns. A missing member is null; a member given twice has its last value.
+
+    json_columns says what type a column has. What is not one object is rejected, but for null: that stands for
+    a record that is gone, and is skipped, as is what a change stream says of a row that was deleted. select: the members to
+    read, in this order; "user.id" is member id of object user. None: all members, those of nested objects
+    under such names. types: what members must hold; a record with another value is rejected.
+    """
+
+    def __init__(
+        self,
+        select: Sequence[str] | None = None,
+        types: Mapping[str, JsonType] | None = None,
+        encoding: Encoding = "json",
+    ) -> None:
+        self._members = (
+            _AllMembers(encoding) if select is None else _SelectedMembers(select, encoding)
+        )
+        self._types = types or {}
+        self._passes_deletes = (
+            select is not None and encoding == "json" and not wants_deletes(select)
+        )
+        # Of the outermost object, those that are looked at; None: all.
+        self.members: Collection[str] | None = None
+        if select is not None:
+            self.members = {name[:i] for name in select for i in _ends(name)} | {*_OF_CHANGES}
+        self._parsed = parsed_object if encoding == "json" else _parsed_msgpack
+        # Only a guess, so any thread may set it.
+        self._last_schema: pa.Schema | None = None
+
+    def parse(
+        self, span: Span, offsets: I64, objects: Sequence[bytes], rejected: Sequence[Rejected] = ()
+    ) -> EventChunk:
+        """The records of a span. offsets: int64[n], of n objects; rejected: others of the span."""
+        count = len(offsets) + len(rejected)
+        if self._passes_deletes and are_changes(objects):
+            kept = [i for i, one in enumerate(objects) if not is_delete(one)]
+            objects, offsets = [objects[i] for i in kept], offsets[kept]
+        try:
+            found = list(map(self._members.decode, objects))
+        except _REFUSALS:
+            found, offsets, rejected = self._one_by_one(span.partition, offsets, objects, rejected)
+        columns = self._members.columns(found)
+        skipped = count - len(offsets) - len(rejected)
+        return self._checked(EventChunk(span, offsets, columns, rejected, skipped))
+
+    def parse_lines(
+        self, span: Span, offsets: I64, data: bytes, rejected: Sequence[Rejected]
+    ) -> EventChunk:
+        """As parse(), of JSON objects that each end with a newline. Lines are mostly like those before."""
+        schema = self._last_schema
+        if schema is not None and len(data) >= LEAST_BYTES and not self._has_changes(data):
+            columns = plain_columns(data, schema)
+            if columns is not None:
+                return self._checked(EventChunk(span, offsets, columns, rejected))
+        chunk = self.parse(span, offsets, data.split(b"\n")[:-1], rejected)
+        is_next_plain = self.members is not None and is_plain(chunk.columns.schema)
+        self._last_schema = chunk.columns.schema if is_next_plain else None
+        return chunk
+
+    def _has_changes(self, data: bytes) -> bool:
+        end = 0
+        for _ in range(_LOOKED_AT):
+            end = data.find(b"\n", end) + 1 or len(data)
+        return self._passes_deletes and _SIGN.search(data, 0, end) is not None
+
+    def _checked(self, chunk: EventChunk) -> EventChunk:
+        return reject_rows(chunk, misfits(chunk.columns, self._types)) if self._types else chunk
+
+    def of_objects(
+        self,
+        span: Span,
+        offsets: I64,
+        objects: Sequence[dict[str, Any]],
+        rejected: Sequence[Rejected],
+    ) -> EventChunk:
+        """As parse(), of objects that somebody else has decoded. What else the span has is skipped."""
+        if self._passes_deletes:
+            kept = [i for i, one in enumerate(objects) if not _is_deleted(one)]
+            if len(kept) < len(objects):
+                objects, offsets = [objects[i] for i in kept], offsets[kept]
+        columns = self._members.columns(list(map(self._members.taken_from, objects)))
+        skipped = span.end - span.begin - len(offsets) - len(rejected)
+        return EventChunk(span, offsets, columns, rejected, skipped)
+
+    def _one_by_one(
+        self,
+        partition: str,
+        offsets: I64,
+        objects: Sequence[bytes],
+        rejected: Sequence[Rejected],
+    ) -> tuple[list[Any], I64, Sequence[Rejected]]:
+        found, more = [], list(rejected)
+        good = np.ones(len(objects), np.bool_)
+        for i, record in enumerate(objects):
+            if record.strip() in _NOTHING:
+                good[i] = False
+                continue
+            value = self._decoded(record)
+            if isinstance(value, str):
+                good[i] = False
+                more.append(Rejected(partition, int(offsets[i]), value, printable(record)))
+            else:
+                found.append(value)
+        return found, offsets[good], sorted(more, key=attrgetter("offset"))
+
+    def _decoded(self, record: bytes) -> Any:
+        """What the members are taken from, or the reason to reject the record."""
+        try:
+            return self._members.decode(record)
+        except _REFUSALS:
+            value = self._parsed(record)
+            return value if isinstance(value, str) else self._members.taken_from(value)
+
+
+class _AllMembers:
+    """Every member of every object."""
+
+    def __init__(self, encoding: Encoding) -> None:
+        self.decode = _decoder(encoding, dict)
+
+    def taken_from(self, value: dict[str, Any]) -> Any:
+        return value
+
+    def columns(self, found: list[Any]) -> pa.RecordBatch:
+        names = dict.fromkeys(all_members(found))
+        return pa.RecordBatch.from_pydict(
+            {name: json_column(values) for name, values in objects_as_columns(found, names)}
+        )
+
+
+class _SelectedMembers:
+    """Some members of every object; only these are made into Python objects."""
+
+    def __init__(self, select: Sequence[str], encoding: Encoding) -> None:
+        # "a.b" is a member of that name, or member b of a.
+        outer = dict.fromkeys(name[:i] for name in select for i in _ends(name))
+        self._fields = {name: f"f{i}" for i, name in enumerate(outer)}
+        self._struct = msgspec.defstruct(
+            "Members",
+            [(field, object, None) for field in self._fields.values()],
+            rename={field: name for name, field in self._fields.items()},
+            gc=False,
+        )
+        self._select = select
+        self.decode = _decoder(encoding, self._struct)
+
+    def taken_from(self, value: dict[str, Any]) -> Any:
+        return self._struct(*map(value.get, self._fields))
+
+    def columns(self, found: list[Any]) -> pa.RecordBatch:
+        columns = [json_column(self._values(found, name)) for name in self._select]
+        return pa.RecordBatch.from_arrays(columns, names=list(self._select))
+
+    def _values(self, found: list[Any], name: str) -> list[Any]:
+        values = list(map(attrgetter(self._fields[name]), found))
+        for i in _ends(name)[1:]:
+            inner = map(attrgetter(self._fields[name[:i]]), found)
+            values = [
+                member(outer, name[i + 1 :]) if value is None else value
+                for value, outer in zip(values, inner, strict=True)
+            ]
+        return values
+
+
+def _decoder(encoding: Encoding, kind: type) -> Callable[[bytes], Any]:
+    decode: Callable[[bytes], Any] = (
+        msgspec.json.Decoder(kind).decode
+        if encoding == "json"
+        else msgspec.msgpack.Decoder(kind).decode
+    )
+    return decode
+
+
+def _ends(name: str) -> list[int]:
+    """Where a name and the names before its dots end, the longest first."""
+    return [len(name), *(i for i in range(len(name) - 1, -1, -1) if name[i] == ".")]
+
+
+def object_in(text: bytes) -> dict[str, Any] | str:
+    """The object that a JSON text is; or why there is none."""
+    try:
+        return msgspec.json.decode(text, type=dict)
+    except _REFUSALS:
+        return parsed_object(text)
+
+
+def parsed_object(line: bytes) -> dict[str, Any] | str:
+    """The object on a line by Python's parser, which takes NaN as well; or why there is none."""
+    try:
+        value = json.loads(line.decode())
+        json.dumps(value, ensure_ascii=False).encode()
+    except UnicodeDecodeError:
+        return "not UTF-8 text"
+    except UnicodeEncodeError:
+        return "half of a surrogate pair, which is no text"
+    except RecursionError:
+        return "JSON that is nested too deeply"
+    except json.JSONDecodeError:
+        return "not JSON"
+    except ValueError:
+        return "a number of too many digits"
+    return value if isinstance(value, dict) else "not a JSON object"
+
+
+def _parsed_msgpack(record: bytes) -> dict[str, Any] | str:
+    """The object in these bytes; or why there is none."""
+    try:
+        value = msgspec.msgpack.decode(record)
+    except _REFUSALS:
+        return "not msgpack"
+    return value if isinstance(value, dict) else "not a msgpack map"
+
+
+# Every record of a stream has the member that says what happened, so that a few of a chunk tell of all.
+_LOOKED_AT = 4
+
+
+class _Change(msgspec.Struct, gc=False):
+    """What the records of Debezium, MongoDB, DynamoDB, Maxwell and Canal say of themselves."""
+
+    op: Any = None
+    source: Any = None
+    after: Any = None
+    payload: Any = None
+    flattened: Any = msgspec.field(default=None, name="__deleted")
+    operation_type: Any = msgspec.field(default=None, name="operationType")
+    full_document: Any = msgspec.field(default=None, name="fullDocument")
+    event_name: Any = msgspec.field(default=None, name="eventName")
+    dynamodb: Any = None
+    type: Any = None
+    database: Any = None
+    table: Any = None
+
+
+_decode = msgspec.json.Decoder(_Change).decode
+# The members that say what happened. A job that reads one of them learns from deletes, too.
+_VERBS = {"op", "payload.op", "__deleted", "operationType", "eventName", "type"}
+_SIGN = re.compile(rb'"(op|__deleted|operationType|eventName|database)"')
+# Of Debezium: a row is gone, a table was emptied, a message that is of no row.
+_OF_NO_ROW = ("d", "t", "m")
+_OF_CHANGES = tuple(one.encode_name for one in msgspec.structs.fields(_Change))
+_SIGNS = frozenset(["op", "payload", "__deleted", "operationType", "eventName", "database"])
+
+
+def wants_deletes(columns: Sequence[str]) -> bool:
+    """Whether a job that reads these columns learns from what was deleted as well."""
+    return any(name in _VERBS or "before" in name.split(".")[:2] for name in columns)
+
+
+def are_changes(objects: Sequence[bytes]) -> bool:
+    """Whether JSON texts are records of a change stream, as the first of them tell."""
+    return any(map(_SIGN.search, objects[:_LOOKED_AT]))
+
+
+def is_delete(text: bytes) -> bool:
+    """Whether a JSON text says that a row is gone."""
+    try:
+        change = _decode(text)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        return False
+    return _says_gone(change)
+
+
+def _is_deleted(value: dict[str, Any]) -> bool:
+    """Whether an object says that a row is gone."""
+    if value.keys().isdisjoint(_SIGNS):
+        return False
+    return _says_gone(_Change(*map(value.get, _OF_CHANGES)))
+
+
+def _says_gone(change: _Change) -> bool:
+    if isinstance(change.payload, dict) and "op" in change.payload:
+        inner = change.payload
+        return inner["op"] in _OF_NO_ROW and inner.get("after") is None
+    if change.source is not None and change.op in _OF_NO_ROW:
+        return change.after is None
+    return (
+        change.flattened in (True, "true")
+        or (change.operation_type == "delete" and change.full_document is None)
+        or (change.event_name == "REMOVE" and change.dynamodb is not None)
+        or (
+            change.type in ("delete", "DELETE")
+            and change.database is not None
+            and change.table is not None
+        )
+    )

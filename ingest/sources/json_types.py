@@ -1,0 +1,65 @@
+"""What a job file says that members of JSON objects hold, and the values that are something else."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import Bool
+    from trilith.ingest.arrow import ArrowArray
+
+JsonType = Literal["string", "int", "number", "bool", "strings", "ints", "numbers", "bools"]
+
+# Text counts as what it spells, as in a CSV file.
+_SPELLINGS = {
+    "int": r"^\s*[-+]?\d+\s*$",
+    "number": r"^\s*[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?\s*$",
+    "bool": r"(?i)^\s*(true|false|0|1)\s*$",
+}
+
+
+def misfits(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> dict[int, str]:
+    """Reasons for the rows whose value is not of the type of its column, by row."""
+    reasons: dict[int, str] = {}
+    for name, kind in types.items():
+        if name not in columns.schema.names:
+            continue
+        column: Any = columns[name]
+        rows = np.arange(len(column))
+        scalar = kind.removesuffix("s")
+        if pt.is_list(column.type):
+            lists = column
+            column, rows = lists.flatten(), np.asarray(pc.list_parent_indices(lists))
+            fits = _fits(column, scalar) if scalar != kind else np.zeros(len(column), np.bool_)
+        else:
+            fits = _fits(column, scalar)
+        for row in np.unique(rows[~fits]):
+            reasons.setdefault(int(row), f"{name} is not {kind}, as source.columns says")
+    return reasons
+
+
+def _fits(column: ArrowArray, kind: str) -> Bool:
+    """Which values are of a scalar type, or null: bool[n]."""
+    found = column.type
+    fits: Any
+    if pt.is_null(found) or kind == "string":
+        return np.ones(len(column), np.bool_)
+    if pt.is_string(found):
+        fits = pc.match_substring_regex(column, _SPELLINGS[kind])
+    elif kind == "bool":
+        numbers: Any = column.cast(pa.float64())
+        fits = pc.is_in(numbers, pa.array([0.0, 1.0, None]))
+    elif pt.is_boolean(found):
+        fits = pc.is_null(column)
+    elif kind == "int" and pt.is_floating(found):
+        fits = pc.equal(column, pc.floor(column))
+    else:
+        return np.ones(len(column), np.bool_)
+    return np.asarray(fits.fill_null(True).to_numpy(zero_copy_only=False), np.bool_)

@@ -1,0 +1,314 @@
+"""The files of a folder that are a part of the log, and columns that newer ones call otherwise."""
+
+from __future__ import annotations
+
+import difflib
+import logging
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+import pyarrow.types as pt
+
+from trilith.ingest.errors import CutShortError, MovedError, SourceError
+from trilith.ingest.sources.constant_columns import path_values
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.missing_columns import missing_columns
+from trilith.ingest.stream.events import close_stream, quiet_chunk
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.stream.events import EventChunk
+
+logger = logging.getLogger(__name__)
+
+# So many files are named that are no part of the log; of more, their number is told now and then.
+_MOST_NAMED = 10
+_MOST_COLUMNS = 12
+_LOOKS = 8
+# Of the columns of a log, so many have likely names in a file whose columns were renamed.
+_RENAMED_SHARE = 0.5
+# Of files that lie beside another and bear its name: day-1.csv.md5.
+_CHECKSUMS = (".crc", ".md5", ".sha1", ".sha256", ".sha512", ".asc", ".sig")
+_NOTE = b"trilith.note"
+# Notes that somebody has had from note_of(), so that they are not logged as well.
+_told: set[str] = set()
+_NO_LETTERS = re.compile(r"[\W_]+")
+
+
+class LogFilesReader:
+    """Another reader's records of the files that are a part of the log.
+
+    A file that has neither time nor label, or cannot be read and is called otherwise than the log, has no records; a line
+    says so once. A part of the log that is damaged is an error, as it is where no file is a part.
+
+    select: the columns that are read, as the other reader was told. keys: of these, those without which no record can
+    be used. files: where to look for a part of the log; called once at most, when a file gives cause.
+    """
+
+    def __init__(
+        self,
+        reader: Reader,
+        select: Sequence[str],
+        keys: Sequence[str],
+        files: Callable[[], Sequence[DataFile]],
+    ) -> None:
+        self._reader = reader
+        self._select = tuple(select)
+        self._keys = frozenset(keys)
+        self._files = files
+        self._part: _Part | None = None
+        self._strangers: set[str] = set()
+        # By the columns that were absent: how often, and what is noteworthy; empty: nothing.
+        self._renamed: dict[tuple[str, ...], tuple[int, str]] = {}
+
+    def columns(self, file: DataFile) -> Sequence[str]:
+        return self._reader.columns(file)
+
+    def head(self, file: DataFile) -> EventChunk | None:
+        """note_of() says what is noteworthy of its columns."""
+        try:
+            chunk = self._reader.head(file)
+        except MovedError:
+            raise
+        except SourceError:
+            if self._is_stranger(file):
+                return quiet_chunk(file.partition, 0)
+            raise
+        if chunk is None or chunk.is_quiet:
+            return chunk
+        absent = self._absent(chunk)
+        if not absent:
+            return chunk
+        if self._may_be_stranger(chunk, absent) and self._is_stranger(file):
+            return quiet_chunk(file.partition, 0)
+        if len(absent) == len(self._select):
+            next(self._reader.read(file, 0), None)  # says why nothing can be learned from it
+        columns = dict(zip(chunk.columns.schema.names, chunk.columns.columns, strict=True))
+        columns |= {
+            name: pa.nulls(chunk.columns.num_rows) for name in absent if name not in columns
+        }
+        whole = pa.RecordBatch.from_pydict(columns)
+        if note := self._note(file, absent):
+            whole = whole.replace_schema_metadata({_NOTE: note.encode()})
+        return replace(chunk, columns=whole)
+
+    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        chunks = self._reader.read(file, begin)
+        try:
+            if (first := self._first(file, begin, chunks)) is not None:
+                yield first
+                yield from chunks
+        finally:
+            close_stream(chunks)
+
+    def _first(self, file: DataFile, begin: int, chunks: Iterator[EventChunk]) -> EventChunk | None:
+        """The first chunk; None: there is none, or the file is no part of the log."""
+        try:
+            first = next(chunks, None)
+        except (CutShortError, MovedError):
+            raise
+        except SourceError:
+            if not self._is_stranger(file):
+                raise
+            self._pass_over(file, begin)
+            return None
+        if first is None or first.is_quiet or not (absent := self._absent(first)):
+            return first
+        if self._may_be_stranger(first, absent) and self._is_stranger(file):
+            self._pass_over(file, begin)
+            return None
+        note = self._note(file, absent)
+        if note and note not in _told:
+            _told.add(note)
+            logger.warning("%s", note)
+        return first
+
+    def _absent(self, chunk: EventChunk) -> tuple[str, ...]:
+        """The selected columns of which the chunk has nothing."""
+        schema = chunk.columns.schema
+        there = {
+            name
+            for name, kind in zip(schema.names, schema.types, strict=True)
+            if not pt.is_null(kind)
+        }
+        return tuple(name for name in self._select if name not in there)
+
+    def _may_be_stranger(self, chunk: EventChunk, absent: Sequence[str]) -> bool:
+        return self._keys.issubset(absent) or not chunk.columns.num_rows
+
+    def _is_stranger(self, file: DataFile) -> bool:
+        part = self._log()
+        if part is None:
+            return False
+        given = path_values(file.path)
+        wanted = [name for name in self._select if name not in given]
+        if len(self._keys) < 2 and self._has_any(file, wanted):
+            return False  # few records may have a label, and JSON is read whole to be sure that none has
+        missing, known = missing_columns([file], self._reader, wanted)
+        if not known:
+            return file.kind != part.kind
+        there = set(wanted).difference(missing)
+        if there & self._keys or (there and len(self._keys) < 2):
+            return False
+        if len(known) >= len(wanted) and any(_is_value(name) for name in known):
+            return False  # a part without its header
+        likely = [name for name in missing if _likely_name(name, known)]
+        return len(likely) < _RENAMED_SHARE * len(wanted)
+
+    def _has_any(self, file: DataFile, wanted: Sequence[str]) -> bool:
+        try:
+            return not set(wanted).isdisjoint(self._reader.columns(file))
+        except SourceError:
+            return False
+
+    def _pass_over(self, file: DataFile, begin: int) -> None:
+        """Say so, once. Raises CutShortError where somebody asks for later records."""
+        if file.path not in self._strangers:
+            self._strangers.add(file.path)
+            count = len(self._strangers)
+            if count <= _MOST_NAMED:
+                logger.warning("%s", self._why(file))
+            elif str(count).strip("0") == "1":
+                logger.warning("%d files are no part of the log by now, and are passed over", count)
+        if begin:
+            raise CutShortError(file.partition, begin, str(file), 0)
+
+    def _why(self, file: DataFile) -> str:
+        try:
+            names = self._reader.columns(file)
+        except SourceError:
+            names = ()
+        wanted = _listed([name for name in self._select if name in self._keys])
+        why = (
+            f"it has no column {wanted}, but {_listed(names)}"
+            if names
+            else "nothing in it is a record"
+        )
+        return f"{file} is no part of the log, and is passed over: {why}"
+
+    def _note(self, file: DataFile, absent: tuple[str, ...]) -> str:
+        """Which of the absent columns have likely names in this file, or had in one before; empty: none."""
+        times, note = self._renamed.get(absent, (0, ""))
+        # Thousands of old files may lack a column: ever fewer of them are opened once more for it.
+        if not note and (times < _LOOKS or not times & (times - 1)):
+            note = self._renamed_in(file, absent)
+        self._renamed[absent] = (times + 1, note)
+        return note
+
+    def _renamed_in(self, file: DataFile, absent: tuple[str, ...]) -> str:
+        part, given = self._log(), path_values(file.path)
+        try:
+            own = self._reader.columns(file)
+        except SourceError:  # told when it is read
+            return ""
+        found = {}
+        for name in absent:
+            if name in given or name in own:
+                continue
+            # What the log has beside the column is no other name for it.
+            beside = part.columns if part is not None and name in part.columns else frozenset()
+            other = _likely_name(name, [one for one in own if one not in beside])
+            if other is not None:
+                found[name] = other
+        if not found:
+            return ""
+        return (
+            f"{file} has no column {', '.join(found)}; it has {', '.join(found.values())}. What it holds there is not "
+            "learned: give columns the same names in all files"
+        )
+
+    def _log(self) -> _Part | None:
+        """Some file that is a part of the log; None: none is known."""
+        if self._part is None:
+            for file in self._files():
+                try:
+                    names = self._reader.columns(file)
+                except SourceError:
+                    continue
+                if self._keys.intersection(names):
+                    self._part = _Part(file.kind, frozenset(names))
+                    break
+        return self._part
+
+
+class LogFinder:
+    """The files of a path but for checksums of others, of which there may be as many; a line says so once."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self._has_told = False
+
+    def __call__(self) -> Sequence[DataFile]:
+        files = find_files(self._url)
+        suspects = [file for file in files if file.path.endswith(_CHECKSUMS)]
+        if not suspects:
+            return files
+        there = {file.path for file in files}
+        checksums = {file.path for file in suspects if file.path.rpartition(".")[0] in there}
+        if checksums and not self._has_told:
+            self._has_told = True
+            logger.warning(
+                "%d checksums of other files, such as %s, are passed over",
+                len(checksums),
+                next(file for file in suspects if file.path in checksums),
+            )
+        return [file for file in files if file.path not in checksums]
+
+
+class _Part:
+    """What a file of the log is like. kind: see DataFile."""
+
+    def __init__(self, kind: str, columns: frozenset[str]) -> None:
+        self.kind = kind
+        self.columns = columns
+
+
+def note_of(head: EventChunk) -> str | None:
+    """What is noteworthy of the columns of a file, by its head; whoever asks tells it."""
+    found = (head.columns.schema.metadata or {}).get(_NOTE)
+    if found is None:
+        return None
+    note = found.decode()
+    _told.add(note)
+    return note
+
+
+def _likely_name(name: str, others: Sequence[str]) -> str | None:
+    """What others may call a column: USER, userId and user_id are likely names for user."""
+    own = _letters(name)
+    by_letters = {_letters(other): other for other in reversed(others)}
+    if own in by_letters:
+        return by_letters[own]
+    within = [
+        letters for letters in by_letters if _is_longer(letters, own) or _is_longer(own, letters)
+    ]
+    nearest = within or difflib.get_close_matches(own, by_letters, 1, 0.75)
+    return by_letters[min(nearest, key=len)] if nearest else None
+
+
+def _is_longer(name: str, short: str) -> bool:
+    """Whether a name is another with something before or behind it."""
+    return len(short) > 2 and (name.startswith(short) or name.endswith(short))
+
+
+def _letters(name: str) -> str:
+    return _NO_LETTERS.sub("", name).casefold()
+
+
+def _is_value(name: str) -> bool:
+    """Whether a name is a number: no header has one."""
+    try:
+        float(name)
+    except ValueError:
+        return False
+    return True
+
+
+def _listed(names: Sequence[str]) -> str:
+    shown = ", ".join(names[:_MOST_COLUMNS])
+    return shown if len(names) <= _MOST_COLUMNS else f"{shown}, …"

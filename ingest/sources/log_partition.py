@@ -1,0 +1,165 @@
+"""One embedded log as a partition: its records from an offset on, in chunks."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.arrow import concatenated
+from trilith.ingest.errors import (
+    CorruptSegmentError,
+    CutShortError,
+    NewerSegmentError,
+    RecordsGoneError,
+    SourceError,
+)
+from trilith.ingest.log.reader import LogCursor
+from trilith.ingest.sources.stored_columns import locate, project
+from trilith.ingest.stream.events import EventChunk, lost_chunks
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.log.reader import LogReader
+    from trilith.ingest.log.watermark import Watermark
+    from trilith.ingest.sources.stored_columns import ColumnPath
+
+logger = logging.getLogger(__name__)
+
+_FAULTS = (CorruptSegmentError, RecordsGoneError, OSError, pa.ArrowException)
+
+
+@dataclass(frozen=True, slots=True)
+class LogView:
+    """How a log is read. columns: see ingest.sources.columnar; None: all. skip_lost: pass over records that
+    were deleted or damaged; else that is an error. chunk_rows: small appends are joined up to so many. is_timed: say of
+    each record when it was appended.
+    """
+
+    columns: tuple[str, ...] | None
+    skip_lost: bool
+    chunk_rows: int
+    is_timed: bool = False
+
+
+class LogPartition:
+    """Reads a log from a record of a partition on, and goes on where it was when asked again.
+
+    name: the partition's. first: the log's record that is record 0 of the partition.
+    """
+
+    def __init__(self, name: str, log: LogReader, first: int, begin: int, view: LogView) -> None:
+        self._name = name
+        self._log = log
+        self._first = first
+        self._view = view
+        self._next = first + begin
+        self._cursor = LogCursor(log, self._next, is_timed=view.is_timed)
+        self._names = list(view.columns or ())
+        # Of the records read last, and where the columns are in it.
+        self._schema: pa.Schema | None = None
+        self._paths: Sequence[ColumnPath | None] = ()
+
+    @property
+    def next(self) -> int:
+        """The partition's record that comes next."""
+        return self._next - self._first
+
+    def read_to(self, end: Watermark) -> Iterator[EventChunk]:
+        """The records from here to a watermark of the log.
+
+        Raises SourceError where one cannot be read, after what came before it.
+        """
+        if self._next > end.end:
+            raise CutShortError(
+                self._name, self.next, str(self._log.folder), max(0, end.end - self._first)
+            )
+        while self._next < end.end:
+            failure = None
+            held: list[pa.RecordBatch] = []
+            rows = 0
+            try:
+                for _, records in self._cursor.batches(end, self._view.chunk_rows):
+                    columns = self._projected(records)
+                    if held and rows + columns.num_rows > self._view.chunk_rows:
+                        yield self._chunk(concatenated(held))
+                        held, rows = [], 0
+                    held.append(columns)
+                    rows += columns.num_rows
+                    if rows > self._view.chunk_rows:
+                        for at in range(0, rows, self._view.chunk_rows):
+                            yield self._chunk(columns.slice(at, self._view.chunk_rows))
+                        held, rows = [], 0
+            except _FAULTS as error:
+                failure = error
+            if rows:
+                yield self._chunk(concatenated(held))
+            if failure is not None:
+                yield from self._pass_over(failure)
+
+    def close(self) -> None:
+        """Let go of the log's files."""
+        self._cursor.close()
+
+    def _chunk(self, columns: pa.RecordBatch) -> EventChunk:
+        begin = self.next
+        self._next += columns.num_rows
+        return EventChunk(
+            Span(self._name, begin, self.next),
+            np.arange(begin, self.next),
+            columns,
+            written_us=self._written_us(columns.num_rows),
+        )
+
+    def _written_us(self, rows: int) -> I64 | None:
+        """When the last so many records were appended, int64[rows]."""
+        written = self._cursor.written
+        if written is None:
+            return None
+        ends, times = np.array(written, np.int64).T
+        found: I64 = times[np.searchsorted(ends, np.arange(self._next - rows, self._next), "right")]
+        del written[: int(np.searchsorted(ends, self._next, "right"))]
+        return found
+
+    def _pass_over(self, error: Exception) -> Iterator[EventChunk]:
+        """Go on behind records that cannot be read, as skipped ones; or raise SourceError."""
+        lost = 0
+        is_lost = isinstance(error, CorruptSegmentError | RecordsGoneError)
+        if self._view.skip_lost and is_lost and not isinstance(error, NewerSegmentError):
+            lost = self._cursor.skip_lost()
+        if not lost:
+            raise SourceError(self._name, self.next, f"{error}{_advice(error)}") from error
+        logger.warning("%s; %d records are passed over", error, lost)
+        begin = self.next
+        for chunk in lost_chunks(self._name, begin, begin + lost, self._view.columns or ()):
+            self._next = self._first + chunk.span.end
+            yield chunk
+
+    def _projected(self, records: pa.RecordBatch) -> pa.RecordBatch:
+        """The columns that were asked for; one that the records lack is null."""
+        names = self._view.columns
+        if names is None:
+            return records
+        schema = records.schema
+        if schema.names == self._names:
+            return records
+        if self._schema is None or not schema.equals(self._schema):
+            fields: Any = schema
+            self._schema, self._paths = schema, [locate(fields, name) for name in names]
+        return project(records, self._paths, names)
+
+
+def _advice(error: Exception) -> str:
+    if isinstance(error, RecordsGoneError):
+        return (
+            "; keep records longer, or set source.on_lost: skip to go on with the oldest there is"
+        )
+    if isinstance(error, CorruptSegmentError) and not isinstance(error, NewerSegmentError):
+        return "; put the file back from a copy, or set source.on_lost: skip to go on behind it"
+    return ""

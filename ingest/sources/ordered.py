@@ -1,0 +1,188 @@
+"""Files sorted by a column, for data that is stored in another order."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from trilith.ingest.arrow import arrow_array, concatenated
+from trilith.ingest.errors import CutShortError, SourceError
+from trilith.ingest.sources.parts import PartReader
+from trilith.ingest.stream.event_times import readable_times
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, Rejected, reject_rows
+from trilith.model.features.rows import Rows
+from trilith.model.times import ISO, times_of
+from trilith.model.values import shown
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import Bool
+    from trilith.ingest.arrow import ArrowArray
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.reader import Reader
+    from trilith.model.event_time import EventTimeSpec
+
+# No file has as many records.
+_BEYOND = 1 << 60
+_NEAR_US = 30 * 86_400_000_000
+_NUMBER = r"^-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
+
+
+class OrderedReader:
+    """Another reader's records, each partition sorted by one column; equal values keep their order.
+
+    An offset is a record's place in this order, which holds for the records that were sorted: a file that grows is
+    read in parts (ingest.sources.parts). Rejected records have no place in it and come last.
+
+    The column of the event time is sorted by the time that training reads, however it is written. Of any
+    other, if at least half of the values are numbers, it is sorted as numbers, and other values
+    are rejected; likewise if they are times. Otherwise it is sorted as text. Empty and null values are rejected.
+
+    Memory: the whole file in Arrow (a MovieLens rating of four short texts: about 45 bytes),
+    twice while it is sorted. Every call of read sorts again.
+    """
+
+    def __init__(
+        self,
+        reader: Reader,
+        by: str,
+        event_time: EventTimeSpec | None = None,
+        *,
+        chunk_rows: int = DEFAULT_CHUNK_ROWS,
+    ) -> None:
+        """event_time: how to read the column, where it is that of the event time."""
+        self._reader = PartReader(reader)
+        self._by = by
+        self._event_time = event_time
+        self._chunk_rows = chunk_rows
+
+    def head(self, file: DataFile) -> EventChunk | None:
+        return next(self.read(file, 0), None)
+
+    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        """Chunks of chunk_rows records from place begin; see ingest.sources.reader.Reader.
+
+        If the file cannot be read to its end, nothing is yielded: a part cannot be sorted.
+        """
+        chunks = list(self._reader.read(file, 0))
+        if not chunks and not begin:
+            return
+        if not chunks:
+            raise CutShortError(file.partition, begin, str(file), 0)
+        columns, rejected = self._sorted(file, chunks)
+        n, total = columns.num_rows, chunks[-1].span.end
+        if begin > total:
+            raise CutShortError(file.partition, begin, str(file), total)
+        for at in range(begin, total, self._chunk_rows):
+            end = min(at + self._chunk_rows, total)
+            rows = columns.slice(min(at, n), max(min(end, n) - at, 0))
+            bad = rejected[max(at - n, 0) : max(end - n, 0)]
+            yield EventChunk(
+                Span(file.partition, at, end),
+                np.arange(at, at + rows.num_rows),
+                rows,
+                bad,
+                skipped=end - at - rows.num_rows - len(bad),
+            )
+
+    def count(self, file: DataFile) -> int:
+        end = 0
+        try:
+            next(self._reader.read(file, _BEYOND), None)
+        except CutShortError as error:
+            end = max(0, error.records - 1)  # the last one may still be half a record
+        for chunk in self._reader.read(file, end):
+            end = chunk.span.end
+        return end
+
+    def was_learned_in_place(self, file: DataFile, records: int, until_us: int) -> bool:
+        """Without the event times nobody can tell."""
+        if self._event_time is None:
+            return False
+        for chunk in self._reader.read(file, 0):
+            times = np.array(readable_times(chunk, self._event_time, records), np.int64)
+            # What lies far ahead has no time that anybody learned: see ingest.stream.event_times.
+            if ((times > until_us) & (times < until_us + _NEAR_US)).any():
+                return False
+            if chunk.span.end >= records:
+                break
+        return True
+
+    def _sorted(
+        self, file: DataFile, chunks: list[EventChunk]
+    ) -> tuple[pa.RecordBatch, list[Rejected]]:
+        whole = EventChunk(
+            Span(file.partition, 0, chunks[-1].span.end),
+            np.concatenate([chunk.offsets for chunk in chunks]),
+            concatenated([chunk.columns for chunk in chunks]),
+            [one for chunk in chunks for one in chunk.rejected],
+        )
+        if self._by not in whole.columns.schema.names:
+            names = ", ".join(whole.columns.schema.names)
+            raise SourceError(
+                file.partition, 0, f"no column {self._by!r} to order by; there are {names}"
+            )
+        keys, unusable = self._keys(whole.columns)
+        values = {row: shown(whole.columns[self._by][row]) for row in unusable}
+        usable_only = reject_rows(whole, unusable, values)
+        usable = np.ones(len(keys), np.bool_)
+        usable[list(unusable)] = False
+        try:
+            order = pc.sort_indices(keys.filter(pa.array(usable)))
+        except (pa.ArrowNotImplementedError, TypeError) as error:
+            raise SourceError(
+                file.partition, 0, f"{self._by} holds {keys.type}, which has no order"
+            ) from error
+        n = len(order)
+        rejected = [replace(one, offset=n + i) for i, one in enumerate(usable_only.rejected)]
+        return usable_only.columns.take(order), rejected
+
+    def _keys(self, columns: pa.RecordBatch) -> tuple[ArrowArray, Mapping[int, str]]:
+        """What to sort by, and why rows do not have it."""
+        if self._event_time is None:
+            keys, usable = _comparable(columns[self._by])
+            nothing = f"{self._by} has no value to order by"
+            return keys, dict.fromkeys(np.flatnonzero(~usable).tolist(), nothing)
+        rows = Rows(columns, np.empty(0, np.int64))
+        times = self._event_time.extract(rows)
+        return arrow_array(times), {row: why.reason for row, why in rows.rejections.items()}
+
+    def columns(self, file: DataFile) -> Sequence[str]:
+        return self._reader.columns(file)
+
+
+def _comparable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
+    """The column in a type that sorts correctly, and which of its values are usable: bool[n]."""
+    kind = column.type
+    if pa.types.is_string(kind) or pa.types.is_large_string(kind):
+        return _comparable_text(column)
+    usable = _as_mask(pc.is_valid(column))
+    if pa.types.is_floating(kind):
+        usable &= ~_as_mask(pc.is_nan(column))
+    return column, usable
+
+
+def _comparable_text(column: ArrowArray) -> tuple[ArrowArray, Bool]:
+    numeric = pc.match_substring_regex(column, _NUMBER)
+    are_numbers = _as_mask(numeric)
+    if 2 * are_numbers.sum() < len(column):
+        times = times_of(column, ISO)
+        are_times = times >= 0
+        if 2 * are_times.sum() >= len(column):
+            return arrow_array(times), are_times
+        return column, _as_mask(pc.not_equal(column, pa.scalar("")))
+    numbers = pc.if_else(numeric.fill_null(False), column, "0")
+    try:
+        return numbers.cast(pa.int64()), are_numbers
+    except pa.ArrowInvalid:  # fractions, or beyond 64 bits
+        return numbers.cast(pa.float64()), are_numbers
+
+
+def _as_mask(values: ArrowArray) -> Bool:
+    return np.asarray(values.fill_null(False).to_numpy(zero_copy_only=False), np.bool_)

@@ -1,0 +1,81 @@
+"""Further passes over a source, each under partition names of its own.
+
+Shards keep one position per partition name, so a record that was learned from in one pass does not
+count as learned from in the next.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from trilith.ingest.stream.events import preview
+from trilith.ingest.stream.offset_ranges import union
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ps.store.manifest import Skips
+
+
+# The names of later passes: see name_in_pass().
+_LATER = re.compile(r"(.*)#([1-9][0-9]*)", re.DOTALL)
+
+
+def name_in_pass(partition: str, number: int) -> str:
+    """The name of a partition in a pass: its own name in pass 0, "name#number" in later ones."""
+    return f"{partition}#{number}" if number else partition
+
+
+def pass_of(name: str) -> int:
+    """The pass that a partition's name belongs to."""
+    found = _LATER.fullmatch(name)
+    return int(found[2]) if found else 0
+
+
+def name_in_source(name: str) -> str:
+    """The partition of the source that name_in_pass() gave this name."""
+    found = _LATER.fullmatch(name)
+    return found[1] if found else name
+
+
+def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[str, int]:
+    """Return, for each partition of the source, the position that every pass has reached."""
+    return {
+        name: min(positions.get(name_in_pass(name, number), 0) for number in range(passes))
+        for name in positions
+        if pass_of(name) == 0
+    }
+
+
+def skips_in_pass(skips: Skips, number: int) -> Skips:
+    """The ranges to skip in pass `number`.
+
+    The ranges of a partition p hold in every pass over p; those of a name such as "p#2" hold in
+    that pass only.
+    """
+    if number == 0:
+        return skips
+    renamed = {name_in_pass(partition, number): ranges for partition, ranges in skips.items()}
+    return union(skips, renamed)
+
+
+class SourcePass:
+    """Pass `number` (from 1) over a source: partition p is called "p#number"."""
+
+    def __init__(self, source: Source, number: int) -> None:
+        self._source = source
+        self._suffix = f"#{number}"
+
+    def partitions(self) -> Sequence[str]:
+        """The names of the source's partitions in this pass."""
+        return [partition + self._suffix for partition in self._source.partitions()]
+
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        return preview(self._source, partition.removesuffix(self._suffix))
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        """The source's chunks under the names of this pass; see ingest.stream.events.Source."""
+        for chunk in self._source.read(partition.removesuffix(self._suffix), begin):
+            yield chunk.renamed(partition)

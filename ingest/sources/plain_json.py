@@ -1,0 +1,83 @@
+"""JSON lines by Arrow's parser, where it is sure to give what ours would: most chunks of most logs.
+
+It makes no Python object of a value, and needs no interpreter's lock. It does not check what it skips, so msgspec does that
+first. Chunks with a fault, or a column of mixed kinds, are left to ingest.sources.json_records, which is the reference.
+Benchmark: benchmarks.streams, follow_vs_pyarrow.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, cast
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.json as pj
+
+from trilith.ingest.arrow import one_batch
+
+# Fewer bytes are not worth the checks.
+LEAST_BYTES = 16 << 10
+_BLOCK_BYTES = 256 << 10
+_PLAIN = frozenset([pa.int64(), pa.float64(), pa.string(), pa.bool_(), pa.null()])
+# Half of a pair is no text; parsers differ in where they look for that.
+_SURROGATE = re.compile(rb"\\u[dD]")
+_NEWLINE, _RETURN, _OPENS, _CLOSES = b"\n\r{}"
+_check_objects = msgspec.json.Decoder(msgspec.defstruct("Any", [], gc=False)).decode_lines
+# A float64 holds every whole number below.
+_EXACT = 2.0**53
+
+
+def is_plain(schema: pa.Schema) -> bool:
+    """Whether columns like these can be read here: members of the outermost object, with one value each."""
+    names = schema.names
+    is_flat = len(set(names)) == len(names) > 0 and not any("." in name for name in names)
+    return is_flat and _PLAIN.issuperset(schema.types)
+
+
+def plain_columns(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
+    """The members of lines that each end with a newline, if all are of these types; None: look more closely."""
+    if not _has_an_object_a_line(data):
+        return None
+    try:
+        table = pj.read_json(
+            cast("Any", pa.BufferReader(data)),
+            pj.ReadOptions(block_size=_BLOCK_BYTES),
+            pj.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"),
+        )
+    except pa.ArrowException:
+        return None
+    columns = one_batch(table)
+    return columns if all(map(_has_own_type, columns.columns)) else None
+
+
+def _has_an_object_a_line(data: bytes) -> bool:
+    """Whether each line is one object of valid JSON."""
+    if b"\\" in data and _SURROGATE.search(data):
+        return False
+    try:
+        if not data.isascii():
+            data.decode()
+        objects = len(_check_objects(data))
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        return False
+    raw = np.frombuffer(data, np.uint8)
+    ends = np.flatnonzero(raw == _NEWLINE)
+    lasts = ends - 1 - (raw[ends - 1] == _RETURN)
+    # Within an object, no `{` follows a `}`: none goes on in the next line.
+    are_closed = (raw[lasts] == _CLOSES).all() and (raw[ends[:-1] + 1] == _OPENS).all()
+    return bool(are_closed) and objects == len(ends)
+
+
+def _has_own_type(column: Any) -> bool:
+    """Whether the values alone would give the column its type, and these bits (ingest.sources.json_columns)."""
+    if column.null_count == len(column):
+        return bool(column.type == pa.null())
+    if column.type != pa.float64():
+        return True
+    values = column.drop_null().to_numpy()
+    has_fraction = (values != np.floor(values)).any()
+    return bool(
+        has_fraction and np.abs(values).max() < _EXACT and not np.signbit(values[values == 0]).any()
+    )

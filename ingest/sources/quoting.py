@@ -1,0 +1,134 @@
+"""Quotes in delimited text: where a record ends that has line ends within them, and fields whose quotes are escaped or have
+blanks around them, written again as RFC 4180 has them.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import I64
+
+
+class FieldRewriter:
+    """Rewrites records that only make sense with backslashes as escapes, as Spark, Hive and MySQL write them.
+
+    A record that has as many fields as it should where quotes are doubled stays as it is: C:\\temp\\ ends
+    with a backslash. width: of a record. is_spaced: blanks around a field are no part of it.
+    """
+
+    def __init__(self, delimiter: str, quote: str, width: int, *, is_spaced: bool) -> None:
+        sign, mark = re.escape(delimiter.encode()), re.escape(quote.encode())
+        blank = rb" *" if is_spaced else rb""
+        self._delimiter, self._quote = delimiter.encode(), quote.encode()
+        self._width = width
+        self._is_spaced = is_spaced
+        # Backslashes count in pairs where they could take the meaning from what follows.
+        self._in_quotes = re.compile(rb"(\\+)(%b|$)|%b(%b)" % (mark, mark, mark))
+        self._in_plain = re.compile(rb"(\\+)(%b|%b)" % (mark, sign))
+        self._doubled, self._escaped = (
+            re.compile(
+                rb"%b%b((?:%b|%b%b)*+)%b%b|(?!%b%b)(%b*+)"
+                % (blank, mark, inner, mark, mark, mark, blank, blank, mark, outer),
+                re.DOTALL,
+            )
+            for inner, outer in (
+                (rb"[^%b]" % mark, rb"[^%b]" % sign),
+                (rb"[^%b\\]|\\." % mark, rb"(?:[^%b\\]|\\.|\\$)" % sign),
+            )
+        )
+
+    def may_change(self, text: bytes) -> bool:
+        """Whether any record of a text may have to be written again."""
+        if self._is_spaced and self._quote in text:
+            return True
+        return b"\\" in text and (b"\\" + self._quote in text or b"\\" + self._delimiter in text)
+
+    def rewritten(self, record: bytes) -> bytes:
+        """A record, with its line end, so that doubled quotes are its only escapes."""
+        if not self.may_change(record):
+            return record
+        line = record.rstrip(b"\r\n")
+        fields = self._fields(line, self._doubled, are_escaped=False)
+        if fields is not None and not self._is_spaced:
+            return record
+        fields = fields or self._fields(line, self._escaped, are_escaped=True)
+        if fields is None:
+            return record
+        mark = self._quote
+        quoted = (mark + field.replace(mark, mark * 2) + mark for field in fields)
+        return self._delimiter.join(quoted) + b"\n"
+
+    def _fields(
+        self, line: bytes, pattern: re.Pattern[bytes], *, are_escaped: bool
+    ) -> list[bytes] | None:
+        """The values of a line; None: it cannot be read so."""
+        fields: list[bytes] = []
+        at = 0
+        while found := pattern.match(line, at):
+            body, plain = found.groups()
+            if not are_escaped:
+                field = body.replace(self._quote * 2, self._quote) if plain is None else plain
+            elif plain is None:
+                field = self._in_quotes.sub(_without_escape, body)
+            else:
+                field = self._in_plain.sub(_without_escape, plain)
+            fields.append(field)
+            at = found.end() + 1
+            if at > len(line):
+                return fields if len(fields) == self._width else None
+            if line[at - 1 : at] != self._delimiter:
+                return None
+        return None
+
+
+def _without_escape(found: re.Match[bytes]) -> bytes:
+    backslashes, sign, *doubled = found.groups()
+    if backslashes is None:
+        return bytes(doubled[0])
+    return bytes(backslashes[: len(backslashes) // 2] + sign)
+
+
+def record_ends(
+    data: bytes, ends: I64, quote: str, delimiter: str, *, is_whole: bool = False
+) -> I64:
+    """Which line ends of a text end a record; without those from the first on that more text must tell of.
+
+    ends: int64[n], where lines end. is_whole: no more text belongs to its last record. A quote opens a value only at its beginning, and what it opens must be closed as
+    RFC 4180 has it: inches, and a quote that is never closed, cost no more than their line.
+    """
+    quotes = np.flatnonzero(np.frombuffer(data, np.uint8) == ord(quote))
+    before = np.searchsorted(quotes, ends)
+    odd = np.flatnonzero(np.diff(before, prepend=0) % 2).tolist()
+    is_end = np.ones(len(ends), np.bool_)
+    record, opened = _patterns(quote, delimiter)
+    lines = iter(enumerate(odd, start=1))
+    for following, first in lines:
+        begin = int(ends[first - 1]) + 1 if first else 0
+        if not opened.fullmatch(data, begin, int(ends[first])):
+            continue
+        if following == len(odd):
+            if is_whole:
+                break
+            return ends[:first][is_end[:first]]
+        last = odd[following]
+        if record.fullmatch(data, begin, int(ends[last])):
+            is_end[first:last] = False
+            next(lines)
+    return ends[is_end]
+
+
+@lru_cache(maxsize=8)
+def _patterns(quote: str, delimiter: str) -> tuple[re.Pattern[bytes], re.Pattern[bytes]]:
+    """What a whole record looks like, and a line that ends within quotes."""
+    mark, sign = re.escape(quote.encode()), re.escape(delimiter.encode())
+    opened = rb" *+%b(?:[^%b]|%b%b)*+" % (mark, mark, mark, mark)
+    field = rb"(?:%b%b[ \r]*+|(?! *%b)[^%b\n]*+)" % (opened, mark, mark, sign)
+    return (
+        re.compile(rb"%b(?:%b%b)*+" % (field, sign, field)),
+        re.compile(rb"(?:%b%b)*+%b" % (field, sign, opened)),
+    )

@@ -1,0 +1,183 @@
+"""Parquet files decoded by cores of the whole cluster, through Ray Data, for one worker to learn from.
+
+The chunks are those of ingest.sources.columnar.ParquetReader, whatever decodes them: partitions are
+files, positions are row numbers, and pieces of a file come in its order.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import logging
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.sources.columnar import (
+    ColumnarReader,
+    ParquetTable,
+    batch_rows,
+    parquet_columns,
+)
+from trilith.ingest.sources.files import READ_ERRORS
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterator, Sequence
+    from io import IOBase
+
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.stored_columns import ColumnPath
+
+# A task costs some 10 ms beside its work, so small row groups are decoded several at a time.
+_TASK_BYTES = 32 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class _Group:
+    """A row group: its number in the file, the ordinal of its first row, how many, bytes decoded."""
+
+    number: int
+    first: int
+    rows: int
+    size_bytes: int
+
+
+class RayDataParquetReader(ColumnarReader):
+    """Reads Parquet files that every node reaches; other processes decode row groups ahead, in order.
+
+    select: the columns to hand over; None means all. Raises SourceSpecError where Ray Data is not
+    installed; read raises SourceError where Ray is not connected.
+    """
+
+    def __init__(
+        self, *, select: Sequence[str] | None = None, chunk_rows: int = DEFAULT_CHUNK_ROWS
+    ) -> None:
+        if importlib.util.find_spec("pandas") is None:
+            raise SourceSpecError(
+                "read_with: ray_data needs Ray Data on every machine: pip install 'trilith[data]'; "
+                "or leave read_with out"
+            )
+        super().__init__(_DistributedTable, select, chunk_rows)
+
+
+class _DistributedTable(ParquetTable):
+    """An open Parquet file whose row groups are decoded in tasks."""
+
+    def __init__(self, file: DataFile, raw: IOBase) -> None:
+        import ray
+
+        if not ray.is_initialized():
+            raise SourceError(
+                file.partition,
+                0,
+                "read_with: ray_data decodes on the nodes of a cluster, and this run is on none; "
+                "give --cluster, or leave read_with out",
+            )
+        super().__init__(file, raw)
+        self._data_file = file
+
+    def batches(
+        self, paths: Sequence[ColumnPath] | None, begin: int
+    ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        import ray
+
+        groups = [
+            _Group(number, first, group.num_rows, group.total_byte_size)
+            for number, first, group in self.groups(begin)
+        ]
+        select = parquet_columns(self.schema, paths)
+        with closing(_tables(self._data_file, select, groups)) as tables:
+            try:
+                yield from _recut(tables, groups)
+            except ray.exceptions.RayError as error:
+                raise _as_source_error(self._data_file, begin, error) from error
+
+
+def _tables(
+    file: DataFile, select: list[str] | None, groups: list[_Group]
+) -> Generator[pa.Table, None, None]:
+    """The rows of the groups, in order, in tables of whatever size Ray Data makes them."""
+    if not groups:
+        return
+    import ray.data
+
+    # The story of each execution is not for the log of a training run.
+    logging.getLogger("ray.data").setLevel(logging.ERROR)
+    context = ray.data.DataContext.get_current().copy()
+    context.execution_options.preserve_order = True
+    context.enable_progress_bars = False
+    shares = _shares(groups)
+    with ray.data.DataContext.current(context):
+        decoded = ray.data.from_items(
+            [{"groups": share} for share in shares], override_num_blocks=len(shares)
+        ).map_batches(
+            partial(_decode, file=file, select=select), batch_size=1, batch_format="pyarrow"
+        )
+        batches = iter(decoded.iter_batches(batch_size=None, batch_format="pyarrow"))
+    yield from batches
+
+
+def _shares(groups: list[_Group]) -> list[list[int]]:
+    """Numbers of groups for one task each, of _TASK_BYTES where the groups are small."""
+    shares: list[list[int]] = [[]]
+    size = 0
+    for group in groups:
+        if shares[-1] and size + group.size_bytes > _TASK_BYTES:
+            shares.append([])
+            size = 0
+        shares[-1].append(group.number)
+        size += group.size_bytes
+    return shares
+
+
+def _decode(wanted: pa.Table, *, file: DataFile, select: list[str] | None) -> Iterator[pa.Table]:
+    """Runs in a task, on any node."""
+    row_groups: Any = wanted.column("groups")[0].as_py()
+    with file.open() as raw:
+        stored = pq.ParquetFile(raw)
+        for number in row_groups:
+            group = stored.metadata.row_group(number)
+            n = batch_rows(group.num_rows, group.total_byte_size)
+            for batch in stored.iter_batches(n, row_groups=[number], columns=select):
+                yield pa.Table.from_batches([batch])
+
+
+def _recut(
+    tables: Iterator[pa.Table], groups: list[_Group]
+) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """The same rows, cut where the plain reader cuts: at row groups, and at the batches of one."""
+    held: list[pa.Table] = []
+    n_held = 0
+    for group in groups:
+        n = batch_rows(group.rows, group.size_bytes)
+        for start in range(0, group.rows, n):
+            wanted = min(n, group.rows - start)
+            while n_held < wanted:
+                held.append(next(tables))
+                n_held += held[-1].num_rows
+            whole = pa.concat_tables(held)
+            done = group.first + start
+            for batch in whole.slice(0, wanted).combine_chunks().to_batches():
+                yield done, batch
+                done += batch.num_rows
+            held, n_held = [whole.slice(wanted)], n_held - wanted
+
+
+def _as_source_error(file: DataFile, begin: int, error: Any) -> Exception:
+    """What a failed task means: a bad file, or a cluster that cannot read it."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, READ_ERRORS):
+            return OSError(str(cause))
+        cause = getattr(cause, "cause", None) or cause.__cause__
+    return SourceError(
+        file.partition,
+        begin,
+        f"the cluster could not decode {file}: {error}. Look at its nodes with `ray status`, or "
+        "leave read_with out",
+    )

@@ -1,0 +1,355 @@
+"""Text records with exact ordinals, cut from a stream of bytes in bounded memory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from itertools import chain
+from typing import TYPE_CHECKING, Self
+
+import numpy as np
+
+from trilith.ingest.errors import CutShortError, SourceError
+from trilith.ingest.sources.content import BLOCK_BYTES, BrokenStreamError, TextContent, unreadable
+from trilith.ingest.sources.object_lines import ObjectLines
+from trilith.ingest.sources.quoting import record_ends
+from trilith.ingest.stream.events import Rejected
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterator
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.sources.files import DataFile
+
+_NONE = np.empty(0, np.int64)
+_NEWLINE = 10
+_RETURN = 13
+# A chunk of very long records ends early, so that memory is bounded in bytes as well.
+_MAX_CHUNK_BYTES = 64 << 20
+# Read at a time where only the first records are wanted.
+PREVIEW_BYTES = 4 << 10
+# How many bytes of a record are shown in the dead-letter file.
+REJECTED_TEXT_BYTES = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class RecordText:
+    """Records [begin, end) of a partition, as text.
+
+    data: n records, each ended by a newline, none blank. offsets: int64[n], the offset of each
+    record in data. rejected: the records of [begin, end) that are not in data. ended: False for the
+    last record of a file, alone, whose line end is missing: whoever writes the file may not be done
+    with it, so it counts only if it is whole.
+    """
+
+    begin: int
+    end: int
+    data: bytes
+    offsets: I64
+    rejected: list[Rejected] = field(default_factory=list)
+    ended: bool = True
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether it only says that a followed file holds no more at present."""
+        return self.begin == self.end
+
+
+@dataclass(frozen=True, slots=True)
+class Framing:
+    """Where a record ends.
+
+    quote: a newline within a value between two of these belongs to the record; None: every line is a
+    record. delimiter: between values. max_record_bytes: longer records are rejected without being held in memory. objects: records are
+    JSON objects, whether they have lines of their own or not.
+    """
+
+    quote: str | None = None
+    max_record_bytes: int = 1 << 20
+    objects: bool = False
+    delimiter: str = ","
+
+    @property
+    def too_long(self) -> str:
+        """The reason for rejecting a record above the limit."""
+        return f"longer than {self.max_record_bytes} bytes"
+
+
+@dataclass(slots=True)
+class _Cut:
+    """Complete records found in data: record i is data[starts[i]:ends[i]].
+
+    ends_at: of one without records, the present end of a followed file: the byte at which the next record
+    begins, where it is known.
+
+    If refused is set, it is the reason why one record is rejected; data is the head of that record.
+    ended: False for a single record that the file breaks off after.
+    """
+
+    data: bytes
+    starts: I64
+    ends: I64
+    refused: str | None = None
+    ended: bool = True
+    is_quiet: bool = False
+    ends_at: int | None = None
+
+
+def printable(record: bytes) -> str:
+    """A record as readable text: cut to REJECTED_TEXT_BYTES, undecodable bytes escaped."""
+    return record[:REJECTED_TEXT_BYTES].decode("utf-8", "backslashreplace").rstrip("\r\n")
+
+
+def split_records(data: bytes, framing: Framing) -> list[bytes]:
+    """The records of RecordText.data, each with its line end."""
+    starts, ends, _ = _boundaries(data, framing, is_whole=True)
+    return [data[s : e + 1] for s, e in zip(starts.tolist(), ends.tolist(), strict=True)]
+
+
+class Records:
+    """The records of one file, read once from its beginning; a context manager that closes the file.
+
+    Blank lines are no records. A last record without a line end is left out while a process of this
+    machine has the file open for writing; else it comes alone, see RecordText.ended.
+    """
+
+    def __init__(
+        self,
+        file: DataFile,
+        framing: Framing,
+        encoding: str = "utf-8",
+        block_bytes: int = BLOCK_BYTES,
+    ) -> None:
+        """block_bytes: how much is read at a time; little where the first records will do."""
+        self._file = file
+        self._framing = framing
+        self._content = TextContent(file, encoding, block_bytes)
+        self._unfinished = False
+        self._lines = ObjectLines(framing.max_record_bytes) if framing.objects else None
+        self._cuts = self._cut(framing)
+        self._first: _Cut | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._cuts.close()
+        self._content.__exit__()
+
+    @property
+    def encoding(self) -> str:
+        """The encoding of the text, once something has been read."""
+        return self._content.encoding
+
+    def first(self, most: int) -> list[bytes]:
+        """The first records without their line ends, up to so many; none: the file has none.
+
+        Whoever reads on gets them as well, but for those that drop() takes off. Raises SourceError if the first
+        cannot be read.
+        """
+        try:
+            for cut in self._cuts:
+                if cut.is_quiet:
+                    break
+                if cut.refused is not None:
+                    raise SourceError(
+                        self._file.partition, 0, f"the header of {self._file} is {cut.refused}"
+                    )
+                if len(cut.starts):
+                    self._first = cut
+                    places = zip(cut.starts[:most].tolist(), cut.ends[:most].tolist(), strict=True)
+                    return [cut.data[start:end].rstrip(b"\r") for start, end in places]
+        except BrokenStreamError as error:
+            raise unreadable(self._file, 0, error) from error
+        return []
+
+    def drop(self, count: int) -> None:
+        """Take off some of the records that first() gave."""
+        if self._first is not None:
+            cut = self._first
+            self._first = _Cut(cut.data, cut.starts[count:], cut.ends[count:])
+
+    def read(self, begin: int, chunk_rows: int) -> Iterator[RecordText]:
+        """Records from ordinal begin on, chunk_rows at a time, or fewer if they are very long.
+
+        What drop() took off does not count. At the present end of a file that is followed, an empty RecordText
+        comes each time one asks. Records before begin are read and skipped. Raises SourceError for
+        a file that is damaged, after yielding its whole records, or that ends before begin.
+        """
+        pending = _Pending(self._file.partition, begin)
+        ordinal = self._skip(begin)
+        broken: BrokenStreamError | None = None
+        first = [self._first] if self._first is not None else []
+        try:
+            for cut in chain(first, self._cuts):
+                if cut.is_quiet:
+                    if pending.count:
+                        yield pending.take()
+                    if cut.ends_at is not None and self._file.bookmarks is not None:
+                        self._file.bookmarks.add(ordinal, cut.ends_at)
+                    yield pending.take()
+                    continue
+                n = len(cut.starts)
+                at = max(begin - ordinal, 0)
+                if at < n and not cut.ended and pending.count:
+                    yield pending.take()
+                while at < n:
+                    until = min(at + chunk_rows - pending.count, n)
+                    pending.add(cut, at, until)
+                    at = until
+                    if pending.count == chunk_rows or pending.n_bytes >= _MAX_CHUNK_BYTES:
+                        yield pending.take(ended=cut.ended)
+                ordinal += n
+                if pending.count and not cut.ended:
+                    yield pending.take(ended=False)
+        except BrokenStreamError as error:
+            broken = error
+        if pending.count:
+            yield pending.take()
+        if broken is not None:
+            raise unreadable(self._file, ordinal, broken) from broken
+        if begin > ordinal and not self._unfinished:
+            raise CutShortError(self._file.partition, begin, str(self._file), ordinal)
+
+    def _skip(self, begin: int) -> int:
+        """Go near record `begin` of a followed file, as far as is known; the ordinal one is at."""
+        if self._file.bookmarks is None or self._file.codec is not None:
+            return 0
+        ordinal, byte = self._file.bookmarks.before(begin)
+        if ordinal:
+            self._cuts.close()
+            self._first = None
+            self._content.go_to(byte)
+            self._lines = None  # it has lines of its own, else nobody would know the byte
+            self._cuts = self._cut(self._framing)
+        return ordinal
+
+    def _place(self) -> int | None:
+        has_places = self._lines is None or self._lines.are_own
+        return self._content.place() if has_places else None
+
+    def _cut(self, framing: Framing) -> Generator[_Cut, None, None]:
+        """Complete records in file order; data always ends with a newline."""
+        rest = b""
+        head: bytes | None = None  # the head of a line too long to hold, until its end is found
+        blocks = self._content.blocks()
+        for block in blocks if self._lines is None else self._lines.lines(blocks):
+            if not block:
+                place = None if head is not None else self._place()
+                ends_at = None if place is None else place - len(rest)
+                yield _Cut(b"", _NONE, _NONE, is_quiet=True, ends_at=ends_at)
+                continue
+            if head is not None:
+                end = block.find(b"\n")
+                if end < 0:
+                    continue
+                yield _refusal(head, framing.too_long)
+                head = None
+                block = block[end + 1 :]
+            rest = yield from _cut_block(rest + block, framing, framing.max_record_bytes)
+            if len(rest) > framing.max_record_bytes:
+                head, rest = rest, b""
+        if head is None and not rest:
+            return
+        self._unfinished = self._content.is_being_written()
+        if self._unfinished:
+            return
+        if head is not None:
+            yield _refusal(head, framing.too_long)
+        elif rest.endswith(b"\n"):
+            yield from _cut_block(rest, framing, 0)
+        else:
+            cuts = list(_cut_block(rest + b"\n", framing, 0))
+            yield from cuts[:-1]
+            for last in cuts[-1:]:
+                if len(last.starts) > 1:
+                    yield _Cut(last.data, last.starts[:-1], last.ends[:-1])
+                yield replace(last, starts=last.starts[-1:], ends=last.ends[-1:], ended=False)
+
+
+class _Pending:
+    """The records of the chunk that is being assembled."""
+
+    def __init__(self, partition: str, begin: int) -> None:
+        self._partition = partition
+        self._begin = begin
+        self._reset()
+
+    def _reset(self) -> None:
+        self.count = 0
+        self.n_bytes = 0
+        self._pieces: list[bytes] = []
+        self._offsets: list[I64] = []
+        self._rejected: list[Rejected] = []
+
+    def add(self, cut: _Cut, at: int, until: int) -> None:
+        """Add records [at, until) of cut."""
+        offset = self._begin + self.count
+        self.count += until - at
+        if cut.refused is not None:
+            text = printable(cut.data)
+            self._rejected.append(Rejected(self._partition, offset, cut.refused, text))
+            return
+        starts, ends = cut.starts[at:until], cut.ends[at:until]
+        if np.array_equal(starts[1:], ends[:-1] + 1):
+            piece = cut.data[starts[0] : ends[-1] + 1]
+        else:  # blank lines in between
+            piece = b"".join(cut.data[s : e + 1] for s, e in zip(starts, ends, strict=True))
+        self._pieces.append(piece)
+        self._offsets.append(np.arange(offset, offset + until - at))
+        self.n_bytes += len(piece)
+
+    def take(self, *, ended: bool = True) -> RecordText:
+        """The assembled chunk; the next one begins where it ends."""
+        end = self._begin + self.count
+        offsets = np.concatenate(self._offsets) if self._offsets else np.empty(0, np.int64)
+        chunk = RecordText(self._begin, end, b"".join(self._pieces), offsets, self._rejected, ended)
+        self._begin = end
+        self._reset()
+        return chunk
+
+
+def _cut_block(data: bytes, framing: Framing, limit: int) -> Generator[_Cut, None, bytes]:
+    """Cut the complete records; returns the rest: an unfinished line, or at most limit bytes."""
+    while True:
+        starts, ends, rest_at = _boundaries(data, framing)
+        yield from _separate_long(data, starts, ends, framing)
+        data = data[rest_at:]
+        line_end = data.find(b"\n")
+        if len(data) <= limit or line_end < 0:
+            return data
+        # An unclosed quote has swallowed whole lines: reject its line, keep the others.
+        yield _refusal(data[:line_end], "quote that is never closed")
+        data = data[line_end + 1 :]
+
+
+def _boundaries(data: bytes, framing: Framing, *, is_whole: bool = False) -> tuple[I64, I64, int]:
+    """Starts and ends of the complete, non-blank records, and where the rest begins."""
+    raw = np.frombuffer(data, np.uint8)
+    ends = np.flatnonzero(raw == _NEWLINE)
+    if framing.quote is not None and framing.quote.encode() in data:
+        ends = record_ends(data, ends, framing.quote, framing.delimiter, is_whole=is_whole)
+    if not len(ends):
+        return ends, ends, 0
+    rest_at = int(ends[-1]) + 1
+    starts = np.concatenate([np.zeros(1, np.int64), ends[:-1] + 1])
+    lengths = ends - starts
+    if lengths.min() > 1:
+        return starts, ends, rest_at
+    blank = (lengths == 0) | ((lengths == 1) & (raw[starts] == _RETURN))
+    return starts[~blank], ends[~blank], rest_at
+
+
+def _separate_long(data: bytes, starts: I64, ends: I64, framing: Framing) -> Iterator[_Cut]:
+    done = 0
+    long = ends - starts > framing.max_record_bytes
+    for i in np.flatnonzero(long) if long.any() else ():
+        if i > done:
+            yield _Cut(data, starts[done:i], ends[done:i])
+        yield _refusal(data[starts[i] : ends[i]], framing.too_long)
+        done = int(i) + 1
+    if done < len(starts):
+        yield _Cut(data, starts[done:], ends[done:])
+
+
+def _refusal(record: bytes, why: str) -> _Cut:
+    return _Cut(record[:REJECTED_TEXT_BYTES], np.zeros(1, np.int64), np.ones(1, np.int64), why)

@@ -1,0 +1,292 @@
+"""History, then the live stream: two sources as one, each event taken from exactly one of them.
+
+The boundary is an event time. History is learned up to it, the live stream from it on; what either holds beyond is
+passed over. That is a function of the record alone, so it does not matter when, how often or by whom it is read. Events
+of one moment are all on one side.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.arrow import where
+from trilith.ingest.errors import CutShortError, SourceError
+from trilith.ingest.sources.parts import go_on
+from trilith.ingest.stream.event_times import BEFORE_ALL, readable_times, timed
+from trilith.ingest.stream.events import (
+    PREVIEWED_RECORDS,
+    KnownByContent,
+    live,
+    preview,
+    recognise,
+    retained,
+    why_unread,
+)
+from trilith.model.features.rows import Rows
+from trilith.ps.stream import stage_of, staged_name
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.model.event_time import EventTimeSpec
+    from trilith.ps.stream import Stage
+
+# No partition has as many records.
+_BEYOND = 1 << 60
+
+
+class StagedSource:
+    """Both stages; of() gives one of them, to be read. For any thread.
+
+    Its partitions bear stage and boundary in their names. A boundary that names in use bear holds, whatever is wanted
+    by now: what was learned was cut there.
+    """
+
+    def __init__(
+        self,
+        history: Source,
+        live_stream: Source,
+        event_time: EventTimeSpec,
+        *,
+        since_us: int | None = None,
+        until_us: Callable[[], int],
+    ) -> None:
+        """since_us: history begins there; None: with its first record. until_us: the boundary that is wanted; called
+        once at most, where no names in use say it. It may read all of history, and raise SourceError.
+        """
+        self._sources: dict[Stage, Source] = {"history": history, "live": live_stream}
+        self._event_time = event_time
+        self._since_us = since_us
+        self._wanted = until_us
+        self._until_us: int | None = None
+        # Whether names of the live stream are in use.
+        self._has_gone_over = False
+
+    @property
+    def until_us(self) -> int:
+        """The boundary: the first event time that belongs to the live stream."""
+        if self._until_us is None:
+            self._until_us = self._wanted()
+        return self._until_us
+
+    @property
+    def is_live(self) -> bool:
+        return live(self._sources["live"]) is not None
+
+    def wait(self, timeout_s: float) -> None:
+        stream = live(self._sources["live"])
+        if stream is not None:
+            stream.wait(timeout_s)
+
+    def why_unread(self) -> str | None:
+        return why_unread(self._sources["live"])
+
+    def stage(self, stage: Stage) -> StageSource:
+        begin_us, end_us = (
+            (self._since_us, self.until_us) if stage == "history" else (self.until_us, None)
+        )
+        return StageSource(
+            stage, self._sources[stage], self._event_time, self.until_us, begin_us, end_us
+        )
+
+    def of(self, partitions: Sequence[str]) -> StageSource:
+        """The stage that these partitions are of; of none: the live stream."""
+        recognise(self, partitions)
+        found = stage_of(partitions[0]) if partitions else None
+        return self.stage("live" if found is None else found[0])
+
+    def partitions(self) -> Sequence[str]:
+        """Those of both stages. Raises SourceError where history is not there, though somebody may need it still."""
+        try:
+            past = self.stage("history").partitions()
+        except SourceError:
+            if not self._has_gone_over:
+                raise
+            past = []
+        return [*past, *self.stage("live").partitions()]
+
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        return self.of([partition]).preview(partition)
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        return self.of([partition]).read(partition, begin)
+
+    def recognise(self, known: Collection[str]) -> list[str]:
+        """First of all by the boundary that the names bear."""
+        by_stage: dict[Stage, list[str]] = {"history": [], "live": []}
+        for name in known:
+            found = stage_of(name)
+            if found is not None:
+                stage, self._until_us, own = found
+                by_stage[stage].append(own)
+        self._has_gone_over |= bool(by_stage["live"])
+        return [
+            note
+            for stage, names in by_stage.items()
+            if names
+            for note in recognise(self._sources[stage], names)
+        ]
+
+    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+        named = [(stage_of(name), at) for name, at in learned.items()]
+        for stage, source in self._sources.items():
+            own = {one[2]: at for one, at in named if one is not None and one[0] == stage}
+            go_on(source, own, event_ts_us)
+
+    def records(self, partition: str) -> int:
+        return self.of([partition]).records(partition)
+
+    def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
+        """Of the live stream, where that deletes old records."""
+        stream = retained(self._sources["live"])
+        if stream is not None:
+            named = ((stage_of(name), at) for name, at in positions.items())
+            stream.keep(
+                consumer, {one[2]: at for one, at in named if one is not None and one[0] == "live"}
+            )
+
+
+class StageSource:
+    """One stage: the records of a source whose event time is in [begin_us, end_us), None: without end.
+
+    What is beyond counts as skipped. A record whose time cannot be read is left for whoever reads it to reject.
+    """
+
+    def __init__(
+        self,
+        stage: Stage,
+        source: Source,
+        event_time: EventTimeSpec,
+        until_us: int,
+        begin_us: int | None,
+        end_us: int | None,
+    ) -> None:
+        self.stage = stage
+        self._source = source
+        self._event_time = event_time
+        self._until_us = until_us
+        self._begin_us, self._end_us = begin_us, end_us
+
+    @property
+    def is_live(self) -> bool:
+        """History ends."""
+        return self.stage == "live" and live(self._source) is not None
+
+    def wait(self, timeout_s: float) -> None:
+        stream = live(self._source)
+        if stream is not None:
+            stream.wait(timeout_s)
+
+    def partitions(self) -> Sequence[str]:
+        return [staged_name(self.stage, self._until_us, one) for one in self._source.partitions()]
+
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        """With what is beyond, since no more than a lower bound is made of it."""
+        for chunk in preview(self._source, _own(partition)):
+            yield chunk.renamed(partition)
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        for chunk in self._source.read(_own(partition), begin):
+            yield self._within(chunk.renamed(partition))
+
+    def records(self, partition: str) -> int:
+        """How many records a partition has, those beyond included. Raises SourceError if it is damaged."""
+        own = _own(partition)
+        if isinstance(self._source, KnownByContent):
+            return self._source.records(own)
+        try:
+            next(iter(self._source.read(own, _BEYOND)), None)
+        except CutShortError as error:
+            return error.records
+        return _BEYOND
+
+    def first_us(self) -> int | None:
+        """About when it begins, by the first records of each partition; None: nobody can tell."""
+        times: list[int] = []
+        for partition in self._source.partitions():
+            chunk = next(iter(preview(self._source, partition)), None)
+            if chunk is not None and not chunk.is_quiet:
+                times += readable_times(
+                    chunk, self._event_time, int(chunk.span.begin) + PREVIEWED_RECORDS
+                )
+        first_us = min(times, default=None)
+        return (
+            first_us
+            if self._begin_us is None or first_us is None
+            else max(first_us, self._begin_us)
+        )
+
+    def _within(self, chunk: EventChunk) -> EventChunk:
+        if not len(chunk.offsets):
+            return chunk
+        rows = Rows(chunk.columns, np.empty(0, np.int64))
+        times = self._event_time.extract(rows)
+        kept = np.ones(len(times), np.bool_)
+        if self._begin_us is not None:
+            kept &= times >= self._begin_us
+        if self._end_us is not None:
+            kept &= times < self._end_us
+        kept[list(rows.rejections)] = True
+        if kept.all():
+            return chunk
+        return replace(
+            chunk,
+            offsets=chunk.offsets[kept],
+            columns=where(chunk.columns, kept),
+            skipped=chunk.skipped + int(np.count_nonzero(~kept)),
+        )
+
+
+def staged(source: Source) -> StagedSource | None:
+    """The source if it has stages, else None."""
+    return source if isinstance(source, StagedSource) else None
+
+
+def source_of(source: Source, partitions: Sequence[str]) -> tuple[Source, Stage | None]:
+    """What these partitions are read from: of a source with stages, the one that they are of. And which that is."""
+    both = staged(source)
+    if both is None:
+        return source, None
+    found = both.of(partitions)
+    return found, found.stage
+
+
+class AbsentHistory:
+    """In place of a history that is not there: whoever has learned it does not need it. Else its error is raised."""
+
+    def __init__(self, error: SourceError) -> None:
+        self._error = error
+
+    def partitions(self) -> Sequence[str]:
+        raise self._error
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        del partition, begin
+        raise self._error
+
+
+def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: int | None) -> int:
+    """The largest event time of a source that ends, which is read whole. Absurd ones (ingest.stream.event_times) do
+    not count. Raises SourceError, also where it has none.
+    """
+    newest = BEFORE_ALL
+    for partition in source.partitions():
+        for chunk in timed(partial(source.read, partition), 0, event_time, max_jump_us):
+            if len(chunk.keys):
+                newest = max(newest, int(chunk.keys[-1]))
+    if newest == BEFORE_ALL:
+        raise SourceError(
+            "history", 0, "it holds no event with a time, so nobody can tell where it ends"
+        )
+    return newest
+
+
+def _own(partition: str) -> str:
+    """The name that the source itself has for a partition."""
+    found = stage_of(partition)
+    return partition if found is None else found[2]

@@ -1,0 +1,98 @@
+"""Entries of maps in stored columns, by their key: of Arrow maps, of lists of key and value, of objects kept as text."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.ingest.sources.json_columns import json_column
+from trilith.ingest.sources.json_values import ENTRY_MEMBERS, TYPED_VALUE, member, names_within
+from trilith.model.values import unified
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.ingest.arrow import ArrowArray
+
+
+def entry_fields(kind: Any) -> tuple[Any, Any] | None:
+    """The fields of key and value of a map, or of a list of such structs; None: it is neither."""
+    if pt.is_map(kind):
+        return kind.key_field, kind.item_field
+    if not (pt.is_list(kind) or pt.is_large_list(kind)) or not pt.is_struct(kind.value_type):
+        return None
+    inner = kind.value_type
+    fields = {inner.field(i).name: inner.field(i) for i in range(inner.num_fields)}
+    for key, value in ENTRY_MEMBERS:
+        if key in fields and value in fields:
+            return fields[key], fields[value]
+    return None
+
+
+def is_text(kind: Any) -> bool:
+    """Whether values may be objects that are kept as text."""
+    if pt.is_list(kind) or pt.is_large_list(kind) or pt.is_dictionary(kind):
+        return is_text(kind.value_type)
+    return pt.is_string(kind) or pt.is_large_string(kind) or pt.is_string_view(kind)
+
+
+def within_texts(column: ArrowArray, name: str) -> ArrowArray:
+    """What member() finds within each text."""
+    return json_column([member(value, name) for value in column.to_pylist()])
+
+
+def entry(column: ArrowArray, name: str) -> ArrowArray:
+    """The value of a key in each map, the last one where there are several; null where there is none."""
+    maps: Any = column if pt.is_map(column.type) else _as_maps(column)
+    try:
+        key: Any = pa.scalar(name).cast(maps.type.key_type)
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        return pa.nulls(len(column))
+    found: ArrowArray = pc.map_lookup(maps, key, "last")
+    return found
+
+
+def keys_of(column: ArrowArray, name: str) -> Iterator[str]:
+    """The names by which something within the values of a column can be selected; none of plain texts."""
+    for value in column.to_pylist():
+        yield from names_within(value, name)
+
+
+def has_keys(kind: Any) -> bool:
+    """Whether there may be names in the values of a column that its type does not tell."""
+    if is_text(kind) or entry_fields(kind) is not None:
+        return True
+    if pt.is_struct(kind):
+        return any(has_keys(kind.field(i).type) for i in range(kind.num_fields))
+    return False
+
+
+def _as_maps(column: Any) -> Any:
+    """Lists of key and value as maps; entries without a key are left out."""
+    fields = entry_fields(column.type)
+    if fields is None:
+        raise TypeError(f"{column.type} has no entries")
+    structs = column.flatten()
+    lengths = pc.list_value_length(column).fill_null(0).to_numpy(zero_copy_only=False)
+    keys, values = (pc.struct_field(structs, [field.name]) for field in fields)
+    if keys.null_count:
+        present = np.asarray(keys.is_valid())
+        rows = np.repeat(np.arange(len(column)), lengths)[present]
+        lengths = np.bincount(rows, minlength=len(column))
+        keys, values = keys.filter(pa.array(present)), values.filter(pa.array(present))
+    offsets: Any = pa.array(np.append(0, np.cumsum(lengths)).astype(np.int32))
+    return pa.MapArray.from_arrays(offsets, keys, values)
+
+
+def typed_value(column: Any) -> ArrowArray:
+    """Of structs with a member for each type, the one that is there; another column as it is."""
+    kind = column.type
+    names = [kind.field(i).name for i in range(kind.num_fields)] if pt.is_struct(kind) else []
+    typed = [pc.struct_field(column, [name]) for name in names if TYPED_VALUE.fullmatch(name)]
+    used = [one for one in typed if one.null_count < len(one)] or typed[:1] or [column]
+    merged: ArrowArray = pc.coalesce(*unified(used)) if len(used) > 1 else used[0]
+    return merged

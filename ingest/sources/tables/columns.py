@@ -1,0 +1,156 @@
+"""Column mapping: present a Parquet file under the current schema of its table."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.files import DataFile
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from io import IOBase
+
+    from trilith.ingest.sources.columnar import StoredTable
+    from trilith.ingest.sources.stored_columns import ColumnPath
+    from trilith.ingest.sources.tables.lake_table import Column, TableFile
+
+    Opener = Callable[[DataFile, IOBase], StoredTable]
+
+FIELD_ID = b"PARQUET:field_id"
+
+
+@dataclass(frozen=True, slots=True)
+class _Binding:
+    """A column in one file. stored: its field there; None: all rows have `value`."""
+
+    column: Column
+    stored: Any = None
+    value: Any = None
+    children: Mapping[str, _Binding] = field(default_factory=dict)
+
+
+def child_fields(kind: Any) -> list[Any]:
+    """Return the Arrow fields that correspond to Column.children."""
+    if pt.is_map(kind):
+        return [kind.key_field, kind.item_field]
+    return [kind.field(i) for i in range(kind.num_fields)]
+
+
+class MappedTable:
+    """An open data file with the columns of its table; see ingest.sources.columnar.StoredTable.
+
+    Values keep the type that the file has for them.
+    """
+
+    def __init__(self, columns: Sequence[Column], opener: Opener, file: Any, raw: IOBase) -> None:
+        self._file: TableFile = file
+        # The opener may send the file to other processes.
+        self._stored = opener(DataFile(file.partition, file.path, file.filesystem), raw)
+        self._columns = {one.name: one for one in columns}
+        self.schema = pa.schema([(one.name, one.type) for one in columns])
+        self.n_rows = self._stored.n_rows
+
+    def batches(
+        self, paths: Sequence[ColumnPath] | None, begin: int
+    ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        paths = [(name,) for name in self._columns] if paths is None else paths
+        fields: Any = self._stored.schema
+        bound = {path[0]: self._bind(self._columns[path[0]], list(fields), "") for path in paths}
+        wanted = {found for path in paths if (found := _stored_path(bound, path))}
+        # Without any column, the number of rows would be lost.
+        for first, batch in self._stored.batches(sorted(wanted) or [(fields[0].name,)], begin):
+            arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
+            mapped = [_values(one, arrays, batch.num_rows) for one in bound.values()]
+            yield first, pa.RecordBatch.from_arrays(mapped, names=list(bound))
+
+    def _bind(self, column: Column, fields: Sequence[Any], prefix: str) -> _Binding:
+        name = prefix + column.name
+        if name in self._file.constants:
+            return _Binding(column, value=self._file.constants[name])
+        stored = self._find(column, fields, name)
+        if stored is None:
+            return _Binding(column, value=pa.scalar(column.default, column.type))
+        return self._bind_children(column, stored, f"{name}.")
+
+    def _bind_children(self, column: Column, stored: Any, prefix: str) -> _Binding:
+        inner = child_fields(stored.type)
+        if pt.is_struct(column.type) and pt.is_struct(stored.type):
+            children = [self._bind(one, inner, prefix) for one in column.children]
+        elif len(inner) == len(column.children) and not pt.is_struct(stored.type):
+            pairs = zip(column.children, inner, strict=True)
+            children = [self._bind_children(one, own, prefix) for one, own in pairs]
+        else:
+            children = []
+        return _Binding(column, stored, children={one.column.name: one for one in children})
+
+    def _find(self, column: Column, fields: Sequence[Any], name: str) -> Any:
+        by_id = {
+            int(one.metadata[FIELD_ID]): one for one in fields if FIELD_ID in (one.metadata or {})
+        }
+        if by_id and column.field_id is not None:
+            return by_id.get(column.field_id)
+        if column.stored_names is None:
+            raise SourceError(
+                self._file.partition,
+                0,
+                f"{self._file} has no field IDs, and column {name} was renamed or replaced. Set the table "
+                "property schema.name-mapping.default, or rewrite the file",
+            )
+        found = [one for one in fields if one.name in column.stored_names]
+        if not found and column.ignores_case:
+            names = {one.lower() for one in column.stored_names}
+            found = [one for one in fields if one.name.lower() in names]
+        return found[0] if found else None
+
+
+def _stored_path(bound: Mapping[str, _Binding], path: ColumnPath) -> ColumnPath:
+    """Translate a path as far as it leads through structs that the file has."""
+    binding = bound.get(path[0]) if path else None
+    if binding is None or binding.stored is None:
+        return ()
+    rest = _stored_path(binding.children, path[1:]) if pt.is_struct(binding.stored.type) else ()
+    return (binding.stored.name, *rest)
+
+
+def _values(binding: _Binding, arrays: Mapping[str, Any], rows: int) -> Any:
+    """Return a column's values. Fields of a struct that were not read are null."""
+    if binding.stored is not None and binding.stored.name in arrays:
+        return _mapped(binding, arrays[binding.stored.name])
+    if binding.value is not None and binding.value.is_valid:
+        return pa.repeat(binding.value, rows)
+    return pa.nulls(rows, binding.column.type)
+
+
+def _is_unchanged(binding: _Binding) -> bool:
+    """Return whether the file has the same nested fields as the table."""
+    children = binding.children.values()
+    if children and pt.is_struct(binding.stored.type):
+        stored = [one.stored.name if one.stored is not None else None for one in children]
+        if not stored == list(binding.children) == binding.stored.type.names:
+            return False
+    return all(map(_is_unchanged, children))
+
+
+def _mapped(binding: _Binding, array: Any) -> Any:
+    if _is_unchanged(binding):
+        return array
+    children = list(binding.children.values())
+    nulls = array.is_null() if array.null_count else None
+    if pt.is_struct(array.type):
+        arrays = {name: array.field(name) for name in array.type.names}
+        members = [_values(one, arrays, len(array)) for one in children]
+        return pa.StructArray.from_arrays(members, list(binding.children), mask=nulls)
+    if pt.is_fixed_size_list(array.type):
+        array = array.cast(pa.list_(array.type.value_type))
+    # Arrow accepts a mask only with offsets that are not a slice.
+    offsets: Any = pc.add(array.offsets, pa.scalar(0, array.offsets.type))
+    if pt.is_map(array.type):
+        keys, items = (_mapped(one, array.values.field(i)) for i, one in enumerate(children))
+        return pa.MapArray.from_arrays(offsets, keys, items, mask=nulls)
+    return type(array).from_arrays(offsets, _mapped(children[0], array.values), mask=nulls)

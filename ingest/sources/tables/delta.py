@@ -1,0 +1,264 @@
+"""Delta tables: the library deltalake loads a version, and the commits before it are read from the log."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.sources.constant_columns import path_values
+from trilith.ingest.sources.table_logs import DELTA_LOG
+from trilith.ingest.sources.tables.columns import child_fields
+from trilith.ingest.sources.tables.lake_table import Column, Commit, LakeTable, TableFile
+from trilith.ingest.sources.tables.row_values import has_bounds
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.sources.constant_columns import Constants
+    from trilith.ingest.sources.tables.lake_table import Bounds, Folder
+
+# The reader features that this module and the library implement together.
+_KNOWN_FEATURES = frozenset(
+    [
+        "columnMapping",
+        "deletionVectors",
+        "timestampNtz",
+        "typeWidening",
+        "typeWidening-preview",
+        "v2Checkpoint",
+        "vacuumProtocolCheck",
+    ]
+)
+_MAPPING = "delta.columnMapping"
+_ABSOLUTE = re.compile(r"/|[A-Za-z][A-Za-z0-9+.-]*:/")
+_CHECKPOINT = re.compile(r"/([0-9]{20})\.checkpoint\.[^/]*$")
+_COMMITS_AT_ONCE = 32
+# Statistics truncate timestamps to milliseconds.
+_TRUNCATION = timedelta(milliseconds=1)
+
+
+def open_delta(url: str, folder: Folder) -> LakeTable:
+    """Open the newest version of a table.
+
+    Raises ImportError without the library, SourceSpecError for unsupported tables, and the library's errors.
+    """
+    return _Table(url, folder).current()
+
+
+class _Table:
+    def __init__(self, url: str, folder: Folder) -> None:
+        from deltalake import DeltaTable
+
+        # The library does not allow a plain HTTP endpoint by itself.
+        is_plain = os.environ.get("AWS_ENDPOINT_URL", "").startswith("http://")
+        options = {"AWS_ALLOW_HTTP": "true"} if is_plain else None
+        self._load: Any = partial(DeltaTable, url, storage_options=options)
+        table: Any = self._load()
+        self._table = table
+        self._folder = folder
+        if unknown := {*(table.protocol().reader_features or ())} - _KNOWN_FEATURES:
+            raise SourceSpecError(
+                f"it uses {', '.join(sorted(unknown))}, which is not supported; export the rows to plain Parquet files"
+            )
+        mode = table.metadata().configuration.get(f"{_MAPPING}.mode", "none").lower()
+        schema: Any = pa.schema(table.schema().to_arrow())
+        fields = json.loads(table.schema().to_json())["fields"]
+        self._columns = [_column(*pair, mode) for pair in zip(fields, schema, strict=True)]
+        # Partition values and statistics are logged under physical names.
+        self._logged = {name: one for one in self._columns for name in one.stored_names or ()}
+
+    def current(self) -> LakeTable:
+        actions: Any = pa.table(self._table.get_add_actions())
+        return LakeTable(
+            sorted(self._files(actions), key=lambda file: file.path),
+            self._columns,
+            self._deleted(actions),
+            self._commits,
+            self._stored_files,
+            self._oldest_files,
+        )
+
+    def _locate(self, logged: str) -> tuple[str, str, Any]:
+        """Resolve a path of the log: a URI that is relative to the table, or absolute, as in a shallow clone."""
+        path = unquote(logged)
+        if _ABSOLUTE.match(logged):
+            return self._folder.locate(path)
+        return path, f"{self._folder.root}/{path}", self._folder.filesystem
+
+    def _files(self, actions: Any) -> list[TableFile]:
+        names = [
+            name for name in ("path", "num_records", "partition") if name in actions.schema.names
+        ]
+        types = {one.name: one.type for one in self._columns}
+        return [
+            TableFile(
+                *self._locate(one["path"]),
+                one.get("num_records"),
+                {
+                    name: pa.scalar(value, types[name])
+                    for name, value in (one.get("partition") or {}).items()
+                    if name in types
+                },
+            )
+            for one in actions.select(names).to_pylist()
+        ]
+
+    def _deleted(self, actions: Any) -> Mapping[str, I64]:
+        """Return the positions that deletion vectors rule out, by file name."""
+        if "deletion_vector" not in actions.schema.names:
+            return {}
+        base = self._table.table_uri
+        names = {
+            _plain_url(path if _ABSOLUTE.match(path) else base + path): self._locate(path)[0]
+            for path in actions["path"].filter(actions["deletion_vector"].is_valid()).to_pylist()
+        }
+        found = {}
+        vectors: Any = (
+            pa.RecordBatchReader.from_stream(self._table.deletion_vectors()) if names else ()
+        )
+        for batch in vectors:
+            for uri, kept in zip(
+                batch["filepath"].to_pylist(), batch["selection_vector"], strict=True
+            ):
+                mask = kept.values.to_numpy(zero_copy_only=False)
+                found[names.get(_plain_url(uri), "")] = np.flatnonzero(~mask).astype(np.int64)
+        if missing := sorted({*names.values()} - found.keys()):
+            raise SourceSpecError(
+                f"the deletion vector of {missing[0]} was not found. Apply it with REORG TABLE ... APPLY (PURGE)"
+            )
+        return found
+
+    def _stored_files(self) -> Sequence[TableFile]:
+        return [
+            replace(file, constants=self._constants(path_values(file.partition)))
+            for file in self._folder.files()
+        ]
+
+    def _oldest_files(self) -> Sequence[TableFile]:
+        paths = self._folder.filesystem.ls(f"{self._folder.root}/{DELTA_LOG}", detail=False)
+        versions = [int(found[1]) for found in map(_CHECKPOINT.search, paths) if found]
+        if not versions:
+            return ()
+        return self._files(pa.table(self._load(version=min(versions)).get_add_actions()))
+
+    def _commits(self) -> Iterator[Commit]:
+        for newest in range(self._table.version(), -1, -_COMMITS_AT_ONCE):
+            versions = range(newest, max(-1, newest - _COMMITS_AT_ONCE), -1)
+            paths = [f"{self._folder.root}/{DELTA_LOG}/{one:020}.json" for one in versions]
+            # Object stores fetch these concurrently.
+            for content in self._folder.filesystem.cat_ranges(paths, None, None, on_error="return"):
+                if isinstance(content, FileNotFoundError):  # it has expired
+                    return
+                if isinstance(content, Exception):
+                    raise content
+                yield self._commit(
+                    [json.loads(line) for line in content.splitlines() if line.strip()]
+                )
+
+    def _commit(self, actions: Sequence[Any]) -> Commit:
+        adds, removes = (
+            {unquote(one[kind]["path"]): one[kind] for one in actions if one.get(kind)}
+            for kind in ("add", "remove")
+        )
+        is_compaction = not any(one["dataChange"] for one in (*adds.values(), *removes.values()))
+        if is_compaction and not removes:  # only the metadata of files changed
+            return Commit((), ())
+        # A file that gets another deletion vector is removed and added again.
+        added = [self._file(one) for path, one in adds.items() if path not in removes]
+        removed = [self._file(one) for path, one in removes.items() if path not in adds]
+        info: Any = next((one["commitInfo"] for one in actions if one.get("commitInfo")), {})
+        inserted, updated = (0, 0) if is_compaction else _row_counts(info)
+        return Commit(added, removed, inserted, updated, is_compaction)
+
+    def _file(self, action: Any) -> TableFile:
+        stats = json.loads(action.get("stats") or "{}")
+        values = action.get("partitionValues")
+        return TableFile(
+            *self._locate(action["path"]),
+            stats.get("numRecords") if values is not None else None,
+            self._constants(values or {}),
+            partial(self._bounds, action.get("stats")),
+            frozenset(values or ()),
+        )
+
+    def _constants(self, values: Mapping[str, str | None]) -> Constants:
+        found = {}
+        for name, text in values.items():
+            if (column := self._logged.get(name)) is not None:
+                with suppress(pa.ArrowException):  # the column had another type then
+                    found[column.name] = _parsed(text or None, column.type)
+        return found
+
+    def _bounds(self, stats: str | None) -> Bounds:
+        logged, found = json.loads(stats or "{}"), {}
+        for name, column in self._logged.items():
+            values = [(logged.get(side) or {}).get(name) for side in ("minValues", "maxValues")]
+            if has_bounds(column.type) and None not in values:
+                with suppress(pa.ArrowException, OverflowError):
+                    low, high = (_parsed(str(one), column.type).as_py() for one in values)
+                    is_time = pa.types.is_timestamp(column.type)
+                    found[column.name] = (
+                        (low - _TRUNCATION, high + _TRUNCATION) if is_time else (low, high)
+                    )
+        return found
+
+
+def _column(field: Any, arrow: Any, mode: str) -> Column:
+    """Translate a field of the log's schema. mode: the table's column mapping."""
+    kind, about = field["type"], field.get("metadata") or {}
+    children: Sequence[Any] = []
+    if isinstance(kind, dict):
+        parts = (name for name in ("elementType", "keyType", "valueType") if name in kind)
+        children = kind.get("fields") or [{"name": name, "type": kind[name]} for name in parts]
+    name = field["name"]
+    return Column(
+        name,
+        arrow.type,
+        [name if mode == "none" else about.get(f"{_MAPPING}.physicalName", name)],
+        about.get(f"{_MAPPING}.id") if mode == "id" else None,
+        [_column(*pair, mode) for pair in zip(children, child_fields(arrow.type), strict=True)],
+        ignores_case=True,
+    )
+
+
+def _row_counts(info: Any) -> tuple[int | None, int | None]:
+    """Return how many rows a commit inserted and updated, if its optional commitInfo has that."""
+    # Spark writes numUpdatedRows, and delta-rs writes num_updated_rows.
+    metrics = {
+        name.replace("_", "").lower(): int(value)
+        for name, value in (info.get("operationMetrics") or {}).items()
+        if str(value).isdecimal()
+    }
+    match info.get("operation"):
+        case "DELETE":
+            return 0, 0
+        case "UPDATE":
+            return 0, metrics.get("numupdatedrows")
+        case "MERGE":
+            return metrics.get("numtargetrowsinserted"), metrics.get("numtargetrowsupdated")
+    return None, None
+
+
+def _parsed(text: str | None, kind: Any) -> Any:
+    """Parse a partition value or a statistic. A timestamp without a zone is in UTC."""
+    value = pa.scalar(text, pa.string())
+    if pa.types.is_timestamp(kind):
+        with suppress(pa.ArrowInvalid):
+            return value.cast(pa.timestamp(kind.unit)).cast(kind)
+    return value.cast(kind)
+
+
+def _plain_url(url: str) -> str:
+    return re.sub(r"^(file:)?/+", "/", unquote(url))

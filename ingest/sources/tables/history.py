@@ -1,0 +1,144 @@
+"""The commits of a table, loaded on demand, and the commits that added and removed each file."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import replace
+from functools import cached_property
+from itertools import count
+from typing import TYPE_CHECKING
+
+from trilith.base.redaction import redacted
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.tables.lake_table import Commit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+
+    from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
+
+
+class History:
+    """Commits by index; 0 is the newest. For one thread at a time.
+
+    The last commit stands for all that the log no longer retains. It adds the files that are older than the log. It removes
+    those that were trained on and that the log does not mention, if they are still in storage.
+
+    position: returns how many records of a file were trained on; None if it was never read.
+    """
+
+    def __init__(self, table: LakeTable, position: Callable[[str], int | None]) -> None:
+        self._table = table
+        self._position = position
+        self._restart()
+
+    def __getitem__(self, index: int) -> Commit:
+        return self._commits[index]
+
+    def indexes(self) -> Iterator[int]:
+        """Yield the index of every commit. Raises SourceError if the log cannot be read, as all methods do."""
+        for index in count():
+            if index == len(self._commits) and not self._load():
+                return
+            yield index
+
+    def is_before_log(self, index: int) -> bool:
+        """Return whether this is the commit that stands for all expired ones."""
+        return self._is_complete and index == len(self._commits) - 1
+
+    def origin(self, name: str, after: int = -1) -> int | None:
+        """Find the commit that added a file, among those older than commit `after`."""
+        return self._find(lambda: self._added.get(name, {}), after)
+
+    def removal(self, name: str) -> tuple[int, TableFile] | None:
+        """Find the newest commit that removed a file, and the file."""
+        index = self._find(lambda: self._removed.get(name, {}), -1)
+        return None if index is None else (index, self.described(self._removed[name][index], index))
+
+    def described(self, file: TableFile, removed_at: int) -> TableFile:
+        """Return a removed file with the statistics that were logged when it was added."""
+        if file.records is not None or self.is_before_log(removed_at):
+            return file
+        index = self.origin(file.partition, removed_at)
+        if index is None or self.is_before_log(index):
+            return self._oldest.get(file.partition, file)
+        return self._added[file.partition][index]
+
+    @cached_property
+    def _oldest(self) -> Mapping[str, TableFile]:
+        try:
+            return {file.partition: file for file in self._table.oldest_files()}
+        except Exception as error:
+            raise _unreadable(error) from error
+
+    def _find(self, known: Callable[[], Mapping[int, TableFile]], after: int) -> int | None:
+        while True:
+            index = next((one for one in known() if one > after), None)
+            if index is not None or not self._load():
+                return index
+
+    def _restart(self) -> None:
+        self._commits: list[Commit] = []
+        self._added: dict[str, dict[int, TableFile]] = defaultdict(dict)
+        self._removed: dict[str, dict[int, TableFile]] = defaultdict(dict)
+        # The table's files before the oldest loaded commit.
+        self._earlier = {file.partition: file for file in self._table.files}
+        self._rest = self._table.commits()
+        self._is_complete = False
+
+    def _load(self) -> bool:
+        """Load one more commit; return False if there is none."""
+        if self._is_complete:
+            return False
+        try:
+            commit = next(self._rest, None)
+            if commit is None:
+                commit, self._is_complete = self._before_log(), True
+        except Exception as error:  # the libraries raise errors of many kinds
+            self._restart()
+            raise _unreadable(error) from error
+        for part in _by_partition(commit):
+            for file in part.added:
+                self._added[file.partition][len(self._commits)] = file
+                self._earlier.pop(file.partition, None)
+            for file in part.removed:
+                self._removed[file.partition][len(self._commits)] = file
+                self._earlier[file.partition] = file
+            self._commits.append(part)
+        return True
+
+    def _before_log(self) -> Commit:
+        mentioned = {*self._added, *self._earlier}
+        removed = [
+            file
+            for file in (self._table.stored_files() if self._earlier else ())
+            if file.partition not in mentioned and self._position(file.partition) is not None
+        ]
+        # Files that were already read take their share of repeated rows first.
+        added = sorted(
+            self._earlier.values(),
+            key=lambda file: (self._position(file.partition) is None, file.partition),
+        )
+        return Commit(added, removed)
+
+
+def _by_partition(commit: Commit) -> Sequence[Commit]:
+    """Split a commit that copies rows within partitions, so that each partition is examined on its own."""
+    if not commit.only_copies or len({one.layout for one in (*commit.added, *commit.removed)}) != 1:
+        return [commit]
+    groups: dict[Hashable, tuple[list[TableFile], list[TableFile]]] = defaultdict(lambda: ([], []))
+    for side, files in enumerate((commit.added, commit.removed)):
+        for file in files:
+            groups[frozenset(file.constants.items())][side].append(file)
+    if not all(removed for _, removed in groups.values()):
+        return [commit]
+    return [replace(commit, added=added, removed=removed) for added, removed in groups.values()]
+
+
+def _unreadable(error: Exception) -> SourceError:
+    return SourceError(
+        "the table's log",
+        0,
+        f"cannot read earlier commits, which show the rows that are new: {redacted(str(error))}. Check the "
+        "storage and run again",
+    )

@@ -1,0 +1,294 @@
+"""Iceberg tables, through the library pyiceberg: data files, deletes, columns and snapshots."""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.sources.files import located
+from trilith.ingest.sources.table_logs import ICEBERG_LOG
+from trilith.ingest.sources.tables.columns import child_fields
+from trilith.ingest.sources.tables.iceberg_versions import metadata_text
+from trilith.ingest.sources.tables.lake_table import Column, Commit, Folder, LakeTable, TableFile
+from trilith.ingest.sources.tables.row_values import has_bounds
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.sources.constant_columns import Constants
+    from trilith.ingest.sources.tables.lake_table import Bounds
+
+# With this FileIO the library finds servers and credentials as our own file systems do.
+_FSSPEC = {"py-io-impl": "pyiceberg.io.fsspec.FsspecFileIO"}
+
+
+def open_metadata(filesystem: Any, path: str) -> LakeTable:
+    """Open the version of a table that a metadata file describes.
+
+    Raises ImportError without the library, SourceSpecError for unsupported tables, and the library's errors.
+    """
+    from pyiceberg.table.metadata import TableMetadataUtil
+
+    metadata = TableMetadataUtil.parse_raw(metadata_text(filesystem.cat_file(path)))
+    root, _, parent = path.rpartition("/")[0].rpartition("/")
+    copy = Folder(filesystem, root) if parent == ICEBERG_LOG else None
+    return _Table(metadata, copy).current()
+
+
+def open_in_catalog(identifier: str, properties: Mapping[str, str]) -> LakeTable:
+    """Open the current version of a table. Raises as open_metadata() does."""
+    from pyiceberg.catalog import load_catalog
+    from pyiceberg.exceptions import NoSuchNamespaceError, NoSuchTableError
+
+    own = {**_FSSPEC, "init_catalog_tables": "false", **properties}
+    with load_catalog(own.pop("name", None), **own) as catalog:
+        try:
+            metadata = catalog.load_table(identifier).metadata
+        except (NoSuchNamespaceError, NoSuchTableError) as error:
+            raise SourceSpecError(
+                f"catalog {catalog.name} has no such table. Set source.path to NAMESPACE.TABLE, and check the "
+                "catalog's name"
+            ) from error
+    return _Table(metadata, None).current()
+
+
+class _Table:
+    """Translates a table's metadata, and is the FileIO through which the library reads its manifests.
+
+    copy: where the metadata was found. The table may have been copied or moved there, while its metadata still has the
+    original paths. A subfolder is read from the copy if the copy has the first file that is requested in it.
+    """
+
+    def __init__(self, metadata: Any, copy: Folder | None) -> None:
+        from pyiceberg.io.pyarrow import schema_to_pyarrow
+
+        self._metadata = metadata
+        self._schema = metadata.schema()
+        self._arrow: Any = partial(schema_to_pyarrow, include_field_ids=False)
+        self._written_at = f"{metadata.location.rstrip('/')}/"
+        # Hadoop writes local paths as file:/path.
+        self._folder = copy or Folder(*located(re.sub("^file:/+", "/", self._written_at[:-1])))
+        self._is_here: dict[str, bool] = {}
+
+    def new_input(self, location: str) -> Any:
+        from pyiceberg.io.fsspec import FsspecInputFile
+
+        _, path, filesystem = self._locate(location)
+        return FsspecInputFile(path, filesystem)
+
+    def current(self) -> LakeTable:
+        from pyiceberg.table import DataScan
+
+        io: Any = self
+        try:
+            tasks = list(DataScan(self._metadata, io).plan_files())
+        except ValueError as error:
+            if "equality deletes" not in str(error):
+                raise
+            raise SourceSpecError(
+                "it has equality delete files, which are not supported. Apply them with rewrite_data_files, and "
+                "remove the dangling deletes"
+            ) from error
+        deletes = {one.file_path: one for task in tasks for one in task.delete_files}
+        formats = {
+            one.file_format.name for one in (*(task.file for task in tasks), *deletes.values())
+        }
+        if other := formats - {"PARQUET", "PUFFIN"}:
+            raise SourceSpecError(
+                f"it has files of format {', '.join(other)}; rewrite them as Parquet"
+            )
+        files = {task.file.file_path: self._file(task.file) for task in tasks}
+        names = {url: file.partition for url, file in files.items()}
+        return LakeTable(
+            sorted(files.values(), key=lambda file: file.path),
+            self._columns(),
+            deleted_records(self, deletes.values(), names),
+            self._commits,
+            self._folder.files,
+        )
+
+    def _locate(self, url: str) -> tuple[str, str, Any]:
+        folder, written = self._folder, self._folder.locate(url)
+        name = url.removeprefix(self._written_at)
+        here, subfolder = f"{folder.root}/{name}", name.rpartition("/")[0].partition("/")[0]
+        if name == url or written[1] == here:
+            return written
+        if subfolder not in self._is_here:
+            self._is_here[subfolder] = folder.filesystem.exists(here)
+        return (name, here, folder.filesystem) if self._is_here[subfolder] else written
+
+    def _file(self, file: Any) -> TableFile:
+        return TableFile(
+            *self._locate(file.file_path),
+            file.record_count,
+            self._constants(file),
+            partial(self._bounds, file.lower_bounds, file.upper_bounds),
+            file.spec_id,
+        )
+
+    def _constants(self, file: Any) -> Constants:
+        """Return the values of identity partitions, which imported files need not hold."""
+        from pyiceberg.transforms import IdentityTransform
+
+        found = {}
+        for place, one in enumerate(self._metadata.specs()[file.spec_id].fields):
+            name = self._schema.find_column_name(one.source_id)
+            if name is not None and isinstance(one.transform, IdentityTransform):
+                kind = self._arrow(self._schema.find_type(one.source_id))
+                found[name] = pa.scalar(file.partition[place], kind)
+        return found
+
+    def _bounds(
+        self, lower: Mapping[int, bytes] | None, upper: Mapping[int, bytes] | None
+    ) -> Bounds:
+        from pyiceberg.conversions import from_bytes
+
+        found = {}
+        for one in self._schema.fields:
+            kind = self._arrow(one.field_type)
+            stored = [(side or {}).get(one.field_id) for side in (lower, upper)]
+            if has_bounds(kind):
+                # Bounds of a promoted column keep their earlier width.
+                with suppress(struct.error, ValueError):
+                    low, high = (from_bytes(one.field_type, value) for value in stored if value)
+                    found[one.name] = (pa.scalar(low, kind).as_py(), pa.scalar(high, kind).as_py())
+        return found
+
+    def _columns(self) -> Sequence[Column]:
+        from pyiceberg.schema import index_by_id, index_name_by_id
+
+        mapping = self._metadata.name_mapping()
+        stored: dict[int, Sequence[str]] = {}
+        if mapping is not None:
+            fields = list(mapping.root)
+            for one in fields:
+                stored[one.field_id] = one.names
+                fields += one.fields
+            return [self._column(one, defaultdict(tuple, stored)) for one in self._schema.fields]
+        # Without a name mapping, a name identifies a column only if the two have always belonged together.
+        pairs = {pair for one in self._metadata.schemas for pair in index_name_by_id(one).items()}
+        current = index_name_by_id(self._schema)
+        earlier = pairs - {*current.items()}
+        ids, names = {number for number, _ in earlier}, {name for _, name in earlier}
+        unchanged = {
+            number: None if number in ids or current.get(number) in names else [one.name]
+            for number, one in index_by_id(self._schema).items()
+        }
+        return [self._column(one, unchanged) for one in self._schema.fields]
+
+    def _column(self, field: Any, stored: Mapping[int, Sequence[str] | None]) -> Column:
+        kind, arrow = field.field_type, self._arrow(field.field_type)
+        if pa.types.is_map(arrow):
+            children = [kind.key_field, kind.value_field]
+        elif pa.types.is_struct(arrow):
+            children = kind.fields
+        else:
+            children = [kind.element_field] if child_fields(arrow) else []
+        if children and field.initial_default is not None:
+            raise SourceSpecError(
+                f"the nested column {field.name} has a default value, which is not supported. Rewrite the table "
+                "without it"
+            )
+        return Column(
+            field.name,
+            arrow,
+            stored[field.field_id],
+            field.field_id,
+            [self._column(one, stored) for one in children],
+            field.initial_default,
+        )
+
+    def _commits(self) -> Iterator[Commit]:
+        """Yield commits, newest first. An append and the delete before it are one commit if one transaction made both."""
+        times = [one.timestamp_ms for one in self._metadata.metadata_log]
+        append: Commit | None = None
+        append_ms = 0
+        for snapshot in self._snapshots():
+            try:
+                commit = self._commit(snapshot)
+            except FileNotFoundError:  # it has expired
+                break
+            if append is not None:
+                is_separate = min(times, default=append_ms) > snapshot.timestamp_ms or any(
+                    snapshot.timestamp_ms <= time < append_ms for time in times
+                )
+                if commit.removed and not commit.is_compaction and not is_separate:
+                    commit = Commit([*commit.added, *append.added], commit.removed)
+                else:
+                    yield append
+            append, append_ms = (None if commit.removed else commit), snapshot.timestamp_ms
+            if append is None:
+                yield commit
+        if append is not None:
+            yield append
+
+    def _commit(self, snapshot: Any) -> Commit:
+        entries = [
+            entry
+            for manifest in snapshot.manifests(self)
+            if manifest.added_snapshot_id == snapshot.snapshot_id
+            and manifest.content.name == "DATA"
+            for entry in manifest.fetch_manifest_entry(self, discard_deleted=False)
+            if entry.snapshot_id == snapshot.snapshot_id
+        ]
+        added, removed = (
+            [self._file(one.data_file) for one in entries if one.status.name == status]
+            for status in ("ADDED", "DELETED")
+        )
+        commit = Commit(added, removed)
+        operation = snapshot.summary.operation.value if snapshot.summary else None
+        if operation in ("replace", "delete"):
+            return replace(commit, inserted=0, updated=0, is_compaction=operation == "replace")
+        return commit
+
+    def _snapshots(self) -> Iterator[Any]:
+        """Yield the current snapshot and its ancestors. Expired ones are looked up in earlier metadata files."""
+        from pyiceberg.table.metadata import TableMetadataUtil
+
+        known = {one.snapshot_id: one for one in self._metadata.snapshots}
+        earlier = [one.metadata_file for one in self._metadata.metadata_log]
+        number = self._metadata.current_snapshot_id
+        while number in known:
+            yield known[number]
+            while (
+                known[number].parent_snapshot_id not in known and known[number].sequence_number != 1
+            ):
+                try:
+                    with self.new_input(earlier.pop()).open() as raw:
+                        metadata = TableMetadataUtil.parse_raw(metadata_text(raw.read()))
+                except (IndexError, FileNotFoundError):
+                    return
+                known |= {one.snapshot_id: one for one in metadata.snapshots}
+            number = known[number].parent_snapshot_id
+
+
+def deleted_records(io: Any, deletes: Iterable[Any], names: Mapping[str, str]) -> Mapping[str, I64]:
+    """Return the positions that delete files rule out, by file name. names: of data files, by URL."""
+    from pyiceberg.table.deletion_vector import deletion_vectors_from_puffin_file
+    from pyiceberg.table.puffin import PuffinFile
+
+    found: dict[str, list[I64]] = defaultdict(list)
+    for one in deletes:
+        with io.new_input(one.file_path).open() as raw:
+            if one.file_format.name == "PUFFIN":
+                for vector in deletion_vectors_from_puffin_file(PuffinFile(raw.read())):
+                    found[vector.referenced_data_file].append(vector.to_vector().to_numpy())
+                continue
+            table: Any = pq.read_table(raw, columns=["file_path", "pos"])
+        for url in table["file_path"].unique().to_pylist():
+            found[url].append(table["pos"].filter(pc.equal(table["file_path"], url)).to_numpy())
+    return {
+        names[url]: np.unique(np.concatenate(own)) for url, own in found.items() if url in names
+    }

@@ -1,0 +1,131 @@
+"""Choose the current metadata file of an Iceberg table that is named only by its folder."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import logging
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from trilith.base.redaction import printable_url
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.sources.table_logs import ICEBERG_LOG, metadata_files
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+logger = logging.getLogger(__name__)
+
+NAME_THE_VERSION = "Set source.catalog, or set source.path to the current metadata file"
+# A table without a catalog commits by creating v12.metadata.json. A catalog points to 00012-<uuid>.metadata.json.
+_FILE_SYSTEM_VERSION = re.compile(r"v[0-9]+\.")
+_NUMBER = re.compile(r"v?([0-9]+)[-.]")
+_GZIP = b"\x1f\x8b"
+
+
+@dataclass(frozen=True, slots=True)
+class _Version:
+    """A metadata file. earlier: the times of the files that it lists as its predecessors, by name."""
+
+    name: str
+    table: str | None
+    written_ms: int
+    snapshot: int | None
+    snapshots: frozenset[int]
+    earlier: Mapping[str, int]
+
+    def supersedes(self, other: _Version) -> bool:
+        """Return whether an older file of the same table cannot be current."""
+        return (
+            other.name in self.earlier
+            or _number(other.name) < _number(self.name)
+            or other.snapshot in (None, -1)
+            or other.snapshot in self.snapshots
+        )
+
+
+def metadata_text(content: bytes) -> str:
+    """Decode a metadata file, which may be compressed."""
+    return (gzip.decompress(content) if content.startswith(_GZIP) else content).decode()
+
+
+def current_metadata(filesystem: Any, folder: str) -> str:
+    """Return the path of the current metadata file, with a warning if only the catalog could confirm it.
+
+    Raises SourceSpecError if several files could be current.
+    """
+    log = f"{folder}/{ICEBERG_LOG}"
+    filesystem.invalidate_cache()
+    names = [path.rpartition("/")[2] for path in metadata_files(filesystem, folder)]
+    names.sort(key=lambda name: (_number(name), name), reverse=True)
+    if all(map(_FILE_SYSTEM_VERSION.match, names)):
+        # The hint is written after the commit, and can lag behind.
+        return f"{log}/{names[0]}"
+    name = _hinted(filesystem, log, names)
+    if name is None or _number(name) < _number(names[0]):
+        reason = (
+            "version-hint.text names it, but there are newer ones" if name else "it is the newest"
+        )
+        name = name or _newest(filesystem, log, names)
+        logger.warning(
+            "Reading the Iceberg table %s at metadata file %s: %s. Only the table's catalog knows which version is "
+            "committed. %s",
+            printable_url(folder),
+            name,
+            reason,
+            NAME_THE_VERSION,
+        )
+    return f"{log}/{name}"
+
+
+def _hinted(filesystem: Any, log: str, names: list[str]) -> str | None:
+    """Return the file that version-hint.text names. A plain number is left from before a catalog took over."""
+    path = f"{log}/version-hint.text"
+    hint = filesystem.cat_file(path).decode().strip() if filesystem.isfile(path) else None
+    return next((name for name in names if name in (hint, f"{hint}.metadata.json")), None)
+
+
+def _newest(filesystem: Any, log: str, names: list[str]) -> str:
+    versions, superseded = [], set[str]()
+    for name in names:
+        if name not in superseded:
+            versions.append(_read(filesystem, log, name))
+            superseded.update(versions[-1].earlier)
+    heads = [one for one in versions if one.name not in superseded]
+    newest = max(heads, key=lambda one: (one.written_ms, _number(one.name), len(one.snapshots)))
+    own = [one for one in versions if one.table == newest.table]
+    created_ms = min(time for one in own for time in (one.written_ms, *one.earlier.values()))
+    for other in heads:
+        # A table with another UUID was dropped if it ended before this one began.
+        is_past = (
+            newest.supersedes(other)
+            if other.table == newest.table
+            else other.written_ms < created_ms
+        )
+        if other is not newest and not is_past:
+            raise SourceSpecError(
+                f"either {newest.name} or {other.name} can be its current metadata file. {NAME_THE_VERSION}"
+            )
+    return newest.name
+
+
+def _read(filesystem: Any, log: str, name: str) -> _Version:
+    metadata = json.loads(metadata_text(filesystem.cat_file(f"{log}/{name}")))
+    return _Version(
+        name,
+        metadata.get("table-uuid"),
+        metadata["last-updated-ms"],
+        metadata.get("current-snapshot-id"),
+        frozenset(one["snapshot-id"] for one in metadata.get("snapshots") or ()),
+        {
+            one["metadata-file"].rpartition("/")[2]: one["timestamp-ms"]
+            for one in metadata.get("metadata-log") or ()
+        },
+    )
+
+
+def _number(name: str) -> int:
+    found = _NUMBER.match(name)
+    return int(found[1]) if found else -1

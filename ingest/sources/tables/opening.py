@@ -1,0 +1,143 @@
+"""Open the Delta or Iceberg table that a path or a catalog names."""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import pyarrow.parquet as pq
+
+from trilith.base.redaction import is_secret, printable_url, redacted, secrets_of
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.sources.files import located
+from trilith.ingest.sources.table_logs import (
+    DELTA,
+    HUDI,
+    ICEBERG,
+    ICEBERG_DATA,
+    ICEBERG_SUFFIXES,
+    table_at,
+)
+from trilith.ingest.sources.tables.columns import FIELD_ID
+from trilith.ingest.sources.tables.delta import open_delta
+from trilith.ingest.sources.tables.iceberg import open_in_catalog, open_metadata
+from trilith.ingest.sources.tables.iceberg_versions import NAME_THE_VERSION, current_metadata
+from trilith.ingest.sources.tables.lake_table import Folder
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from trilith.ingest.sources.tables.lake_table import LakeTable
+
+logger = logging.getLogger(__name__)
+
+
+def open_table(url: str) -> LakeTable | None:
+    """Open the table in a folder, or the version in an Iceberg metadata file. Return None if the path is neither.
+
+    Raises SourceSpecError for a table that cannot be read.
+    """
+    filesystem, root = located(url)
+    root = root.rstrip("/")
+    is_metadata = root.endswith(ICEBERG_SUFFIXES)
+    try:
+        kind = ICEBERG if is_metadata else table_at(filesystem, root)
+        lacks_metadata = kind is None and _holds_only_iceberg_data(filesystem, root)
+    except Exception:  # noqa: BLE001  # reported when the folder is listed
+        return None
+    if lacks_metadata:
+        raise SourceSpecError(
+            f"{printable_url(url)} holds the data files of an Iceberg table, but not the metadata that lists the current "
+            f"ones. {NAME_THE_VERSION}. To read all files anyway, set source.path to its folder {ICEBERG_DATA}"
+        )
+    if kind is None:
+        return None
+    shown = f"{printable_url(url)} is {kind}"
+    if kind == HUDI:
+        raise SourceSpecError(
+            f"{shown}, which is not supported; write what is to be learned to plain Parquet files"
+        )
+    with _explained(shown, "delta" if kind == DELTA else "iceberg", secrets_of(url)):
+        if kind == DELTA:
+            return open_delta(url, Folder(filesystem, root))
+        return open_metadata(
+            filesystem, root if is_metadata else current_metadata(filesystem, root)
+        )
+
+
+def open_catalog_table(identifier: str, catalog: str | Mapping[str, str | bool | int]) -> LakeTable:
+    """Open an Iceberg table through a catalog, given by its name or its properties. Raises SourceSpecError."""
+    given = {"name": catalog} if isinstance(catalog, str) else catalog
+    properties = {
+        name: one if isinstance(one, str) else json.dumps(one) for name, one in given.items()
+    }
+    secrets = [
+        secret
+        for name, value in properties.items()
+        for secret in ([value] if value and is_secret(name) else secrets_of(value))
+    ]
+    with _explained(f"{printable_url(identifier)} is {ICEBERG} in a catalog", "iceberg", secrets):
+        return open_in_catalog(identifier, properties)
+
+
+def table_around(url: str, columns: Sequence[str]) -> LakeTable | None:
+    """Open the Iceberg table whose folder `data` is at a URL, as SageMaker names its offline stores.
+
+    Return None if there is none. Also return None, with a warning, if the library is missing or the table lacks one of
+    the columns. Raises SourceSpecError for a table that cannot be read.
+    """
+    folder, _, name = url.rstrip("/").rpartition("/")
+    if name != ICEBERG_DATA or not folder:
+        return None
+    filesystem, root = located(folder)
+    try:
+        if table_at(filesystem, root.rstrip("/")) != ICEBERG:
+            return None
+    except Exception:  # noqa: BLE001  # permission to read a folder need not include its parent
+        return None
+    try:
+        table = open_table(folder)
+    except SourceSpecError as error:
+        if not isinstance(error.__cause__, ImportError):
+            raise
+        reason = str(error)
+    else:
+        lacking = [] if table is None else table.lacking(columns)
+        if not lacking:
+            return table
+        reason = f"the table has no column {lacking[0]}"
+    logger.warning(
+        "%s is read as plain files, also those that were deleted from its table or rewritten: %s",
+        printable_url(url),
+        reason,
+    )
+    return None
+
+
+@contextmanager
+def _explained(shown: str, extra: str, secrets: Sequence[str]) -> Iterator[None]:
+    try:
+        yield
+    except ImportError as error:
+        raise SourceSpecError(f"{shown}; to read it, pip install 'trilith[{extra}]'") from error
+    except Exception as error:
+        # The libraries raise errors of many kinds.
+        reason = redacted(str(error) or type(error).__name__, *secrets).rstrip(".")
+        if not isinstance(error, SourceSpecError):
+            reason += ". Check the source's settings and the table's files"
+        raise SourceSpecError(f"{shown}, and it cannot be read: {reason}") from error
+
+
+def _holds_only_iceberg_data(filesystem: Any, root: str) -> bool:
+    """Detect a table that keeps its metadata elsewhere: only a folder `data`, with field IDs in its files."""
+    data = f"{root}/{ICEBERG_DATA}"
+    if not filesystem.isdir(data) or len(filesystem.ls(root, detail=False)) != 1:
+        return False
+    first = next((path for path in filesystem.find(data) if path.endswith(".parquet")), None)
+    if first is None:
+        return False
+    with filesystem.open(first, "rb") as raw:
+        fields: Any = pq.read_schema(raw)
+    return all(FIELD_ID in (one.metadata or {}) for one in fields)

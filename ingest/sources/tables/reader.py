@@ -1,0 +1,154 @@
+"""Read the data files of a table under its schema, and skip rows without changing the offsets of others."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.arrow import arrow_array, where
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.columnar import ColumnarReader, ParquetTable
+from trilith.ingest.sources.files import READ_ERRORS, DataFile
+from trilith.ingest.sources.stored_columns import locate, project
+from trilith.ingest.sources.tables.columns import MappedTable
+from trilith.ingest.sources.tables.row_values import row_hashes
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
+from trilith.model.features.rows import Rows
+from trilith.model.numbers import numbers_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from io import IOBase
+
+    from trilith.base.arrays import I64, U64, Bool
+    from trilith.ingest.sources.tables.columns import Opener
+    from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.model.event_time import EventTimeSpec
+
+# Marks the rows to skip. No table has a column of this name.
+_SKIPPED = "\0skipped"
+# SageMaker's offline store adds these to every table. A row with the first set only says that an entity is gone.
+_IS_DELETED = "is_deleted"
+_OF_SAGEMAKER = frozenset([_IS_DELETED, "write_time", "api_invocation_time"])
+
+
+@dataclass(frozen=True, slots=True)
+class MaskedFile(DataFile):
+    """A file of a table and the positions of the rows to skip in it."""
+
+    file: TableFile
+    skipped: I64
+
+
+class LakeTableReader:
+    """Reads MaskedFiles and marks the rows to skip, for without_skipped().
+
+    They are not dropped here, because a reader that sorts must give each record the same offset whichever are skipped.
+    """
+
+    def __init__(self, table: LakeTable, select: Sequence[str], opener: Opener) -> None:
+        self._names = table.schema.names
+        self._select = list(select)
+        # A job that reads the mark trains on such rows, too.
+        is_marked = _OF_SAGEMAKER.issubset(self._names) and _IS_DELETED not in select
+        self._marks = [_IS_DELETED] if is_marked else []
+        self._reader = ColumnarReader(
+            partial(MappedTable, table.columns, opener), [*select, *self._marks], DEFAULT_CHUNK_ROWS
+        )
+
+    def columns(self, file: DataFile) -> Sequence[str]:
+        del file
+        return self._names
+
+    def head(self, file: DataFile) -> EventChunk | None:
+        return next(self.read(file, 0), None)
+
+    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        masked = cast("MaskedFile", file)
+        chunks = self._reader.read(masked.file, begin)
+        try:
+            for chunk in chunks:
+                columns, names = list(chunk.columns.columns), list(self._select)
+                first, end = np.searchsorted(masked.skipped, [chunk.span.begin, chunk.span.end])
+                skipped = masked.skipped[first:end]
+                marks = [np.isin(chunk.offsets, skipped)] if len(masked.skipped) else []
+                if self._marks:
+                    marks.append(numbers_of(columns.pop()).values == 1)
+                if marks:
+                    columns.append(arrow_array(np.any(marks, axis=0)))
+                    names.append(_SKIPPED)
+                rejected = [one for one in chunk.rejected if one.offset not in skipped]
+                yield replace(
+                    chunk,
+                    columns=pa.RecordBatch.from_arrays(columns, names=names),
+                    rejected=rejected,
+                    skipped=chunk.skipped + len(chunk.rejected) - len(rejected),
+                )
+        finally:
+            close_stream(chunks)
+
+
+def without_skipped(chunk: EventChunk) -> EventChunk:
+    """Drop the rows that LakeTableReader has marked, and count them as skipped."""
+    names = chunk.columns.schema.names
+    if _SKIPPED not in names:
+        return chunk
+    kept = ~chunk.columns[_SKIPPED].to_numpy(zero_copy_only=False)
+    columns = chunk.columns.select([name for name in names if name != _SKIPPED])
+    return replace(
+        chunk,
+        offsets=chunk.offsets[kept],
+        columns=where(columns, kept),
+        skipped=chunk.skipped + int(np.count_nonzero(~kept)),
+    )
+
+
+class TableRows:
+    """Reads all rows of files in their stored order, to compare them. All methods raise SourceError.
+
+    select: the columns that the job reads.
+    """
+
+    def __init__(self, table: LakeTable, select: Sequence[str]) -> None:
+        self._columns = table.columns
+        self._fields: Any = table.schema
+        self._select = select
+
+    def count(self, file: TableFile) -> int:
+        """Return the number of rows, including deleted ones."""
+        if file.records is not None:
+            return file.records
+        return sum(rows.num_rows for rows in self.read(file, self._fields.names[:1]))
+
+    def hashes(self, file: TableFile, only_selected: bool) -> U64:
+        """Hash all columns of each row, or only those that the job reads."""
+        batches = self.read(file, self._select if only_selected else None)
+        return np.concatenate([np.empty(0, np.uint64), *map(row_hashes, batches)])
+
+    def until(self, file: TableFile, event_time: EventTimeSpec, until_us: int) -> Bool:
+        """Mark the rows whose event time is valid and not after until_us."""
+        found = [np.empty(0, np.bool_)]
+        for batch in self.read(file, [event_time.column]):
+            rows = Rows(batch, np.empty(0, np.int64))
+            found.append(event_time.extract(rows) <= until_us)
+            found[-1][list(rows.rejections)] = False
+        return np.concatenate(found)
+
+    def read(self, file: TableFile, names: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
+        """Yield some columns; None: all."""
+        names = self._fields.names if names is None else names
+        paths = [locate(self._fields, name) for name in names]
+        try:
+            with file.open() as raw:
+                stored = MappedTable(self._columns, ParquetTable, file, cast("IOBase", raw))
+                for _, batch in stored.batches([path for path in paths if path], 0):
+                    yield project(batch, paths, names)
+        except READ_ERRORS as error:
+            raise SourceError(
+                file.partition, 0, f"cannot read {file} to find the table's new rows: {error}"
+            ) from error

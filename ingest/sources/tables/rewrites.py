@@ -1,0 +1,242 @@
+"""Find the rows of a table's files that were already trained on in the files they replaced (ADR 0083)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.sources.tables.history import History
+from trilith.ingest.sources.tables.row_values import among, common_bounds, within
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import U64, Bool
+    from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
+    from trilith.ingest.sources.tables.reader import TableRows
+
+    # One flag for each row of a file, or one for all of them.
+    Mask = Bool | bool
+
+
+@dataclass(slots=True)
+class _Ancestry:
+    """The sources of the rows that some commits added.
+
+    commits: their indexes and those of the rewrites before them, oldest first.
+    old: files whose rows count as trained on. new: files whose rows do not.
+    """
+
+    commits: list[int] = field(default_factory=list)
+    old: list[TableFile] = field(default_factory=list)
+    new: list[TableFile] = field(default_factory=list)
+
+
+class Rewrites:
+    """Follows rows through the commits of a table. For one thread at a time; all methods raise SourceError.
+
+    A replaced file that a run has begun counts as trained on, because unfinished() has it read to its end.
+
+    position: returns how many records of a file were trained on; None if it was never read.
+    """
+
+    def __init__(
+        self, table: LakeTable, rows: TableRows, position: Callable[[str], int | None]
+    ) -> None:
+        self.history = History(table, position)
+        self._live = {file.partition: file for file in table.files}
+        self._deleted = table.deleted
+        self._rows = rows
+        self._position = position
+        self._exists: dict[str, bool] = {}
+        # By commit: whether all added rows were trained on, or none; None: some.
+        self._uniform: dict[int, bool | None] = {}
+        self._masks: dict[int, Mapping[str, Bool]] = {}
+
+    def inherited(self, name: str, after: int = -1) -> Mask:
+        """Mark the rows of a file that come from files which were trained on. after: the commit that removed it."""
+        index = self.history.origin(name, after)
+        if index is None:
+            return False
+        self._classify(index)
+        if (uniform := self._uniform[index]) is not None:
+            return uniform
+        if index not in self._masks:
+            ancestry = self._ancestry(index)
+            if self._is_in_storage(ancestry):
+                for one in ancestry.commits:
+                    self._masks[one] = self._masks.get(one) or self._by_content(one)
+            else:
+                self._masks[index] = self._by_statistics(index, ancestry)
+        return self._masks[index].get(name, False)
+
+    def deleted_since(self, file: TableFile, removed_at: int) -> Bool:
+        """Mark the rows of a replaced file that the table no longer holds."""
+        names, is_updated = {file.partition}, False
+        for index in range(removed_at, -1, -1):
+            commit = self.history[index]
+            if removed := names.intersection(one.partition for one in commit.removed):
+                names = (names - removed) | {one.partition for one in commit.added}
+                is_updated |= commit.only_updates
+        kept = _joined(
+            np.delete(self._rows.hashes(self._live[name], is_updated), self._deleted.get(name, []))
+            for name in names & self._live.keys()
+        )
+        return ~np.isin(self._rows.hashes(file, is_updated), kept)
+
+    def unfinished(self) -> Iterator[tuple[TableFile, int]]:
+        """Yield each replaced file that a run has begun and not finished, and the commit that removed it."""
+        for index in self.history.indexes():
+            for removed in self.history[index].removed:
+                position = self._position(removed.partition)
+                if position is None or removed.partition in self._live:
+                    continue
+                file = self.history.described(removed, index)
+                if file.records is None and not self.exists(file):
+                    continue
+                if position < self._rows.count(file):
+                    yield file, index
+
+    def untraceable(self, name: str, *, has_lost_files: bool) -> set[str] | None:
+        """Check whether inherited() is exact for a live file. If not, return the files that were read before it.
+
+        has_lost_files: whether files that were trained on are neither in the log nor in storage.
+        """
+        index = self.history.origin(name)
+        if index is None:
+            return None
+        self._classify(index)
+        if self._uniform[index]:
+            return None
+        commits, read = self._upstream(index, lambda _: True), set()
+        for one in commits:
+            names = (file.partition for file in self.history[one].removed)
+            read |= {name for name in names if self._position(name) is not None}
+        if has_lost_files and self.history.is_before_log(commits[0]):
+            return read
+        is_exact = self._is_in_storage(self._ancestry(index)) and all(
+            self._is_trained(file, one)
+            for one in commits
+            for file in self.history[one].removed
+            if file.partition in read
+        )
+        return read if read and not is_exact else None
+
+    def exists(self, file: TableFile) -> bool:
+        """Return whether a file is still in storage."""
+        if file.partition not in self._exists:
+            is_live = file.partition in self._live
+            self._exists[file.partition] = is_live or file.filesystem.isfile(file.path)
+        return self._exists[file.partition]
+
+    def _is_trained(self, file: TableFile, removed_at: int) -> bool:
+        """Return whether a removed file was read to its end, or still can be."""
+        position = self._position(file.partition)
+        if position is None:
+            return False
+        records = self.history.described(file, removed_at).records
+        if (records is not None and position >= records) or self.exists(file):
+            return True
+        commit = self.history[removed_at]
+        if records is not None or not commit.is_compaction:
+            return False
+        read = sum(self._position(one.partition) or 0 for one in commit.removed)
+        return read == sum(one.records or -read for one in commit.added)
+
+    def _source(self, file: TableFile, removed_at: int) -> bool | int:
+        """Return whether the rows of a removed file were trained on, or the index of the commit that decides it."""
+        if self._is_trained(file, removed_at):
+            return True
+        index = self.history.origin(file.partition, removed_at)
+        return False if index is None else index
+
+    def _upstream(self, index: int, follow: Callable[[int], bool]) -> list[int]:
+        """List a commit and the commits that its rows came through, oldest first."""
+        found, stack = {index}, [index]
+        while stack:
+            one = stack.pop()
+            for file in self.history[one].removed:
+                source = self._source(file, one)
+                if not isinstance(source, bool) and source not in found and follow(source):
+                    found.add(source)
+                    stack.append(source)
+        return sorted(found, reverse=True)
+
+    def _state(self, file: TableFile, removed_at: int) -> bool | None:
+        source = self._source(file, removed_at)
+        return source if isinstance(source, bool) else self._uniform[source]
+
+    def _classify(self, index: int) -> None:
+        """Decide from the log alone which commits added only old rows, or only new rows."""
+        if index in self._uniform:
+            return
+        for one in self._upstream(index, lambda other: other not in self._uniform):
+            commit = self.history[one]
+            states = {self._state(file, one) for file in commit.removed}
+            if states <= {False}:
+                self._uniform[one] = False
+            else:
+                self._uniform[one] = True if states == {True} and commit.only_copies else None
+
+    def _ancestry(self, index: int) -> _Ancestry:
+        found = _Ancestry(self._upstream(index, lambda one: self._uniform[one] is None))
+        for one in found.commits:
+            for file in self.history[one].removed:
+                state = self._state(file, one)
+                if state is not None:
+                    (found.old if state else found.new).append(self.history.described(file, one))
+        return found
+
+    def _is_in_storage(self, ancestry: _Ancestry) -> bool:
+        commits = [self.history[index] for index in ancestry.commits]
+        return all(self.exists(file) for one in commits for file in (*one.removed, *one.added))
+
+    def _by_content(self, index: int) -> Mapping[str, Bool]:
+        """Match the added rows with the removed ones. Of identical rows, as many stay new as were new."""
+        commit = self.history[index]
+        old, new = [], []
+        for file in commit.removed:
+            hashes = self._rows.hashes(self.history.described(file, index), commit.only_updates)
+            state = self._state(file, index)
+            mask = self.inherited(file.partition, index) if state is None else state
+            trained = np.broadcast_to(mask, len(hashes))
+            old.append(hashes[trained])
+            new.append(hashes[~trained])
+        each = [self._rows.hashes(file, commit.only_updates) for file in commit.added]
+        added = _joined(each)
+        inherited = ~among(added, _joined(new))
+        inherited[inherited] = among(added[inherited], _joined(old))
+        masks = np.split(inherited, np.cumsum([len(one) for one in each])[:-1])
+        return {file.partition: mask for file, mask in zip(commit.added, masks, strict=True)}
+
+    def _by_statistics(self, index: int, ancestry: _Ancestry) -> Mapping[str, Bool]:
+        """Mark the rows that cannot be new, by the row counts and column bounds in the log."""
+        commits = [self.history[one] for one in ancestry.commits]
+        inserted = _total([one.inserted for one in commits])
+        new_rows = _total([inserted, *(file.records for file in ancestry.new)])
+        # An update can move a row out of the old bounds, where it looks like a new one.
+        most_outside = _total([new_rows, *(one.updated for one in commits)])
+        only_copies = all(one.only_copies for one in commits)
+        old, new = common_bounds(ancestry.old), common_bounds(ancestry.new) if only_copies else {}
+        may_be_old, may_be_new = {}, {}
+        for file in filter(self.exists, self.history[index].added):
+            names = sorted({*old, *new}) or None
+            pairs = [
+                (within(rows, old), within(rows, new)) for rows in self._rows.read(file, names)
+            ]
+            if pairs:
+                may_be_old[file.partition] = np.concatenate([one for one, _ in pairs])
+                may_be_new[file.partition] = np.concatenate([one for _, one in pairs])
+        if new_rows == 0 or most_outside == sum(int((~one).sum()) for one in may_be_old.values()):
+            return may_be_old
+        return {name: mask & ~may_be_new[name] for name, mask in may_be_old.items()}
+
+
+def _total(counts: Sequence[int | None]) -> int | None:
+    return None if None in counts else sum(filter(None, counts))
+
+
+def _joined(hashes: Iterable[U64]) -> U64:
+    return np.concatenate([np.empty(0, np.uint64), *hashes])

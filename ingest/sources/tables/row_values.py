@@ -1,0 +1,125 @@
+"""Compare rows of a table across files: by hashes of their values, or with column statistics."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+from xxhash import xxh3_64_intdigest
+
+from trilith.ingest.stream.hashing import mixed
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import U64, Bool
+    from trilith.ingest.sources.tables.lake_table import Bounds, TableFile
+
+# Writers truncate string statistics. A prefix followed by this character is an upper bound again.
+_LAST_CHARACTER = "\U0010ffff"
+
+
+def row_hashes(rows: pa.RecordBatch) -> U64:
+    """Hash each row, independently of the physical types that a writer chose. Null columns do not count."""
+    return _hashes(rows.to_struct_array())
+
+
+def among(hashes: U64, pool: U64) -> Bool:
+    """Mark the hashes that occur in a pool. A value that the pool holds n times marks its first n occurrences."""
+    order = np.argsort(hashes, kind="stable")
+    ordered, pool = hashes[order], np.sort(pool)
+    occurrence = np.arange(len(ordered)) - np.searchsorted(ordered, ordered)
+    found = np.empty(len(hashes), np.bool_)
+    found[order] = occurrence < np.searchsorted(pool, ordered, "right") - np.searchsorted(
+        pool, ordered
+    )
+    return found
+
+
+def has_bounds(kind: pa.DataType) -> bool:
+    """Return whether statistics of this type are used. Those of floats are not: they may omit NaN."""
+    checks = (pt.is_integer, pt.is_date, pt.is_timestamp, pt.is_string, pt.is_large_string)
+    return any(check(kind) for check in checks)
+
+
+def common_bounds(files: Sequence[TableFile]) -> Bounds:
+    """Return bounds that hold for all files."""
+    each = [file.bounds() for file in files]
+    return {
+        name: (min(one[name][0] for one in each), max(one[name][1] for one in each))
+        for name in (each[0] if each else ())
+        if all(name in one for one in each)
+    }
+
+
+def within(rows: pa.RecordBatch, bounds: Bounds) -> Bool:
+    """Mark the rows that a file with these bounds could hold."""
+    inside = np.ones(rows.num_rows, np.bool_)
+    for name, (low, high) in bounds.items():
+        values = _plain(rows[name])
+        limits = (low, high + _LAST_CHARACTER if isinstance(high, str) else high)
+        with suppress(pa.ArrowException, OverflowError, TypeError):  # the file has another type
+            lowest, highest = (pa.scalar(one, values.type) for one in limits)
+            fits: Any = pc.and_(pc.greater_equal(values, lowest), pc.less_equal(values, highest))
+            inside &= fits.fill_null(True).to_numpy(zero_copy_only=False)
+    return inside
+
+
+def _plain(array: Any) -> Any:
+    """Convert an array to the widest type of its kind."""
+    kind = array.type
+    if isinstance(kind, pa.BaseExtensionType):
+        return _plain(array.storage)
+    if pt.is_dictionary(kind):
+        return _plain(array.dictionary_decode())
+    if pt.is_timestamp(kind):
+        return array.cast(pa.timestamp("us", kind.tz), safe=False)
+    if pt.is_integer(kind) or pt.is_boolean(kind):
+        return array.cast(pa.int64(), safe=False)
+    if pt.is_floating(kind):
+        return array.cast(pa.float64())
+    if pt.is_decimal(kind):
+        return array.cast(pa.decimal256(76, kind.scale))
+    if pt.is_string(kind) or pt.is_string_view(kind):
+        return array.cast(pa.large_string())
+    if pt.is_map(kind):
+        entry = pa.struct([("key", kind.key_type), ("value", kind.item_type)])
+        return pa.ListArray.from_arrays(array.offsets, array.values.view(entry))
+    return array
+
+
+def _hashes(array: Any) -> U64:
+    """Hash each value; null is 0."""
+    hashes = np.zeros(len(array), np.uint64)
+    if array.null_count == len(array):
+        return hashes
+    valid = array.is_valid().to_numpy(zero_copy_only=False)
+    array = _plain(array)
+    kind = array.type
+    if pt.is_struct(kind):
+        for i, name in enumerate(kind.names):
+            own, salt = _hashes(array.field(i)), xxh3_64_intdigest(name.encode()) >> 1
+            hashes += mixed(own, salt) * (own != 0)
+    elif pt.is_nested(kind):
+        lengths = pc.list_value_length(array).fill_null(0).to_numpy().astype(np.int64)
+        ends = np.cumsum(lengths)
+        places = np.arange(ends[-1]) - np.repeat(ends - lengths, lengths)
+        sums = np.cumsum(mixed(_hashes(array.flatten()), places.astype(np.uint64)))
+        sums = np.concatenate([np.zeros(1, np.uint64), sums])
+        hashes = sums[ends] - sums[ends - lengths]
+    elif pt.is_floating(kind):
+        hashes = array.fill_null(0).to_numpy().view(np.uint64)
+    elif pt.is_integer(kind) or pt.is_temporal(kind):
+        numbers = array.view(pa.int32() if kind.bit_width == 32 else pa.int64())
+        hashes = numbers.fill_null(0).to_numpy().astype(np.uint64)
+    else:
+        if pt.is_decimal(kind):
+            array = array.cast(pa.large_string())
+        encoded = array.cast(pa.large_binary()).dictionary_encode()
+        distinct = np.fromiter(map(xxh3_64_intdigest, encoded.dictionary.to_pylist()), np.uint64)
+        hashes = distinct[encoded.indices.fill_null(0).to_numpy()]
+    return np.where(valid, mixed(hashes, 0), np.uint64(0))

@@ -1,0 +1,237 @@
+"""A source whose partitions are the data files of a table, and which yields each row once across rewrites."""
+
+from __future__ import annotations
+
+import re
+import threading
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
+from trilith.ingest.sources.columnar import ParquetTable
+from trilith.ingest.sources.fingerprint import parse_name
+from trilith.ingest.sources.parts import Part
+from trilith.ingest.sources.table_logs import ICEBERG_DATA
+from trilith.ingest.sources.tables.reader import (
+    LakeTableReader,
+    MaskedFile,
+    TableRows,
+    without_skipped,
+)
+from trilith.ingest.sources.tables.rewrites import Rewrites
+from trilith.ingest.stream.events import close_stream, lost_chunks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.tables.columns import Opener
+    from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
+    from trilith.ingest.sources.tables.rewrites import Mask
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.model.event_time import EventTimeSpec
+
+# A partition with this suffix skips the rows of its file up to an event time, in microseconds.
+_AFTER = re.compile(r"~after-([0-9]+)$")
+# No file has as many records.
+_BEYOND = 1 << 60
+
+
+class TableSource:
+    """A Source over files that are known by their names, which a table never reuses. Thread-safe.
+
+    select: the columns to read.
+    opener: decodes a Parquet file.
+    ordered: wraps the reader if files are to be sorted.
+    reopen: loads the table's current version, if another process assigns a file that is newer than `table`.
+    """
+
+    def __init__(
+        self,
+        table: LakeTable,
+        select: Sequence[str],
+        *,
+        opener: Opener = ParquetTable,
+        ordered: Callable[[Reader], Reader] = lambda reader: reader,
+        event_time: EventTimeSpec | None = None,
+        reopen: Callable[[], LakeTable | None] = lambda: None,
+    ) -> None:
+        self._select = select
+        self._opener = opener
+        self._ordered = ordered
+        self._event_time = event_time
+        self._reopen = reopen
+        self._lock = threading.RLock()
+        # By file name, the name that its partition is known under.
+        self._names: dict[str, str] = {}
+        self._unfinished: list[str] = []
+        self._notes: list[str] = []
+        self._use(table, {})
+
+    def partitions(self) -> Sequence[str]:
+        """List the table's files, after the replaced files that an earlier run left unfinished."""
+        return [*self._unfinished, *(self._names.get(name, name) for name in self._live)]
+
+    def recognise(self, known: Collection[str]) -> list[str]:
+        self._names = {**self._names, **{self._own(name): name for name in known}}
+        notes, self._notes = self._notes, []
+        return notes
+
+    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+        with self._lock:
+            gone = {name for name in learned if self._own(name) not in self._live}
+            if event_ts_us is None and gone == self._gone:
+                return
+            self._use(self._table, learned)
+            if event_ts_us is not None:
+                self._names = {self._own(name): name for name in learned}
+                self._unfinished = self._find_unfinished() if gone else []
+                if gone:
+                    self._check_untraceable(event_ts_us)
+
+    def records(self, partition: str) -> int:
+        try:
+            next(self.read(partition, _BEYOND), None)
+        except CutShortError as error:
+            return error.records
+        return _BEYOND
+
+    def preview(self, partition: str) -> Iterator[EventChunk]:
+        chunks = self.read(partition, 0)
+        head = next(chunks, None)
+        close_stream(chunks)
+        if head is not None:
+            yield head
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        with self._lock:
+            file, removed_at = self._file(partition, begin)
+            is_read = file.records is not None and begin >= file.records
+            if begin == file.records:
+                return
+            mask = False if is_read else self._mask(partition, file, removed_at)
+            skipped: I64 = self._table.deleted.get(file.partition, np.empty(0, np.int64))
+        if mask is True:
+            yield from lost_chunks(partition, begin, self._rows.count(file), self._select)
+            return
+        if mask is not False:
+            skipped = np.union1d(skipped, np.flatnonzero(mask))
+        masked = MaskedFile(file.partition, file.path, file.filesystem, file, skipped)
+        chunks = self.reader.read(masked, begin)
+        try:
+            for chunk in map(without_skipped, chunks):
+                yield chunk if chunk.span.partition == partition else chunk.renamed(partition)
+        finally:
+            close_stream(chunks)
+
+    def _use(self, table: LakeTable, learned: Mapping[str, int]) -> None:
+        self._table, self._learned = table, dict(learned)
+        self._live = {file.partition: file for file in table.files}
+        self._gone = {name for name in learned if self._own(name) not in self._live}
+        # By file name, its partition in `learned`.
+        self._read_as = {one: name for name in self._gone for one in _file_names(name)}
+        self._read_as |= {self._own(name): name for name in learned}
+        self.reader: Reader = self._ordered(LakeTableReader(table, self._select, self._opener))
+        self._rows = TableRows(table, self._select)
+        self._rewrites = Rewrites(table, self._rows, self._position)
+
+    def _position(self, name: str) -> int | None:
+        return self._learned[self._read_as[name]] if name in self._read_as else None
+
+    def _own(self, partition: str) -> str:
+        names = _file_names(partition)
+        return next((name for name in names if name in self._live), names[0])
+
+    def _file(self, partition: str, begin: int) -> tuple[TableFile, int | None]:
+        """Find the file of a partition, and the commit that removed it, if any."""
+        for is_current in (False, True):
+            if (file := self._live.get(self._own(partition))) is not None:
+                return file, None
+            for name in _file_names(partition):
+                if (removal := self._rewrites.history.removal(name)) is not None:
+                    return removal[1], removal[0]
+            if not is_current:
+                try:
+                    self._use(self._reopen() or self._table, self._learned)
+                except SourceSpecError as error:
+                    raise SourceError(partition, begin, str(error)) from error
+        raise SourceError(
+            partition, begin, "the table has no such file any more; what was left of it is lost"
+        )
+
+    def _mask(self, partition: str, file: TableFile, removed_at: int | None) -> Mask:
+        """Mark the rows to skip, apart from those that the current version marks as deleted."""
+        mask: Mask = False
+        if (after := _AFTER.search(partition)) and self._event_time is not None:
+            mask = self._rows.until(file, self._event_time, int(after[1]))
+        elif self._gone:
+            mask = self._rewrites.inherited(
+                file.partition, -1 if removed_at is None else removed_at
+            )
+        if removed_at is None or mask is True:
+            return mask
+        return self._rewrites.deleted_since(file, removed_at) | mask
+
+    def _find_unfinished(self) -> list[str]:
+        found = set()
+        for file, index in self._rewrites.unfinished():
+            successors = (
+                self._read_as.get(one.partition) for one in self._rewrites.history[index].added
+            )
+            if self._rewrites.exists(file):
+                found.add(self._read_as[file.partition])
+            elif any(name and not _AFTER.search(name) for name in successors):
+                self._notes.append(
+                    f"{file} was deleted from storage after {self._position(file.partition)} of its {file.records} "
+                    "records were trained on. The model may lack the others"
+                )
+        return sorted(found)
+
+    def _check_untraceable(self, newest_us: int) -> None:
+        """Handle files whose old rows cannot be matched: separate them by event time if the counts agree, or warn."""
+        history = self._rewrites.history
+        lost = {name for name in self._gone if not any(map(history.removal, _file_names(name)))}
+        files, sources = [], set[str]()
+        by_commit: dict[int | None, set[str] | None] = {}
+        for name, file in self._live.items():
+            if name in self._read_as:
+                continue
+            if (index := history.origin(name)) not in by_commit:
+                by_commit[index] = self._rewrites.untraceable(name, has_lost_files=bool(lost))
+            if (read := by_commit[index]) is not None:
+                files.append(file)
+                sources |= {self._read_as[one] for one in read}
+        if not files:
+            return
+        if self._event_time is not None:
+            old = sum(
+                int(self._rows.until(one, self._event_time, newest_us).sum()) for one in files
+            )
+            if not old:
+                return
+            if old == sum(self._learned[name] for name in sources or lost):
+                self._names |= {
+                    one.partition: f"{one.partition}~after-{newest_us}" for one in files
+                }
+                self._notes.append(
+                    f"Skipping {old} rows in {len(files)} rewritten files of the table. The files that they replaced are no "
+                    "longer in storage, but event times and row counts show that these rows were already trained on"
+                )
+                return
+        self._notes.append(
+            f"{len(files)} files of the table may hold rows that were already trained on, and the files that they replaced "
+            "are no longer in storage. Rows that the table's statistics do not identify as old are trained on again. "
+            "Train more often than the table is vacuumed or its snapshots expire, or set source.unique"
+        )
+
+
+def _file_names(partition: str) -> Sequence[str]:
+    """List the names that a partition's file can have in the table.
+
+    The folder may have been read as plain files, from its subfolder `data`, or before it was copied.
+    """
+    name = parse_name(Part.named(_AFTER.sub("", partition)).file)[0]
+    within = name.rpartition(f"/{ICEBERG_DATA}/")[2]
+    return name, f"{ICEBERG_DATA}/{name}", f"{ICEBERG_DATA}/{within}"

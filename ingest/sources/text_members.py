@@ -1,0 +1,75 @@
+"""Members of objects that are kept as text in a field, for formats that have nothing but text."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+import pyarrow.types as pt
+
+from trilith.ingest.sources.stored_columns import names_within
+from trilith.ingest.sources.stored_entries import within_texts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.ingest.arrow import ArrowArray
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.stream.events import EventChunk
+
+
+def with_members(make: Callable[[Sequence[str]], Reader], select: Sequence[str]) -> Reader:
+    """A reader of these columns, of which "user.id" may be member id of the objects in user.
+
+    make: a reader of some columns by their own names, which are null where a file lacks them.
+    """
+    return TextMembersReader(make, select) if any("." in name for name in select) else make(select)
+
+
+class TextMembersReader:
+    """See with_members(), and ingest.sources.reader.Reader."""
+
+    def __init__(self, make: Callable[[Sequence[str]], Reader], select: Sequence[str]) -> None:
+        outer = [name[:i] for name in select for i, sign in enumerate(name) if sign == "." and i]
+        self._reader = make(list(dict.fromkeys([*select, *outer])))
+        self._select = select
+
+    def columns(self, file: DataFile) -> Sequence[str]:
+        """Where a column is lacking, also the members in the first records."""
+        names = self._reader.columns(file)
+        lacking = [name for name in self._select if name not in names]
+        head = self._reader.head(file) if any("." in name for name in lacking) else None
+        if head is None:
+            return names
+        return list(dict.fromkeys([*names, *names_within(head.columns, lacking)]))
+
+    def head(self, file: DataFile) -> EventChunk | None:
+        head = self._reader.head(file)
+        return None if head is None else self._selected(head)
+
+    def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        return map(self._selected, self._reader.read(file, begin))
+
+    def _selected(self, chunk: EventChunk) -> EventChunk:
+        if chunk.is_quiet:
+            return chunk
+        there = {
+            name: column
+            for name, column in zip(chunk.columns.schema.names, chunk.columns.columns, strict=True)
+            if not pt.is_null(column.type)
+        }
+        columns = [_column(there, name, chunk.columns.num_rows) for name in self._select]
+        batch = pa.RecordBatch.from_arrays(columns, names=list(self._select))
+        return replace(chunk, columns=batch)
+
+
+def _column(there: dict[str, ArrowArray], name: str, size: int) -> ArrowArray:
+    """A column by its own name, or what lies within the texts of another; else null."""
+    if name in there:
+        return there[name]
+    for i in range(len(name) - 1, 0, -1):
+        if name[i] == "." and name[:i] in there:
+            return within_texts(there[name[:i]], name[i + 1 :])
+    return pa.nulls(size)

@@ -1,0 +1,1 @@
+"""The chunks of events that every source yields, and their event times."""

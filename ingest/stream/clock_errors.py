@@ -1,0 +1,126 @@
+"""Find the few records of an ordered log whose clock is ahead (ADR 0078).
+
+A clock error is a short run of records that begins with a jump forward, after which the log resumes where it was.
+If the log continues from the new time, the jump is a real gap.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import I64
+
+# Smaller errors are the ordinary skew between hosts.
+LEAST_JUMP_US = 15 * 60 * 1_000_000
+BELIEVED = -1
+# A verdict depends on no record further than these before or after the start of its run.
+_LOOK_BACK, _LOOK_AHEAD = 768, 512
+_LONGEST_RUN = 128
+# A run is judged only among this many other records, and only if it is a small part of them.
+LEAST_NEIGHBOURS, _RARITY = 32, 8
+# The median of this many records is the time of the log at one place.
+_LEVEL = 9
+# A jump is this many times as large as three quarters of the steps around it.
+_UNUSUAL, _STEPS_AROUND = 8, 32
+# At the end of a log, a gap is believed once more than this many event times follow it.
+_LONGEST_TAIL = 4
+
+
+def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
+    """Return for each record the time to use instead of its own, or BELIEVED: int64[n].
+
+    offsets, times: int64[n], of the records of one partition, in its order. jump_us: the smallest error to find.
+    now_us: the wall clock, which only decides about the last records.
+    """
+    corrected = np.full(len(times), BELIEVED)
+    for begin in _jumps(offsets, times, jump_us).tolist():
+        at = int(offsets[begin])
+        first, last = np.searchsorted(offsets, (at - _LOOK_BACK, at + _LOOK_AHEAD)).tolist()
+        before, after = times[first:begin], times[begin:last]
+        falls = np.flatnonzero(np.diff(after[: _LONGEST_RUN + 1]) < -jump_us)
+        if len(falls):
+            length = _excursion(before, after, int(falls[0]) + 1, jump_us)
+        else:
+            length = len(after) if _is_false_end(before, after, jump_us, now_us) else 0
+        if length and offsets[begin + length - 1] - at < _LONGEST_RUN:
+            nearest = before[-_LEVEL:] if len(before) else after[length : length + _LEVEL]
+            # Those that are nearer to the wrong time than to the log may be wrong themselves.
+            usual = nearest[2 * nearest <= _median(nearest) + max(after[0], _median(nearest))]
+            run = corrected[begin : begin + length]
+            run[run == BELIEVED] = usual.max() if len(before) else usual[0]
+    return corrected
+
+
+def has_jump(times: I64, jump_us: int) -> bool:
+    """Return whether two consecutive times differ by more than jump_us. Without that, no record is corrected."""
+    return bool((np.abs(np.diff(times)) > jump_us).any())
+
+
+def _jumps(offsets: I64, times: I64, jump_us: int) -> I64:
+    """Return the records at which a clock error may begin, ascending."""
+    steps = np.diff(times)
+    sizes = np.abs(steps)
+    if sizes.max(initial=0) <= jump_us:
+        return np.empty(0, np.int64)
+    begins = np.flatnonzero((steps > jump_us) & (np.diff(offsets) <= _LOOK_BACK)) + 1
+    heights = steps[begins - 1]
+    if offsets[0] < _STEPS_AROUND:
+        # The first record of a partition has no step before it, so its fall is the jump.
+        own = steps[: np.searchsorted(offsets, offsets[0] + _LONGEST_RUN, "right") - 1]
+        begins, heights = np.append(0, begins), np.append(-own.min(initial=0), heights)
+    # In most logs nothing falls back, and then only the last records are in doubt.
+    lowest = np.minimum.accumulate(times[::-1])[::-1][begins]
+    following = np.searchsorted(offsets, offsets[begins] + _LOOK_AHEAD) - begins
+    may_be = (times[begins] - lowest > jump_us) | (following <= _LONGEST_RUN)
+    begins, heights = begins[may_be], heights[may_be]
+    around = begins[:, None] + np.arange(-_STEPS_AROUND, _STEPS_AROUND)
+    inside = np.clip(around, 0, len(steps) - 1)
+    is_near = (around == inside) & (np.abs(offsets[inside] - offsets[begins, None]) < _LONGEST_RUN)
+    similar = is_near & (sizes[inside] * _UNUSUAL > heights[:, None])
+    found: I64 = begins[(heights > jump_us) & (4 * similar.sum(axis=1) <= is_near.sum(axis=1))]
+    return found
+
+
+def _excursion(before: I64, after: I64, length: int, jump_us: int) -> int:
+    """Return how many records from a jump on are ahead of the log. length: how many come before the first fall."""
+    resumed = max(_median(after[length:][:count]) for count in (_LEVEL, 2 * length + _LEVEL))
+    level = resumed
+    if len(before):
+        # The longer median is right if the nearest records are far in the past.
+        level = max(_median(before[-_LEVEL:]), _median(before))
+        if resumed < level - jump_us:
+            return 0  # another log begins here, as in a file that is sorted by user
+    is_ahead = after > max(level, resumed) + jump_us
+    length = int(np.argmin(is_ahead))
+    neighbours = len(before) + len(after) - length
+    is_rare = neighbours >= max(LEAST_NEIGHBOURS, _RARITY * length)
+    return length if is_rare and len(after) - length >= length - _LONGEST_TAIL else 0
+
+
+def _is_false_end(before: I64, last: I64, jump_us: int, now_us: int) -> bool:
+    """Return whether the last records of a log, which follow a jump, are more likely an error than a gap."""
+    if not len(before) or len(last) > _LONGEST_RUN or abs(last[0] - now_us) <= jump_us:
+        return False
+    level = max(_median(before[-_LEVEL:]), _median(before))
+    if level - jump_us <= now_us < last[0]:
+        return True
+    # The records of a slate share one event time.
+    distinct = 1 + np.count_nonzero(np.diff(before))
+    if (
+        len(before) < LEAST_NEIGHBOURS
+        or distinct < _LEVEL
+        or np.count_nonzero(np.diff(last)) >= _LONGEST_TAIL
+        or len(last) * distinct > _LONGEST_TAIL * len(before)
+    ):
+        return False
+    levels = np.partition(sliding_window_view(before, _LEVEL), _LEVEL // 2)[:, _LEVEL // 2]
+    longest_pause = int(np.diff(levels).max())
+    return bool(last[0] - max(level, before[-1]) > max(jump_us, 2 * longest_pause))
+
+
+def _median(times: I64) -> int:
+    return int(np.partition(times, len(times) // 2)[len(times) // 2])

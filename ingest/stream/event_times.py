@@ -1,0 +1,343 @@
+"""Read the event times of a partition, and replace those that are wrong (ADR 0078).
+
+One time in the future would expire rows and empty every window. Each time is therefore compared with its neighbours
+in the partition, so a stream that is read again gets the same verdicts. Two tests apply: ingest.stream.clock_errors
+finds short runs that are slightly ahead, and absurd_times() finds long bursts that are far ahead. The record itself
+is kept, because a test can be wrong, for example in a log that is sorted by user.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.arrow import arrow_array
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.clock_errors import (
+    BELIEVED,
+    LEAST_JUMP_US,
+    LEAST_NEIGHBOURS,
+    corrected_times,
+    has_jump,
+)
+from trilith.ingest.stream.events import NO_TIME, only_counted, reject_rows
+from trilith.ingest.stream.time_units import wrong_units
+from trilith.model.event_time import OffsetClock
+from trilith.model.features.rows import Rows
+from trilith.model.values import shown
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from trilith.base.arrays import I64, Bool
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.model.event_time import EventTimeSpec
+
+    # A chunk, and for its rows int64[3, n]: offsets, event times, and 1 for those that are only counted.
+    Read = tuple[EventChunk, I64]
+
+# The key of records that come before any with a time.
+BEFORE_ALL = int(np.iinfo(np.int64).min)
+# Every 16 records are judged together, by 64 of the 1,024 that follow them: a burst of 500 absurd times is
+# still seen through, at the cost of one small sort. No record further away has a say.
+_STEP, _WITNESSES = 16, 64
+_REACH = _STEP * (_WITNESSES + 1)
+# Near the end of a partition, where fewer than these follow, records before it are asked as well. So a
+# gap is believed where at least five records come after it.
+_NEAREST = 8
+# In a partition without order, times fall back again and again: at more than one witness in seven. How
+# far they commonly do, this many times over, is no mistake (a year ahead where they fall back a day).
+_RARE = 7
+_AHEAD_PER_FALL = 365
+# Stands in for an unknown wall clock: no event time is near it, or after it.
+_NEVER = 1 << 62
+
+
+@dataclass(frozen=True, slots=True)
+class TimedChunk:
+    """A chunk of one partition with its event times.
+
+    event_ts_us: int64[n], of each row; negative if it is not believed (see ingest.stream.events.replaced). keys: int64[len(span)], by which
+    partitions are merged: for every record the largest time up to it, so that one without a time goes with
+    the one before.
+    """
+
+    chunk: EventChunk
+    event_ts_us: I64
+    keys: I64
+
+    def within(self, begin: int, end: int | None) -> TimedChunk:
+        """The records of offsets [begin, end); end None: to the end."""
+        span = self.chunk.span
+        begin, end = max(begin, span.begin), span.end if end is None else min(end, span.end)
+        if (begin, end) == (span.begin, span.end):
+            return self
+        end = max(begin, end)
+        first, last = np.searchsorted(self.chunk.offsets, (begin, end)).tolist()
+        rejected = [r for r in self.chunk.rejected if begin <= r.offset < end]
+        return TimedChunk(
+            replace(
+                self.chunk,
+                span=Span(span.partition, begin, end),
+                offsets=self.chunk.offsets[first:last],
+                columns=self.chunk.columns.slice(first, last - first),
+                rejected=rejected,
+                skipped=end - begin - (last - first) - len(rejected),
+            ),
+            self.event_ts_us[first:last],
+            self.keys[begin - span.begin : end - span.begin],
+        )
+
+    def copied(self) -> TimedChunk:
+        """The same in memory of its own, so that the file's can go."""
+        rows = np.arange(self.chunk.columns.num_rows)
+        columns = self.chunk.columns.take(arrow_array(rows))
+        return TimedChunk(
+            replace(self.chunk, columns=columns, offsets=self.chunk.offsets.copy()),
+            self.event_ts_us.copy(),
+            self.keys.copy(),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """The evidence about event times that lies outside their partition.
+
+    now_us: returns the wall clock. first_times: returns the first event times of the whole source, int64[n].
+    """
+
+    now_us: Callable[[], int] = lambda: _NEVER
+    first_times: Callable[[], I64] = lambda: np.ones(1, np.int64)
+
+
+def timed(
+    read: Callable[[int], Iterator[EventChunk]],
+    begin: int,
+    spec: EventTimeSpec | OffsetClock,
+    max_jump_us: int | None,
+    context: Context | None = None,
+) -> Iterator[TimedChunk]:
+    """A partition from record `begin` on, with event times; records with an unreadable one are rejected.
+
+    read: its chunks from an offset on, which may lie before begin: some records are only asked about
+    others. A time is absurd if it lies more than max_jump_us ahead of most records around it, and not in a
+    long run of records that agree within max_jump_us. None turns off all tests of plausibility. What such a run shows is not held back
+    until later records come. Nor is a live partition's present end: its last records are judged by those
+    before them. A stream without event times has 0 everywhere, and keeps its order. A SourceError is
+    raised after what was read before it.
+    """
+    if isinstance(spec, OffsetClock):
+        for chunk in read(begin):
+            zeros = np.zeros(chunk.span.end - chunk.span.begin, np.int64)
+            yield TimedChunk(chunk, zeros[: len(chunk.offsets)], zeros)
+        return
+    reach = 0 if max_jump_us is None else _REACH
+    end = max(0, begin - reach)
+    behind, largest = np.empty((3, 0), np.int64), BEFORE_ALL
+    context = context or Context()
+    first_times = None if max_jump_us is None else context.first_times
+    chunks = (_read(chunk, spec, first_times) for chunk in read(end))
+
+    def agree(held: Iterable[Read]) -> bool:
+        """Whether what is known by now is one long run: then nothing of it is absurd."""
+        parts = [part for part in (behind, *(marks for _, marks in held)) if part.shape[1]]
+        return max_jump_us is not None and _is_long_run(parts, max_jump_us)
+
+    for (chunk, marks), following in _with_following(chunks, reach, agree):
+        if chunk.is_quiet:
+            yield TimedChunk(chunk, marks[1], marks[1])
+            continue
+        if max_jump_us is not None:
+            judged = marks[1]
+            if not agree([(chunk, marks), *following]):
+                ahead = [later[:, :_REACH] for _, later in following]
+                around = np.concatenate([behind, marks, *ahead], axis=1)
+                judged = _judged(around, behind.shape[1], marks.shape[1], max_jump_us, context)
+                is_live = any(later.is_quiet for later, _ in following)
+                if _is_stray(around, context, is_live=is_live):
+                    judged = np.where(judged > context.now_us() + LEAST_JUMP_US, NO_TIME, judged)
+            behind = np.concatenate([behind, marks], axis=1)
+            behind = behind[:, behind[0] >= chunk.span.end - _REACH]
+            marks = np.stack([marks[0], judged])
+        end = chunk.span.end
+        if end <= max(begin, chunk.span.begin):
+            continue
+        keys = np.full(chunk.span.end - chunk.span.begin, largest)
+        keys[marks[0] - chunk.span.begin] = np.where(marks[1] < 0, BEFORE_ALL, marks[1])
+        # What comes before begin has no say in the order of what follows.
+        keys[: max(0, begin - chunk.span.begin)] = BEFORE_ALL
+        keys = np.maximum.accumulate(np.maximum(keys, largest))
+        largest = int(keys[-1])
+        yield TimedChunk(chunk, marks[1], keys).within(begin, None)
+    if end < begin:
+        next(read(begin), None)  # the source itself says why it ends before
+
+
+def _judged(around: I64, first: int, count: int, max_jump_us: int, context: Context) -> I64:
+    """Return the times of `count` records from number `first` on, as TimedChunk has them. around: see Read."""
+    own = slice(first, first + count)
+    offsets, times, is_tally = around
+    corrected = np.empty_like(times)
+    for rows in _kinds(is_tally):
+        corrected[rows] = corrected_times(
+            offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
+        )
+    absurd = absurd_times(around[:2], first, count, max_jump_us)
+    believed = np.where(absurd, NO_TIME, times[own])
+    return np.where(corrected[own] == BELIEVED, believed, ~corrected[own])
+
+
+def _is_stray(around: I64, context: Context, *, is_live: bool) -> bool:
+    """Return whether a partition has too few records to vouch for its times in the future.
+
+    Such times are believed only if the whole source begins in the future, as a simulation may. A live stream must show that by
+    several records.
+    """
+    offsets, times, _ = around
+    latest_us = context.now_us() + LEAST_JUMP_US
+    if not len(times) or offsets[-1] >= LEAST_NEIGHBOURS or times.max() <= latest_us:
+        return False
+    is_alone = is_live and np.count_nonzero(np.diff(times)) < 2 and len(times) < _NEAREST
+    return bool(is_alone or (context.first_times() <= latest_us).any())
+
+
+def absurd_times(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
+    """Which of some event times are too far ahead of most of their neighbours: bool[count].
+
+    around: int64[2, n], offsets and event times of consecutive records, of which `count` from number
+    `first` on are judged. The neighbours of a record are those that follow it; near the end of a
+    partition the nearest on both sides.
+    """
+    if count == 0:
+        return np.zeros(0, np.bool_)
+    offsets, times = around
+    own = slice(first, first + count)
+    steps = offsets[own] // _STEP
+    steps, ends = steps - steps[0], np.arange(steps[0] + 1, steps[-1] + 2) * _STEP
+    begins = np.searchsorted(offsets, ends)
+    follow = np.searchsorted(offsets, ends + _STEP * _WITNESSES) - begins
+    is_near_end = (follow < _WITNESSES)[steps]
+    # Nobody is far ahead who is not far ahead of something that comes later; near the end, of anything.
+    lowest = np.minimum.accumulate(times[::-1])[::-1][own]
+    lowest[is_near_end] = times.min()
+    absurd: Bool = times[own] - lowest > max_jump_us
+    judged = np.unique(steps[absurd & ~is_near_end])
+    if len(judged):
+        evenly = (follow[judged, None] - 1) * np.arange(_WITNESSES) // (_WITNESSES - 1)
+        later = times[begins[judged, None] + evenly]
+        latest = np.zeros(len(ends), np.int64)
+        latest[judged] = _latest(later, later, max_jump_us)
+        absurd &= is_near_end | (times[own] > latest[steps])
+    for place in (first + np.flatnonzero(absurd & is_near_end)).tolist():
+        begin, end = np.searchsorted(offsets, offsets[place] + np.array([-_REACH, _REACH + 1]))
+        later = times[place + 1 : end]
+        others = np.concatenate([times[begin:place], later])[-_WITNESSES:]
+        nearest = later if len(later) >= _NEAREST else others[-_NEAREST:]
+        absurd[place - first] = len(others) > 0 and (
+            times[place] > _latest(nearest, others, max_jump_us)
+        )
+    for place in (first + np.flatnonzero(absurd)).tolist():
+        begin, end = np.searchsorted(offsets, offsets[place] + np.array([1 - _REACH, _REACH]))
+        far = np.flatnonzero(np.abs(times[begin:end] - times[place]) > max_jump_us) + begin
+        right = np.searchsorted(far, place)
+        run_begin = far[right - 1] + 1 if right else begin
+        run_end = far[right] if right < len(far) else end
+        absurd[place - first] = offsets[run_end - 1] - offsets[run_begin] + 1 < _REACH
+    return absurd
+
+
+def _is_long_run(parts: Sequence[I64], max_jump_us: int) -> bool:
+    """Whether consecutive records, none of the parts empty, agree, and are as many as have a say."""
+    if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
+        return False
+    _, times, is_tally = np.concatenate(parts, axis=1)
+    jump_us = min(max_jump_us, LEAST_JUMP_US)
+    return int(times.max() - times.min()) <= max_jump_us and not any(
+        has_jump(times[rows], jump_us) for rows in _kinds(is_tally)
+    )
+
+
+def _kinds(is_tally: I64) -> Sequence[Bool | slice]:
+    """Return the rows of each kind. A joiner writes tallies at once and examples a window later, so each has its own order."""
+    return (is_tally == 0, is_tally == 1) if is_tally.any() else (slice(None),)
+
+
+def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
+    """Up to when an event time is believed, by its witnesses, int64[..., w].
+
+    sequence: int64[..., s], times in the order of the partition, which show whether it has any order. Those
+    up to their median do: no absurd time is among them, unless half of all are.
+    """
+    w, s = witnesses.shape[-1], sequence.shape[-1]
+    median = np.partition(witnesses, w // 2)[..., w // 2]
+    steps = s // 2
+    rare = max(2, steps // _RARE)
+    if steps <= rare:
+        return median + max_jump_us
+    early = sequence <= np.partition(sequence, s // 2, axis=-1)[..., s // 2, None]
+    latest_early = np.maximum.accumulate(np.where(early, np.arange(s), 0), axis=-1)
+    sequence = np.take_along_axis(sequence, latest_early, axis=-1)
+    falls = np.maximum(sequence[..., :-1] - sequence[..., 1:], 0)
+    common = np.partition(falls, s - 2 - rare, axis=-1)[..., s - 2 - rare]
+    latest: I64 = median + np.maximum(max_jump_us, _AHEAD_PER_FALL * common)
+    return latest
+
+
+def readable_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> list[int]:
+    """The event times of a chunk's rows before offset `stop`, without those that cannot be read."""
+    offsets, times, _ = _read(chunk, spec)[1]
+    found: list[int] = times[offsets < stop].tolist()
+    return found
+
+
+def _read(
+    chunk: EventChunk, spec: EventTimeSpec, first_times: Callable[[], I64] | None = None
+) -> Read:
+    """Return the rows with a readable time. first_times: see Context; None: the unit is not checked."""
+    if chunk.is_quiet:
+        return chunk, np.empty((3, 0), np.int64)
+    rows = Rows(chunk.columns, np.empty(0, np.int64))
+    times = spec.extract(rows)
+    reasons = {row: found.reason for row, found in rows.rejections.items()}
+    if first_times is not None:
+        reasons |= wrong_units(times, spec, first_times)
+    if reasons:
+        values = {row: shown(chunk.columns[spec.column][row]) for row in reasons}
+        chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
+    is_tally = only_counted(chunk.columns)
+    kinds = np.zeros_like(times) if is_tally is None else is_tally
+    return chunk, np.stack([chunk.offsets, times, kinds])
+
+
+def _with_following(
+    chunks: Iterator[Read], reach: int, is_settled: Callable[[Iterable[Read]], bool]
+) -> Iterator[tuple[Read, Sequence[Read]]]:
+    """Every chunk with those after it, up to `reach` records beyond its end, or until that is settled.
+
+    A live partition that is quiet holds nothing back: its last records are judged by what there is.
+    """
+    held: deque[Read] = deque()
+    is_open, failure = True, None
+    while held or is_open:
+        while is_open and (
+            not held
+            or (
+                held[-1][0].span.end < held[0][0].span.end + reach
+                and not held[-1][0].is_quiet
+                and not is_settled(held)
+            )
+        ):
+            try:
+                found = next(chunks, None)
+            except SourceError as error:
+                found, failure = None, error
+            is_open = found is not None
+            held.extend([found] if found is not None else [])
+        if held:
+            yield held.popleft(), held
+    if failure is not None:
+        raise failure

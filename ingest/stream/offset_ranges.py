@@ -1,0 +1,44 @@
+"""Set operations on half-open ranges of offsets, grouped by partition."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.ps.store.manifest import Skips
+
+
+def union(*skips: Skips) -> Skips:
+    """Return the sorted union of the ranges, merging adjacent ranges and dropping empty ones."""
+    gathered: dict[str, list[tuple[int, int]]] = {}
+    for each in skips:
+        for partition, ranges in each.items():
+            gathered.setdefault(partition, []).extend((b, e) for b, e in ranges if b < e)
+    return {partition: _joined(ranges) for partition, ranges in gathered.items() if ranges}
+
+
+def difference(skips: Skips, other: Skips) -> Skips:
+    """Return the sorted parts of `skips` that `other` does not cover."""
+    left: dict[str, list[tuple[int, int]]] = {}
+    for partition, ranges in union(skips).items():
+        for begin, end in ranges:
+            at = begin
+            for taken_from, taken_to in _joined(other.get(partition, ())):
+                if taken_to <= at or taken_from >= end:
+                    continue
+                left.setdefault(partition, []).append((at, taken_from))
+                at = taken_to
+            left.setdefault(partition, []).append((at, end))
+    return union({partition: tuple(ranges) for partition, ranges in left.items()})
+
+
+def _joined(ranges: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
+    joined: list[tuple[int, int]] = []
+    for begin, end in sorted(ranges):
+        if joined and begin <= joined[-1][1]:
+            joined[-1] = (joined[-1][0], max(joined[-1][1], end))
+        else:
+            joined.append((begin, end))
+    return tuple(joined)

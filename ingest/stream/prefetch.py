@@ -1,0 +1,151 @@
+"""A thread that makes the next items of an iterator while the current one is used."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from enum import Enum
+from typing import TYPE_CHECKING, Final, Generic, Literal, Self, TypeVar
+
+from trilith.ingest.stream.events import close_stream
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+# How long close() waits for the item that is being made; a source may block for ever.
+_CLOSE_S = 1.0
+
+
+class Idle(Enum):
+    """The result of next_within() if no item is ready in time."""
+
+    IDLE = "idle"
+
+
+IDLE: Final = Idle.IDLE
+
+
+class Prefetcher(Generic[T]):
+    """An iterator whose items one thread makes ahead from another iterator; a context manager.
+
+    At most depth finished items wait, in order. An exception of the inner iterator is raised here,
+    after the items before it. Leaving the context, or close(), stops the thread, which closes the
+    inner iterator, and waits for it for at most close_s. A thread that is blocked in its source for
+    longer is left behind: it is a daemon, and ends when the source returns.
+
+    Items go from thread to thread without the lock, which is for waiting alone: who waits says so first
+    and then looks again, who gives or takes does that first and then looks whether somebody waits. So only
+    one thread may take items, and close.
+    """
+
+    def __init__(self, items: Iterator[T], depth: int = 2, *, close_s: float = _CLOSE_S) -> None:
+        if depth < 1:
+            raise ValueError(f"depth must be at least 1, not {depth}")
+        self._items = items
+        self._depth = depth
+        self._close_s = close_s
+        self._ready: deque[T] = deque()
+        self._changed = threading.Condition()
+        self._failure: BaseException | None = None
+        self._finished = False
+        self._closed = False
+        # Whether the one who takes waits for an item, and the one who makes them for room.
+        self._is_awaited = self._is_full = False
+        self._thread = threading.Thread(target=self._run, name="prefetch", daemon=True)
+        self._thread.start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        item = self._next(None)
+        assert item is not IDLE  # noqa: S101  # there was no timeout
+        return item
+
+    def next_within(self, timeout_s: float) -> T | Literal[Idle.IDLE]:
+        """The next item, or IDLE if it is not ready within timeout_s.
+
+        Raises StopIteration after the last item, and whatever the inner iterator raises.
+        """
+        return self._next(timeout_s)
+
+    def _next(self, timeout_s: float | None) -> T | Literal[Idle.IDLE]:
+        if not self._ready:
+            with self._changed:
+                self._is_awaited = True
+                self._changed.wait_for(
+                    lambda: self._ready or self._finished or self._closed, timeout_s
+                )
+                self._is_awaited = False
+        # Looked at first: what was made last is there by then.
+        has_ended = self._finished
+        if self._closed:
+            raise StopIteration
+        if self._ready:
+            item = self._ready.popleft()
+            if self._is_full and len(self._ready) <= self._depth // 2:
+                self._notify()
+            return item
+        if not has_ended:
+            return IDLE
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            raise failure
+        raise StopIteration
+
+    def _notify(self) -> None:
+        with self._changed:
+            self._changed.notify_all()
+
+    def close(self) -> None:
+        """Stop and drop the waiting items; returns when the thread has ended or is left behind."""
+        with self._changed:
+            self._closed = True
+            self._ready.clear()
+            self._changed.notify_all()
+        if self._thread is not threading.current_thread():
+            self._thread.join(self._close_s)
+            if self._thread.is_alive():
+                logger.warning(
+                    "the source did not return from reading within %g s; its thread is left behind",
+                    self._close_s,
+                )
+
+    def _run(self) -> None:
+        failure: BaseException | None = None
+        try:
+            self._fill()
+        except BaseException as error:  # noqa: BLE001  raised in the consumer
+            failure = error
+        finally:
+            close_stream(self._items)
+            with self._changed:
+                self._failure = failure
+                self._finished = True
+                self._changed.notify_all()
+
+    def _fill(self) -> None:
+        for item in self._items:
+            if len(self._ready) >= self._depth:
+                with self._changed:
+                    self._is_full = True
+                    self._changed.wait_for(
+                        lambda: len(self._ready) <= self._depth // 2 or self._closed
+                    )
+                    self._is_full = False
+            if self._closed:
+                return
+            self._ready.append(item)
+            if self._is_awaited:
+                self._notify()

@@ -1,0 +1,52 @@
+"""Recognise event times that are written in a larger unit than the job declares.
+
+Seconds that are read as milliseconds fall in January 1970. The opposite mistake gives no valid time at all.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.arrays import I64
+    from trilith.model.event_time import EventTimeSpec
+
+# Each unit is a thousandth of the one before.
+_UNITS = ("s", "ms", "us", "ns")
+_YEAR_US = 31_556_952_000_000
+# From 2002 to 2040.
+_FIRST_LIKELY_US, _LAST_LIKELY_US = 32 * _YEAR_US, 70 * _YEAR_US
+
+
+def wrong_units(times: I64, spec: EventTimeSpec, first_times: Callable[[], I64]) -> dict[int, str]:
+    """Return the reason, by row, for each time that is plausible only in another unit.
+
+    times: int64[n], in microseconds, as `spec` reads them. first_times: returns the first times of the source. A source that
+    counts from an origin of its own passes through 1970 legitimately, and nothing of it is rejected.
+    """
+    if spec.format not in _UNITS or times.min(initial=_YEAR_US) >= _YEAR_US:
+        return {}
+    units = _likely_units(times, spec.format)
+    if not units:
+        return {}
+    first = first_times()
+    early = first[(first > 0) & (first < _YEAR_US)]
+    if len(early) > len(_likely_units(early, spec.format)):
+        return {}
+    return {
+        row: f"event time {spec.column!r} is in {unit}, but event_time.unit is {spec.format}, which puts it in 1970"
+        for row, unit in units.items()
+    }
+
+
+def _likely_units(times: I64, declared: str) -> dict[int, str]:
+    found: dict[int, str] = {}
+    for steps, unit in enumerate(reversed(_UNITS[: _UNITS.index(declared)]), 1):
+        factor = 1_000**steps
+        fits = (times >= _FIRST_LIKELY_US // factor) & (times < _LAST_LIKELY_US // factor)
+        found |= dict.fromkeys(np.flatnonzero(fits).tolist(), unit)
+    return found

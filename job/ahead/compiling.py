@@ -1,0 +1,28 @@
+"""Compiling all that a job can come to call, whatever its data and requests are."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.base.jit.signatures import all_kernels, signatures_of
+from trilith.job.warmup import warm_up
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.job.plan import Plan
+
+# The slowest to compile. The plan alone says whether they are called, and warm_up() then does.
+_BY_PLAN = ("ps.kernels.examples.", "ps.kernels.logistic.")
+
+
+def compile_ahead(plan: Plan | None, on_step: Callable[[str], None]) -> None:
+    """Compile for a plan; None: for any. on_step: told what comes next."""
+    names = list(kernels := all_kernels())
+    if plan is not None:
+        warm_up(plan, on_step)
+        names = [name for name in names if not name.startswith(_BY_PLAN)]
+    for number, name in enumerate(names, start=1):
+        on_step(f"compiling kernel {number} of {len(names)}, {name}")
+        for signature in signatures_of(name):
+            kernels[name].compile(signature)

@@ -1,0 +1,142 @@
+"""The model of one checkpoint: weights to predict with, and nothing to learn."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import (
+    CorruptFileError,
+    FileMissingError,
+    IncompatibleModelError,
+    NoCheckpointError,
+)
+from trilith.job.plan import Learned, spread
+from trilith.ps.dense import DenseStore
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.description import describe
+from trilith.ps.store.differences import differences
+from trilith.ps.store.reset_filter import filter_for
+from trilith.ps.store.restore import resliced_dense, taken_over
+from trilith.ps.store.rows import ALL_BUCKETS
+from trilith.ps.store.whole_shard import read_whole_shard
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.evidence import keeps_evidence
+from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.shard_set import owner_of
+from trilith.serving.sharded.part import NO_BUCKETS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.base.clock import Clock
+    from trilith.job.plan import Plan
+    from trilith.ps.block.block import Block
+    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.rows import BucketRange
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.replica.weights import WeightSource
+
+
+@dataclass(frozen=True, slots=True)
+class StoredModel:
+    """plan: with the features as they were learned. replica: holds the checkpoint's weights, and is ready."""
+
+    plan: Plan
+    manifest: Manifest
+    replica: Replica
+
+    def predictor(self, clock: Clock, weights: WeightSource | None = None) -> Predictor:
+        """Predicts with these weights, as a serving replica does. weights: see Predictor."""
+        plan = self.plan
+        return Predictor(
+            plan.examples.features,
+            plan.make_model,
+            self.replica,
+            clock,
+            name=plan.name,
+            weights=weights,
+        )
+
+
+def read_model(
+    plan: Plan,
+    location: Location,
+    manifest: Manifest,
+    clock: Clock,
+    say: Callable[[str], None],
+    *,
+    shared: bool = False,
+    buckets: BucketRange | None = None,
+) -> StoredModel:
+    """Read a checkpoint of the store at a location; see tools.stored_model for the arguments.
+
+    Memory: the weights, and those of one shard once more. Raises NoCheckpointError, IncompatibleModelError, StoreError.
+    """
+    if not manifest.holds_model:
+        raise NoCheckpointError(
+            f"checkpoint {manifest.at.epoch} of store {location.url} holds no model yet; "
+            "train the job first"
+        )
+    plan = plan.fitted(Learned(manifest.description))
+    specs = _specs_for(plan, location, manifest)
+    # Who holds a part hands out its rows, and predicts nothing.
+    make_model = plan.make_model if buckets in (None, NO_BUCKETS) else None
+    replica = replica_of(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
+    load_checkpoint(replica, plan, location, manifest, say, buckets or ALL_BUCKETS)
+    return StoredModel(plan, manifest, replica)
+
+
+def load_checkpoint(
+    replica: Replica,
+    plan: Plan,
+    location: Location,
+    manifest: Manifest,
+    say: Callable[[str], None],
+    buckets: BucketRange = ALL_BUCKETS,
+) -> None:
+    """Have a replica serve a checkpoint in place of what it has. plan: fitted to it. Raises IncompatibleModelError, StoreError."""
+    specs = _specs_for(plan, location, manifest)
+    damaged: set[str] = set()
+    source = manifest
+    while True:
+        try:
+            replica.reshard(_bases(location, source, specs, buckets), owner_of(len(specs)))
+        except (CorruptFileError, FileMissingError) as error:
+            damaged.add(error.name)
+            other = Catalog(location).chain_without(manifest, damaged)
+            if other is None:
+                raise
+            say(f"{error}; reading other files")
+            source = other
+        else:
+            return
+
+
+def _specs_for(plan: Plan, location: Location, manifest: Manifest) -> tuple[ShardSpec, ...]:
+    """The plan's shards, as many as a checkpoint has. Raises IncompatibleModelError."""
+    specs = plan.shards
+    if len(specs) != len(manifest.shards):
+        specs = spread(specs, len(manifest.shards))
+    found = differences(manifest.description, describe(specs))
+    if found:
+        raise IncompatibleModelError(location.url, found)
+    return specs
+
+
+def _bases(
+    location: Location, manifest: Manifest, specs: tuple[ShardSpec, ...], buckets: BucketRange
+) -> Iterator[Block]:
+    """The weights of every shard, in order, as the job has them: what is new to it is as at its start."""
+    reset_filter = filter_for(manifest, specs)
+    resliced = resliced_dense(location, manifest, reset_filter)
+    with_state = keeps_evidence(specs)
+    for chain, spec in zip(
+        sorted(manifest.shards, key=lambda chain: chain.shard), specs, strict=True
+    ):
+        read = read_whole_shard(location, manifest, chain, with_state=with_state, buckets=buckets)
+        block = taken_over(read, spec, reset_filter, resliced)
+        begun = DenseStore([one for one in spec.dense if one.key not in block.dense], spec.seed)
+        yield replace(block, dense={**block.dense, **begun.export()})

@@ -1,0 +1,337 @@
+"""What a job's data is like: samples from its beginning, its middle and its end, read as training does."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.clock import SystemClock
+from trilith.ingest.errors import CutShortError, SourceError, UnusableDataError
+from trilith.ingest.stream.events import KnownByContent
+from trilith.job.data_notes.ids import IdSample
+from trilith.job.plan import source_columns
+from trilith.job.revealed import Revealed
+from trilith.model.computed import unsteady, unsteady_note
+from trilith.model.event_time import OffsetClock
+from trilith.model.features import FidFeature
+from trilith.model.features.rows import Rows
+from trilith.model.fids import missing_fid, slot_prefix
+from trilith.ps.stream import title_of
+from trilith.worker.stream.preparation import exploded, prepare, with_times_of_others
+from trilith.worker.stream.reader import StreamReader
+from trilith.worker.usability import Usability
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import F64
+    from trilith.ingest.stream.events import Source
+    from trilith.job.plan import Plan
+    from trilith.model.features import FeatureSpec
+    from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.preparation import Prepared
+
+SAMPLE_RECORDS = 1_000
+# Of every kind of partition the first, the middle and the last; of as many kinds.
+_PARTITIONS_OF_A_KIND, _MOST_KINDS = 3, 8
+# Samples over all partitions, and at least so many of each.
+_SAMPLES, _LEAST_SAMPLES = 12, 3
+# No partition has so many records.
+_BEYOND = 1 << 40
+_DIGITS = re.compile(r"\d+")
+_US = 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnFacts:
+    """What a feature reads. missing: the share of examples without a value.
+
+    least, most: of numbers, None without any; distinct: how many ids there are in the samples.
+    """
+
+    feature: str
+    column: str
+    missing: float
+    least: float | None = None
+    most: float | None = None
+    distinct: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ReasonFacts:
+    """Why records cannot be learned from, how many, and what most of them have, where that is known."""
+
+    reason: str
+    records: int
+    value: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class DataFacts:
+    """The samples of a stream.
+
+    partitions: there are; looked_at: of those. total: records of these, None without end. records: in the
+    samples; usable: of those. examples: that these make; positives: of
+    those; None where labels are numbers, of which mean_label is the mean. first_us, last_us: the
+    extremes of event time; None: events have none. retimed: examples whose own time is far ahead of those
+    around them. notes: what is noteworthy, a line each. refusal: why training would end before or at the end.
+    """
+
+    partitions: int
+    looked_at: int
+    total: int | None
+    records: int
+    usable: int
+    examples: int
+    positives: int | None
+    mean_label: float | None
+    first_us: int | None
+    last_us: int | None
+    columns: Sequence[ColumnFacts]
+    reasons: Sequence[ReasonFacts]
+    retimed: int = 0
+    notes: Sequence[str] = ()
+    refusal: SourceError | UnusableDataError | None = None
+
+
+def data_facts(plan: Plan) -> DataFacts:
+    """Look at the data of a job. plan.source: opened.
+
+    Raises what training would raise at once: SourceError, and FeatureError if a column is missing.
+    """
+    names = plan.source.partitions()
+    chosen = partitions_to_look_at(names)
+    count = max(_LEAST_SAMPLES, _SAMPLES // max(1, len(chosen)))
+    total: int | None = 0
+    failure: SourceError | None = None
+    seen = _Seen(plan)
+    for name in chosen:
+        try:
+            length = _length(plan.source, name)
+        except SourceError as error:
+            failure = failure or error
+            length = error.offset
+        total = None if total is None or length is None else total + length
+        for begin, end in sample_spans(length, count):
+            seen.add(_sample(plan, name, begin, end))
+    return seen.facts(len(names), len(chosen), total, failure)
+
+
+def partitions_to_look_at(names: Sequence[str]) -> list[str]:
+    """The first, the middle and the last partition of every kind: of names that differ in digits alone."""
+    kinds: dict[str, list[str]] = {}
+    for name in names:
+        kinds.setdefault(_DIGITS.sub("#", title_of(name)), []).append(name)
+    chosen = []
+    for alike in list(kinds.values())[:_MOST_KINDS]:
+        at = np.linspace(0, len(alike) - 1, min(len(alike), _PARTITIONS_OF_A_KIND))
+        chosen += [alike[int(place)] for place in at]
+    return chosen
+
+
+def sample_spans(length: int | None, count: int) -> list[tuple[int, int]]:
+    """Where to read in a partition of so many records (None: without end): evenly, both ends included."""
+    if length is None:
+        return [(0, SAMPLE_RECORDS)]
+    if length <= count * SAMPLE_RECORDS:
+        begins = range(0, length, SAMPLE_RECORDS)
+    else:
+        begins = np.linspace(0, length - SAMPLE_RECORDS, count).astype(int).tolist()
+    return [(begin, min(begin + SAMPLE_RECORDS, length)) for begin in begins]
+
+
+def _length(source: Source, partition: str) -> int | None:
+    """How many records a partition has; None: it has no end. Raises SourceError if it is damaged."""
+    if isinstance(source, KnownByContent):
+        return source.records(partition)
+    try:
+        next(iter(source.read(partition, _BEYOND)), None)
+    except CutShortError as error:
+        return error.records
+    return None
+
+
+def _sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroBatch]:
+    explode, max_jump_s = plan.examples.explode, plan.train.max_jump_s
+    reader = StreamReader(
+        plan.source,
+        plan.examples.event_time,
+        columns=source_columns(plan.examples, plan.train),
+        batch_size=SAMPLE_RECORDS,
+        max_jump_us=None if max_jump_s is None else round(max_jump_s * _US),
+        sizes=None if explode is None else explode.sizes,
+    )
+    return reader.read([partition], [{partition: begin}], place=begin, stop=end)
+
+
+class _Seen:
+    """Adds samples up."""
+
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
+        self._usability = Usability(plan.train.max_unusable)
+        self._records = self._unusable = self._examples = self._retimed = 0
+        self._labels, self._labelled = 0.0, 0
+        self._times: list[int] = []
+        self._blamed: Counter[tuple[str, str | None]] = Counter()
+        self._columns = _Columns(plan.examples.features)
+        self._ids = IdSample(plan.examples.features)
+        self._revealed = Revealed(plan.examples.features.layout)
+
+    def add(self, sample: Iterator[MicroBatch]) -> None:
+        """Take down a sample."""
+        explode = self._plan.examples.explode
+        for raw in sample:
+            if (raw.event_ts_us < 0).any():
+                raw, retimed = with_times_of_others(raw)
+                self._retimed += retimed
+            if len(raw.event_ts_us):
+                self._times += [int(raw.event_ts_us.min()), int(raw.event_ts_us.max())]
+            examples = raw if explode is None else exploded(raw, explode)
+            self._columns.add(examples)
+            self._ids.add(examples.columns)
+            for prepared in prepare([raw], self._plan.examples, SystemClock()):
+                self._add(prepared)
+
+    def _add(self, prepared: Prepared) -> None:
+        records, batch = prepared.records, prepared.batch
+        rejected = records.rejected
+        self._records += records.end - records.begin
+        self._unusable += len(rejected)
+        self._usability.note(records.end - records.begin, rejected)
+        self._blamed.update((one.reason, one.value) for one in rejected)
+        self._examples += batch.size
+        if batch.labels is not None:
+            # Of several labels, the first.
+            first = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
+            if not self._plan.examples.label.loss.of_numbers:
+                self._revealed.add(replace(batch, labels=first))
+            given = first[~np.isnan(first)]
+            self._labelled += len(given)
+            self._labels += float(given.sum(dtype=np.float64))
+
+    def facts(
+        self, partitions: int, looked_at: int, total: int | None, failure: SourceError | None
+    ) -> DataFacts:
+        refusal: SourceError | UnusableDataError | None = failure
+        try:
+            self._usability.check(has_ended=True, has_learned=self._examples > 0)
+        except UnusableDataError as error:
+            refusal = error
+        is_timed = bool(self._times) and not isinstance(self._plan.examples.event_time, OffsetClock)
+        of_numbers = self._plan.examples.label.loss.of_numbers
+        return DataFacts(
+            partitions=partitions,
+            looked_at=looked_at,
+            total=total,
+            records=self._records,
+            usable=self._records - self._unusable,
+            examples=self._examples,
+            positives=None if of_numbers else round(self._labels),
+            mean_label=self._labels / self._labelled if of_numbers and self._labelled else None,
+            first_us=min(self._times) if is_timed else None,
+            last_us=max(self._times) if is_timed else None,
+            columns=self._columns.facts(),
+            reasons=_reasons(self._blamed),
+            retimed=self._retimed,
+            notes=self._notes(),
+            refusal=refusal,
+        )
+
+    def _notes(self) -> list[str]:
+        """What is noteworthy of the first records, and of all samples."""
+        notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
+        reported = [note.split()[:3] for note in notes]
+        notes += [note for note in self._ids.notes() if note.split()[:3] not in reported]
+        notes += map(unsteady_note, self._columns.unsteady)
+        for name in self._revealed.names():
+            if not any(note.startswith(f"feature {name} reads ") for note in notes):
+                notes.append(
+                    f"feature {name} decides the label in all samples: does a request know it? A copy of the label, or "
+                    "what is known only afterwards, leaves the model nothing to learn"
+                )
+        return notes
+
+
+class _Columns:
+    """What features read, over all samples."""
+
+    def __init__(self, features: FeatureSpec) -> None:
+        self._features = features
+        # Columns that a function computes in another way each time.
+        self.unsteady: dict[str, None] = {}
+        self._examples = 0
+        # By feature and column.
+        self._missing: Counter[tuple[str, str]] = Counter()
+        self._ids: dict[tuple[str, str], set[int]] = {}
+        self._ranges: dict[tuple[str, str], tuple[float, float]] = {}
+
+    def add(self, records: MicroBatch) -> None:
+        """Take down the rows of a sample, whether they can be learned from or not."""
+        if self._features.computed:
+            found_out = unsteady(self._features.computed, records.columns, self._features.missing)
+            self.unsteady.update(dict.fromkeys(found_out))
+        columns, _ = self._features.with_computed(records.columns)
+        times = records.event_ts_us
+        self._examples += columns.num_rows
+        extracted = self._features.extract(columns, times)
+        found = extracted.columns
+        rows = Rows(columns, times, self._features.missing)
+        for feature in self._features.features:
+            for column in feature.columns:
+                at = (feature.name, column)
+                if feature.reads == "number":
+                    numbers = rows.numbers(feature.name, column)
+                    self._missing[at] += int(numbers.missing.sum())
+                    self._widen(at, numbers.values[np.isfinite(numbers.values)])
+                elif feature.is_vector:
+                    vectors = extracted.dense[:, self._features.layout.spans[feature.name]]
+                    self._missing[at] += int((~np.nan_to_num(vectors).any(axis=1)).sum())
+                elif isinstance(feature, FidFeature):
+                    fids, offsets = found[feature.name].fids, found[feature.name].offsets
+                    absent = fids == missing_fid(slot_prefix(feature.name, feature.slot))
+                    lacks = absent if offsets is None else np.diff(offsets) == 0
+                    self._missing[at] += int(lacks.sum())
+                    self._ids.setdefault(at, set()).update(fids[~absent].tolist())
+
+    def _widen(self, at: tuple[str, str], values: F64) -> None:
+        if values.size:
+            least, most = self._ranges.get(at, (np.inf, -np.inf))
+            self._ranges[at] = (min(least, float(values.min())), max(most, float(values.max())))
+
+    def facts(self) -> list[ColumnFacts]:
+        """A line for each column that a feature reads."""
+        found = []
+        for at in ((one.name, column) for one in self._features.features for column in one.columns):
+            least, most = self._ranges.get(at, (None, None))
+            ids = self._ids.get(at)
+            found.append(
+                ColumnFacts(
+                    *at,
+                    missing=self._missing[at] / max(1, self._examples),
+                    least=least,
+                    most=most,
+                    distinct=None if ids is None else len(ids),
+                )
+            )
+        return found
+
+
+def _reasons(blamed: Mapping[tuple[str, str | None], int]) -> list[ReasonFacts]:
+    """By reason, the most frequent first, each with its commonest value."""
+    counts: Counter[str] = Counter()
+    values: dict[str, Counter[str]] = {}
+    for (reason, value), count in blamed.items():
+        counts[reason] += count
+        if value is not None:
+            values.setdefault(reason, Counter())[value] += count
+    return [
+        ReasonFacts(
+            reason, count, values[reason].most_common(1)[0][0] if reason in values else None
+        )
+        for reason, count in counts.most_common()
+    ]

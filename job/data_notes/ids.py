@@ -1,0 +1,157 @@
+"""Report IDs that look alike but differ, and placeholders that stand for a missing ID."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from trilith.model.arrow import take
+from trilith.model.errors import FeatureError
+from trilith.model.features import History, ValueFeature
+from trilith.model.features.memories import is_missing
+from trilith.model.features.rows import Rows
+from trilith.model.missing import PLACEHOLDERS, USUAL
+from trilith.model.values import SHOWN_CHARS, texts
+from trilith.ps.name_codec import MOST_NAME_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from trilith.base.arrays import I64
+    from trilith.job.data_notes.glance import Glance
+    from trilith.model.arrow import Column
+    from trilith.model.features import FeatureSpec
+
+# Of each partition, before training starts.
+_MOST_RECORDS = 10_000
+_PLACEHOLDERS = frozenset(text.casefold() for text in (*PLACEHOLDERS, *USUAL))
+# These are ordinary categories as well, so they are reported only if they stand out among many IDs.
+_SUSPECTS = re.compile(
+    r"[(<\[]?(?:anon(?:ymous)?|guest|unknown|unset|not[ _]set|missing|empty|default|nil|na|false|true|-1|0+|-+|\?+)[)>\]]?"
+)
+# A template that nobody filled in.
+_TEMPLATE = re.compile(r"\{\{[^{}]*\}\}|\$\{[^{}]*\}|\[object \w+\]")
+# Integers as a spreadsheet formats them: 1.23457E+11 and 1,234.
+_FORMATTED = re.compile(r"-?[0-9](?:\.[0-9]+)?E\+[0-9]+|-?[1-9][0-9]{0,2}(?:,[0-9]{3})+")
+# Matches every ID that may be worth a note, apart from the most frequent one.
+_ODD = rf"[^ -~]|^ | $|^(?:{_TEMPLATE.pattern}|{_FORMATTED.pattern}|{'|'.join(map(re.escape, sorted(_PLACEHOLDERS)))})$"
+# One ID stands out if there are this many others, it has this share of all values, and this multiple of the next one's count.
+_LEAST_IDS, _LEAST_SHARE, _LEAST_MULTIPLE = 20, 0.05, 5
+# Control and format characters, and separators.
+_INVISIBLE_CATEGORIES = frozenset({"Cc", "Cf", "Zs", "Zl", "Zp"})
+# Fillers and joiners that Unicode counts as letters, marks or symbols.
+_BLANK_GLYPHS = "\u034f\u115f\u1160\u2800\u3164\uffa0"
+# Emoji, Persian and Indic scripts need these after their own characters.
+_SHAPING = re.compile("(?<=[^\x00-\x7f])[\u200c\u200d](?=.)")
+_HOW = "a function of `computed` can make them alike"
+
+
+def check(glance: Glance) -> Iterator[str]:
+    """Check the IDs of the first records."""
+    sample, explode = IdSample(glance.examples.features), glance.examples.explode
+    for records in [*glance.first_chunks()] or [head.columns for head in glance.heads]:
+        first = records.slice(0, _MOST_RECORDS)
+        with suppress(FeatureError):  # Training reports a missing column.
+            sample.add(first if explode is None else explode.explode(first).columns)
+    return sample.notes()
+
+
+class IdSample:
+    """The IDs of some examples by column, as the features read them, without missing values."""
+
+    def __init__(self, spec: FeatureSpec) -> None:
+        self._spec = spec
+        self._features = {one.column: one for one in spec.features if isinstance(one, ValueFeature)}
+        self._values: dict[str, list[Column]] = {}
+
+    def add(self, examples: pa.RecordBatch) -> None:
+        rows = Rows(examples, np.zeros(examples.num_rows, np.int64), self._spec.missing)
+        for column, one in self._features.items():
+            if column in rows:
+                fids, values = one.identified(rows)
+                present = texts(take(values, np.flatnonzero(~is_missing(fids))))[0]
+                self._values.setdefault(column, []).append(present)
+
+    def notes(self) -> Iterator[str]:
+        """Yield a line for each finding. Its first three words are the same for any sample."""
+        features = self._spec.features
+        owners = {one.by for one in features if isinstance(one, History)}
+        owners |= {one.attribute_of for one in features if one.attribute_of}
+        owned = {column for one in features if one.name in owners for column in one.columns}
+        for column, parts in self._values.items():
+            counted: Any = pc.call_function("value_counts", [pa.concat_arrays(parts)])
+            values, counts = counted.field("values"), counted.field("counts").to_numpy()
+            # Most IDs are plain, and Python need not look at each.
+            is_odd = np.asarray(pc.match_substring_regex(values, _ODD, ignore_case=True))
+            odd = dict(zip(values.filter(is_odd).to_pylist(), counts[is_odd].tolist(), strict=True))
+            yield from _lookalikes(column, odd)
+            longest = int(np.asarray(pc.call_function("binary_length", [values])).max(initial=0))
+            if longest > MOST_NAME_BYTES and self._features[column].name == self._spec.recommended:
+                yield (
+                    f"{column} has IDs of up to {longest:,} bytes; items with more than {MOST_NAME_BYTES:,} are never recommended, "
+                    "so give them shorter IDs"
+                )
+            found = {text: count for text, count in odd.items() if _is_placeholder(text)}
+            if (at := _outlier(counts)) is not None:
+                text = values[at].as_py()
+                if column in owned or _SUSPECTS.fullmatch(text.lower()):
+                    found[text] = int(counts[at])
+            if worst := sorted(found, key=lambda text: -found[text])[:5]:
+                yield (
+                    f"{column} has placeholders, it seems: {', '.join(map(_shown, worst))} in {sum(found[text] for text in worst):,} "
+                    f"of {counts.sum():,} sampled values; list those that stand for no ID under `missing` in the job file"
+                )
+
+
+def _lookalikes(column: str, values: Collection[str]) -> Iterator[str]:
+    if spaced := next((text for text in values if text.strip(" \t") not in (text, "")), None):
+        yield f"{column} has blanks around {_shown(spaced)}, which is another id than {_shown(spaced.strip())}; {_HOW}"
+    if apart := next((text for text in values if not unicodedata.is_normalized("NFC", text)), None):
+        yield f"{column} has accents as signs of their own in {_shown(apart)}, which is another id than with one sign; {_HOW}"
+    if formatted := next(filter(_FORMATTED.fullmatch, values), None):
+        yield (
+            f"{column} has formatted numbers such as {_shown(formatted)}, which differ from the IDs in plain digits; "
+            "export the column as text"
+        )
+    for text in values:
+        if character := _invisible(text):
+            name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".strip()
+            yield (
+                f"{column} has the invisible character {name} in {_shown(text)}, so it differs from an ID that looks the "
+                f"same; {_HOW}"
+            )
+            return
+
+
+def _invisible(text: str) -> str | None:
+    """Return the first character that cannot be seen, other than a space."""
+    if text.isascii() and text.strip("\t").isprintable():
+        return None
+    for character in _SHAPING.sub("", text).replace(" ", ""):
+        if unicodedata.category(character) in _INVISIBLE_CATEGORIES or character in _BLANK_GLYPHS:
+            return character
+    return None
+
+
+def _outlier(counts: I64) -> int | None:
+    """Return the index of an ID that is far more frequent than all of many others."""
+    if len(counts) <= _LEAST_IDS:
+        return None
+    second, most = np.sort(counts)[-2:]
+    stands_out = most >= max(_LEAST_SHARE * counts.sum(), _LEAST_MULTIPLE * second)
+    return int(counts.argmax()) if stands_out else None
+
+
+def _is_placeholder(text: str) -> bool:
+    bare = text.strip().casefold()
+    return not bare or bare in _PLACEHOLDERS or _TEMPLATE.fullmatch(bare) is not None
+
+
+def _shown(text: str) -> str:
+    return repr(text if len(text) <= SHOWN_CHARS else f"{text[:SHOWN_CHARS]}…")

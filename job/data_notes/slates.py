@@ -1,0 +1,61 @@
+"""Check whether the records of a slate can be trained on together."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.slates import is_in_slate, slate_keys
+from trilith.ps.stream import title_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.job.data_notes.glance import Glance
+
+# Fewer distinct values may be those of a device or a country, which neighbours share by chance.
+_LEAST_IDS = 30
+
+
+def check_undeclared(glance: Glance) -> Iterator[str]:
+    """Report records that look like slates, if statistics or histories would see the labels of their neighbours."""
+    examples, features = glance.examples, glance.examples.features
+    is_declared = examples.explode is not None or features.slate_columns
+    if is_declared or not features.is_live or not isinstance(examples.event_time, EventTimeSpec):
+        return
+    records, time = next(glance.first_chunks(), None), examples.event_time.column
+    if records is None:
+        return
+    times = slate_keys(records, [time], features.missing)
+    for name in (one.columns[0] for one in features.with_fids if one.columns and not one.has_many):
+        ids = slate_keys(records, [name], features.missing)
+        repeats = np.count_nonzero((times[1:] == times[:-1]) & (ids[1:] == ids[:-1]))
+        if 2 * repeats >= len(ids) and len(np.unique(ids[is_in_slate(ids)])) >= _LEAST_IDS:
+            yield (
+                f"{repeats:,} of the first {len(ids):,} records have the same {time} and {name} as the record before. If they "
+                "were shown together, set train.metrics.impression to the column that identifies their slate: otherwise "
+                "each sees the labels of the others, and metrics are too good"
+            )
+            return
+
+
+def check_shared_ids(glance: Glance) -> Iterator[str]:
+    """Report slate IDs that several partitions share."""
+    column = glance.job.settings.train.metrics.impression_column
+    if column is None:
+        return
+    keys = {
+        head.span.partition: glance.examples.features.slate_keys(head.columns)
+        for head in glance.heads
+    }
+    for one, other in combinations(keys, 2):
+        if is_in_slate(np.intersect1d(keys[one], keys[other])).any():
+            yield (
+                f"{title_of(one)} and {title_of(other)} share values of {column}. If those are different slates, give them "
+                "different IDs. If they are one slate, use one worker or keep each slate in one partition: otherwise a label "
+                "is trained on before the rest of its slate is predicted, and metrics are too good"
+            )
+            return

@@ -1,0 +1,62 @@
+"""Report strings that hold several values but are read as one."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+import pyarrow.types as pt
+
+from trilith.model.features import ValueFeature
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.job.data_notes.glance import Glance
+
+# Fewer texts prove nothing.
+_LEAST_TEXTS = 8
+_SEPARATORS = "|;,"
+# Go and NumPy write lists of words so.
+_BLANKS_WITHIN = re.compile(r"\[\s*[^\s,'\"\[\]]+(?:\s+[^\s,'\"\[\]]+)*\s*\]")
+# PostgreSQL and Java.
+_WITHOUT_QUOTES = re.compile(r"\{[^{}:\"]*\}|\[[^\[\]'\"]*\]")
+
+
+def check_lists(glance: Glance) -> Iterator[str]:
+    """Features of several values whose texts hold others than are read."""
+    for feature in glance.examples.features.features:
+        if isinstance(feature, ValueFeature) and feature.has_many:
+            texts = _texts(glance, feature.column)
+            advice = _advice(texts, feature.separator) if len(texts) >= _LEAST_TEXTS else None
+            if advice is not None:
+                yield f"feature {feature.name} reads texts such as {texts[0]!r} {advice}"
+
+
+def _texts(glance: Glance, column: str) -> list[str]:
+    """The texts of a column in the first records, the longest first."""
+    found: set[str] = set()
+    count = 0
+    for head in glance.heads:
+        if column in head.columns.schema.names and pt.is_string(head.columns[column].type):
+            there = [text for text in head.columns[column].to_pylist() if text]
+            found.update(there)
+            count += len(there)
+    return sorted(found, key=lambda text: (-len(text), text)) if count >= _LEAST_TEXTS else []
+
+
+def _advice(texts: Sequence[str], separator: str | None) -> str | None:
+    """What to set; None: nothing."""
+    if all(map(_BLANKS_WITHIN.fullmatch, texts)) and any(
+        " " in text.strip("[ ]") for text in texts
+    ):
+        return None if separator == " " else "as one value each: set separator: ' ' to split them"
+    if all(map(_WITHOUT_QUOTES.fullmatch, texts)):
+        splits = separator is not None and separator.strip() in ("", ",")
+        return None if splits else "as one value each: set separator: ',' to split them"
+    if separator is not None and any(separator in text for text in texts):
+        return None
+    for sign in _SEPARATORS:
+        if sign != separator and sum(sign in text for text in texts) > len(texts) // 2:
+            return f"as one value each: set separator: {sign!r} if {sign} separates them"
+    return None

@@ -1,0 +1,126 @@
+"""Whether numbers are likely times, and which setting reads texts that are none."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime
+from itertools import product
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.arrow import where
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.features.rows import Rows
+from trilith.model.numbers import numbers_of
+from trilith.model.times import AUTO, EXCEL
+from trilith.model.values import shown
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I64
+    from trilith.job.data_notes.glance import Glance
+
+_YEAR_US = 31_556_952_000_000
+# Few logs are older than the oldest ratings of MovieLens, and none is of the future.
+_FIRST_LIKELY_US, _LAST_LIKELY_US = 25 * _YEAR_US, 62 * _YEAR_US
+# What numbers may be, the likeliest first. Those that count from 0 on prove nothing against a unit that a job names.
+_WRITTEN = ("%Y%m%d%H%M", "%Y%m%d%H", "%y%m%d%H%M%S", "%y%m%d%H%M", "%y%m%d%H", "%y%m%d")
+_LARGE, _SMALL = ("s", "ms", "us", "ns"), (EXCEL, "d", "min")
+_DAYS = (
+    *(
+        "%d/%m/%Y",
+        "%m/%d/%Y",
+        "%d.%m.%Y",
+        "%d-%m-%Y",
+        "%m-%d-%Y",
+        "%d/%m/%y",
+        "%m/%d/%y",
+        "%d.%m.%y",
+    ),
+    *("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%b %d, %Y", "%b %d %Y"),
+)
+_CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p", ", %H:%M:%S")
+
+
+def check(glance: Glance) -> Iterator[str]:
+    """Numbers that are hardly the times as which they are read, and texts that are not read."""
+    spec = glance.examples.event_time
+    if glance.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
+        return
+    for head in glance.heads:
+        note = _note(spec, head.columns)
+        if note is not None:
+            yield note
+            return
+
+
+def _note(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
+    numbers = numbers_of(_rows(columns).scalars("event_time", spec.column))
+    columns = where(columns, ~numbers.missing)
+    if not columns.num_rows:
+        return None
+    values, times = numbers.values[~numbers.missing], _times(spec, columns)
+    # A few wrong times are no sign of a wrong setting.
+    if len(times) == len(values) and _are_likely(np.sort(times)[len(times) // 2 :][:1], 1):
+        return None
+    found = f"{spec.column} holds {shown(columns[spec.column][0])}"
+    if np.isnan(values).any():
+        if len(times):
+            return None
+        fitting = _fitting(spec, columns, map("".join, product(_DAYS, _CLOCKS)))
+        way = " or ".join(f'"{one}"' for one in fitting[:2]) or "its pattern of strptime"
+        return f"{found}, which is not read as a time: set event_time.format: {way}"
+    written = [one for one in _WRITTEN if values.min() >= 10 ** (_digits(one) - 1)]
+    others = (*written, *_LARGE, *(_SMALL if spec.format == AUTO else ()))
+    fitting = _fitting(spec, columns, others)
+    read = f"read as {_shown(times[0])}" if len(times) else "which is not read as a time"
+    if fitting:
+        key = f'format: "{fitting[0]}"' if "%" in fitting[0] else f"unit: {fitting[0]}"
+        other = _times(replace(spec, format=fitting[0]), columns)[0]
+        return f"{found}, {read}; with event_time.{key} it is {_shown(other)}"
+    if spec.format != AUTO or not len(times):
+        return None
+    return (
+        f"{found}, {read}: set event_time.unit to what it counts since 1970, or to s where it counts seconds from "
+        "a beginning of its own"
+    )
+
+
+def _fitting(spec: EventTimeSpec, columns: pa.RecordBatch, formats: Iterable[str]) -> Sequence[str]:
+    """Those that read all values as likely times."""
+    return [
+        one
+        for one in formats
+        if _are_likely(_times(replace(spec, format=one), columns), columns.num_rows)
+    ]
+
+
+def _are_likely(times: I64, count: int) -> bool:
+    """Whether so many values are times, and none is of long ago or of the future."""
+    return len(times) == count and bool(
+        ((times >= _FIRST_LIKELY_US) & (times < _LAST_LIKELY_US)).all()
+    )
+
+
+def _times(spec: EventTimeSpec, columns: pa.RecordBatch) -> I64:
+    """Those that are read."""
+    rows = _rows(columns)
+    times = spec.extract(rows)
+    return np.delete(times, list(rows.rejections))
+
+
+def _rows(columns: pa.RecordBatch) -> Rows:
+    return Rows(columns, np.empty(0, np.int64))
+
+
+def _digits(pattern: str) -> int:
+    """How many digits a number has that is written so: two for each directive, four for a whole year."""
+    return len(pattern) + 2 * pattern.count("%Y")
+
+
+def _shown(time_us: int) -> str:
+    return f"{datetime.fromtimestamp(int(time_us) / 1e6, UTC):%Y-%m-%d %H:%M} UTC"

@@ -1,0 +1,199 @@
+"""Settings that a job leaves out: by its model, its features, and what a store has learned already.
+
+benchmarks/defaults.py measures them. A store goes on as it began: where it was written under other defaults,
+those hold for it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.job.resolve_examples import heads_of
+from trilith.job.resolve_negatives import sampling_of
+from trilith.model.heads import HeadsLoss
+from trilith.model.loss import LOGISTIC, LOSSES
+from trilith.model.models import MODELS
+from trilith.model.models.linear import LINEAR
+from trilith.model.normalised import normalised
+from trilith.ps.initializers import Initializer
+from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, Kalman, Sgd
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from trilith.job.job_file import Job
+    from trilith.job.plan import Learned
+    from trilith.model.features import FeatureLayout
+    from trilith.model.loss import Loss
+    from trilith.model.model import Model
+    from trilith.model.models.options import ModelOptions
+    from trilith.ps.optimizers import Optimizer
+    from trilith.worker.batch_loop import Grain
+
+# Kinds of model whose kernel learns example by example.
+BY_EXAMPLE = tuple(name for name, model in MODELS.items() if model.by_example)
+# Examples between two pushes where each is learned from alone, and otherwise of a step.
+_PUSH_EXAMPLES = 1_024
+_STEP_EXAMPLES = 64
+# Of a step where nothing is learned by example, which smaller steps make up for in part.
+_HEADS_EXAMPLES = 32
+# Of a step with statistics, which say as much of new ids as of old ones: a step is cheaper then than what it loses.
+_COUNTED_EXAMPLES = 512
+# Learning rates of rows with several heads, over all features, and the bounds of each.
+_RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class Defaults:
+    """What a job that says nothing gets. learned: by its store; None: nothing yet."""
+
+    job: Job
+    learned: Learned | None = None
+
+    @property
+    def _model(self) -> ModelOptions:
+        return self.job.settings.model.in_job(self.job.code_folder, self.job.settings.train.seed)
+
+    @property
+    def _shift(self) -> float:
+        sampling = sampling_of(self.job)
+        return 0.0 if sampling is None else sampling.shift
+
+    @property
+    def _learns_by_example(self) -> bool:
+        """Whether the model can: several labels are learned from batches."""
+        return self._model.by_example and self.job.settings.labels is None
+
+    @property
+    def initial_bias(self) -> float | None:
+        """Log-odds to begin at; None: the observed rate. A store from before there was one began at 0."""
+        if self.job.settings.base is not None:
+            # At what the base says, which is of all negatives.
+            return -self._shift
+        given = self.job.settings.train.initial_bias
+        if given is None and self.learned is not None and self.loss.variable == BASE_RATE:
+            return None if BASE_RATE in self.learned.description.dense else 0.0
+        return given
+
+    @property
+    def loss(self) -> Loss:
+        """What the label is judged by, or the labels."""
+        heads = heads_of(self.job)
+        if heads:
+            return HeadsLoss(heads)
+        label = self.job.settings.label
+        return LOGISTIC if label is None else LOSSES[label.loss]
+
+    def model_maker(self, layout: FeatureLayout) -> Callable[[], Model]:
+        """Makes the model, with its inputs normalised; the exactness probe as it is. It can be pickled."""
+        if not self._model.predicts:
+            return partial(self._model.build, layout, self.loss.heads)
+        return partial(_normalised, self._model, layout, self.initial_bias, self.loss, self._shift)
+
+    def row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
+        """The optimizer of a table's rows, as the job has it or else by default."""
+        section = self.job.settings.tables.get(table)
+        found = None if section is None else section.optimizer
+        found = found or self._of_store(table)
+        if found is None and self.loss.heads:
+            # All features of an example correct the same errors at once.
+            rate = _RATE_OF_ALL / max(1, layout.things)
+            return AdaGrad(learning_rate=min(max(rate, _LEAST_RATE), _LARGEST_RATE))
+        found = found or self._by_model()
+        if isinstance(found, Kalman):
+            return replace(found, fields=max(1, layout.things))
+        return found
+
+    def dense_optimizer(self, variable: str) -> Optimizer:
+        """The optimizer of the bias and weights of numbers (`linear`), or of a layer."""
+        if self.job.settings.dense.optimizer is not None:
+            return self.job.settings.dense.optimizer
+        if not self._model.predicts:
+            return Sgd(learning_rate=1.0)
+        if self._began_before():
+            return FtrlProximal(alpha=0.1) if self._model.is_linear else AdaGrad()
+        if variable.rpartition(".")[2] != LINEAR:
+            # Gradients of layers are means over a batch, and small: a higher accumulator would hold them back.
+            return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)
+        if self._learns_by_example:
+            return AdaGrad(initial_accumulator=1.0)
+        return AdaGrad()
+
+    def initializer(self, leading_zeros: int) -> Initializer:
+        """Where a table's rows start."""
+        if self._model.is_linear:
+            return Initializer()
+        return Initializer("normal", 0.01, leading_zeros)
+
+    def grain(self, optimizers: Mapping[str, Optimizer]) -> Grain:
+        """optimizers: of the rows, by table."""
+        given = self.job.settings.train.grain
+        if given:
+            return given
+        if not self._learns_by_example or len(optimizers) != 1:
+            return "batch"
+        [optimizer] = optimizers.values()
+        sampling = sampling_of(self.job)
+        if (
+            sampling is not None
+            and sampling.correction == "weight"
+            and isinstance(optimizer, Kalman)
+        ):
+            # The filter takes one example that counts a hundred times for less than a hundred examples, and would
+            # predict several times too much.
+            return "batch"
+        if isinstance(optimizer, Kalman):
+            return "auto"
+        return "auto" if self._model.is_linear and not self.loss.of_numbers else "batch"
+
+    @property
+    def batch_size(self) -> int:
+        train = self.job.settings.train
+        if train.batch_size:
+            return train.batch_size
+        if self.loss.heads:
+            return _HEADS_EXAMPLES
+        if self._model.has_layers and self.job.settings.statistics is not None:
+            return _COUNTED_EXAMPLES
+        in_steps = self._model.has_layers or (train.grain == "batch" and self._model.by_example)
+        return _STEP_EXAMPLES if in_steps else _PUSH_EXAMPLES
+
+    @property
+    def grows(self) -> bool:
+        """Whether batches grow with the stream; see job.stream."""
+        settings = self.job.settings
+        is_open = not settings.train.batch_size and not self.loss.heads
+        return is_open and self._model.has_layers and settings.statistics is not None
+
+    def _by_model(self) -> Optimizer:
+        if not self._model.predicts:
+            return Sgd(learning_rate=1.0)
+        return Kalman() if self._learns_by_example else AdaGrad()
+
+    def _began_before(self) -> bool:
+        """Whether a store was written before the observed rate was the default."""
+        settings = self.job.settings
+        if self.learned is None or settings.base or settings.train.initial_bias is not None:
+            return False
+        return self.loss.variable not in self.learned.description.dense
+
+    def _of_store(self, table: str) -> Optimizer | None:
+        """What the store learned the table with, if that is not today's default."""
+        if self.learned is None or table not in self.learned.description.tables:
+            return None
+        name = self.learned.description.tables[table].optimizer
+        if name == self._by_model().name or name not in OPTIMIZERS:
+            return None
+        return FtrlProximal(alpha=0.1) if name == FtrlProximal.name else OPTIMIZERS[name]()
+
+
+def _normalised(
+    model: ModelOptions,
+    layout: FeatureLayout,
+    initial_bias: float | None,
+    loss: Loss,
+    shift: float,
+) -> Model:
+    return normalised(model.build(layout, loss.heads), layout, initial_bias, loss, shift)

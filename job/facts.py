@@ -1,0 +1,255 @@
+"""What `trilith job validate` reports of a job file: slots, tables, dense variables, and where it runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from trilith.base.redaction import printable_url
+from trilith.base.units import format_duration, format_size
+from trilith.model.features import FidFeature
+from trilith.model.features.statistic import Statistic
+from trilith.ps.admission import AdmitAfter, AdmitWithProbability
+from trilith.ps.features import BESIDE_WEIGHTS, EVENTS, NAMES
+from trilith.ps.inspection import describe_optimizer
+from trilith.ps.kernels import index
+from trilith.ps.kernels.layout import row_layout
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.rpc.tls import Tls
+    from trilith.base.rpc.tokens import TokenSource
+    from trilith.job.plan import Plan
+    from trilith.model.features import Feature
+    from trilith.model.models.options import ModelOptions
+    from trilith.ps.table.spec import SlotPolicy, TableSpec
+
+_WORD_BYTES = 4
+
+
+@dataclass(frozen=True, slots=True)
+class FeatureFacts:
+    """One feature. slot, table: None for a dense input."""
+
+    name: str
+    kind: str
+    reads: str
+    slot: int | None
+    table: str | None
+    ttl: str
+    admission: str
+
+
+@dataclass(frozen=True, slots=True)
+class TableFacts:
+    """One table of one shard. row_bytes: of a whole row; bytes_per_million: rows and their index."""
+
+    name: str
+    features: tuple[str, ...]
+    weights: int
+    state: int
+    row_bytes: int
+    bytes_per_million: float
+    optimizer: str
+    initializer: str
+    capacity: str
+
+
+@dataclass(frozen=True, slots=True)
+class DenseFacts:
+    """One dense variable. shard: its owner; 0 if it is sliced. slices: how many shards hold a part of it."""
+
+    name: str
+    shape: tuple[int, ...]
+    size: int
+    optimizer: str
+    shard: int
+    slices: int
+
+
+def feature_facts(plan: Plan) -> list[FeatureFacts]:
+    policies = {
+        (table.name, policy.slot): policy
+        for table in plan.shards[0].tables
+        for policy in table.slots
+    }
+    # Statistics have a line of their own.
+    features = [one for one in plan.examples.features.features if not isinstance(one, Statistic)]
+    return [_feature_facts(feature, policies) for feature in features]
+
+
+def table_facts(plan: Plan) -> list[TableFacts]:
+    """The tables, as one shard holds them, but for that of names."""
+    members = plan.examples.features.tables
+    tables = [table for table in plan.shards[0].tables if table.name not in BESIDE_WEIGHTS]
+    return [_table_facts(table, members[table.name]) for table in tables]
+
+
+def names_facts(plan: Plan) -> str:
+    """Whose names are kept, and what that takes, in a line."""
+    table = next((one for one in plan.shards[0].tables if one.name == NAMES), None)
+    if table is None:
+        return "none are kept (keep_names)"
+    named = ", ".join(feature.name for feature in plan.examples.named)
+    size = _table_facts(table, ()).bytes_per_million / 1e6
+    return f"kept of {named}: {size:.0f} bytes an id with the index, in each replica as well"
+
+
+def unique_facts(plan: Plan) -> str:
+    """By what events are known that come again, and what that takes, in a line."""
+    unique = plan.train.unique
+    table = next((one for one in plan.shards[0].tables if one.name == EVENTS), None)
+    if unique is None or table is None:
+        return "every record is an event of its own (source.unique)"
+    within = "for good" if unique.within_s is None else format_duration(unique.within_s)
+    size = _table_facts(table, ()).bytes_per_million / 1e6
+    return f"{unique.column}, remembered {within}: {size:.0f} bytes an event with the index"
+
+
+def model_facts(plan: Plan, model: ModelOptions) -> str:
+    """The kind of model, and which one suits the columns better, if another one does."""
+    features = plan.examples.features
+    if not model.predicts or model.has_layers:
+        return model.kind
+    has_numbers = any(one.reads == "number" for one in features.dense)
+    if features.statistics is None and not has_numbers:
+        return model.kind
+    what = "statistics" if features.statistics is not None else "numbers"
+    return f"{model.kind}; deepfm suits {what} better: its layers weigh them against each other"
+
+
+def statistics_facts(plan: Plan) -> str:
+    """What is counted of ids, in a line; where examples are pages and nothing is, what for."""
+    statistics = plan.examples.features.statistics
+    if statistics is not None:
+        windows = ", ".join(map(format_duration, statistics.windows_s))
+        return f"counted of ids over {windows}"
+    if plan.train.metrics.impressions:
+        return "off; for pages, `statistics: auto` tells the model how often each id was shown and clicked lately"
+    return ""
+
+
+def dense_facts(plan: Plan) -> list[DenseFacts]:
+    return [
+        DenseFacts(
+            variable.name,
+            variable.shape,
+            variable.size,
+            describe_optimizer(variable.optimizer),
+            shard.shard,
+            1 if variable.held is None else variable.held.shards,
+        )
+        for shard in plan.shards
+        for variable in shard.dense
+        if variable.held is None or variable.held.shard == 0
+    ]
+
+
+def store_facts(plan: Plan) -> str:
+    """The block store in a line; without one, what is lost."""
+    store = plan.store
+    if store is None:
+        return "none: what is learned is lost when the run ends; add store: {url: ...} to keep it"
+    limits = []
+    if store.keep.checkpoints is not None:
+        limits.append(f"the latest {store.keep.checkpoints:,}")
+    if store.keep.age_s is not None:
+        limits.append(f"{format_duration(store.keep.age_s)} back")
+    if store.keep.bytes is not None:
+        limits.append(f"within {format_size(store.keep.bytes)}")
+    kept = ", ".join(limits) or "all of them"
+    every = format_duration(store.interval_s(plan.serve.sync_interval_s))
+    return f"{printable_url(store.url)}, a checkpoint every {every}, kept: {kept}"
+
+
+def admin_facts(plan: Plan) -> str:
+    admin = plan.admin
+    if admin is None:
+        return "off"
+    port = "any free port" if admin.port == 0 else f"port {admin.port}"
+    return f"{admin.host}, {port}, {access_facts(admin.tls, admin.tokens)}"
+
+
+def status_page_facts(plan: Plan) -> str:
+    page = plan.status_page
+    if page is None:
+        return "off"
+    port = "any free port" if page.port == 0 else f"port {page.port}"
+    return f"{page.host}, {port}, {access_facts(page.tls, page.tokens)}"
+
+
+def access_facts(tls: Tls | None, tokens: Sequence[TokenSource]) -> str:
+    """Whom a service answers, in a few words."""
+    asked = "no token" if not tokens else "token" if len(tokens) == 1 else f"{len(tokens)} tokens"
+    if tls is None:
+        return f"{asked}, no TLS"
+    return f"{asked}, {'TLS' if tls.ca is None else 'mutual TLS'}"
+
+
+def cluster_facts(plan: Plan) -> str:
+    """How the job runs on a cluster, in a line; or why it cannot."""
+    if plan.train.grain == "example":
+        return (
+            "not possible: learning by example needs its only shard in the same process; set "
+            "train.grain: batch"
+        )
+    if plan.store is None or plan.store.url.startswith("memory:"):
+        return "not possible: it needs a store that every machine reaches; add store: {url: ...}"
+    cluster, serve = plan.cluster, plan.serve
+    held = f", each with 1/{serve.parts} of the rows" if serve.parts > 1 else ""
+    parts = [
+        f"{cluster.shards} shard(s)",
+        f"{cluster.standbys} standby(s) each",
+        f"{cluster.workers} worker(s)",
+        f"{serve.replicas if cluster.replicas is None else cluster.replicas} replica(s){held}",
+        f"staleness {cluster.staleness}",
+    ]
+    return ", ".join(parts)
+
+
+def _feature_facts(feature: Feature, policies: dict[tuple[str, int], SlotPolicy]) -> FeatureFacts:
+    reads = " × ".join(feature.members or feature.columns) or "event time"
+    if not isinstance(feature, FidFeature):
+        return FeatureFacts(feature.name, feature.kind, reads, None, None, "", "")
+    policy = policies[(feature.table, feature.slot)]
+    return FeatureFacts(
+        name=feature.name,
+        kind=feature.kind,
+        reads=reads,
+        slot=feature.slot,
+        table=feature.table,
+        ttl="" if policy.ttl_s is None else format_duration(policy.ttl_s),
+        admission=_describe_admission(policy),
+    )
+
+
+def _describe_admission(policy: SlotPolicy) -> str:
+    match policy.admission:
+        case AdmitAfter(occurrences=n):
+            return f"after {n}"
+        case AdmitWithProbability(probability=p):
+            return f"p = {p:g}"
+        case _:
+            return ""
+
+
+def _table_facts(table: TableSpec, features: tuple[str, ...]) -> TableFacts:
+    row_bytes = row_layout(table.width, table.state_width).stride * _WORD_BYTES
+    initializer = table.initializer
+    capacity = "no limit of rows"
+    if table.capacity_rows is not None:
+        capacity = f"{table.capacity_rows:,} rows, then {table.on_full}"
+    return TableFacts(
+        name=table.name,
+        features=features,
+        weights=table.width,
+        state=table.state_width,
+        row_bytes=row_bytes,
+        bytes_per_million=(row_bytes + index.BYTES_PER_ROW) * 1e6,
+        optimizer=describe_optimizer(table.optimizer),
+        initializer=(
+            "zeros" if initializer.kind == "zeros" else f"{initializer.kind} {initializer.scale:g}"
+        ),
+        capacity=capacity,
+    )

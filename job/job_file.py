@@ -1,0 +1,175 @@
+"""Job files: YAML, environment variables and feature ranges, then each key checked by itself."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from dataclasses import dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pydantic import ValidationError
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
+
+from trilith.base.section import as_written
+from trilith.job.document import Document, parse_document, read_document
+from trilith.job.errors import JobFileError
+from trilith.job.problems import problems_of
+from trilith.job.settings import JobSettings
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.job.document import KeyPath
+
+# "C{1..26}" in the name of a feature stands for C1 to C26.
+_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
+_LONGEST_RANGE = 10_000
+_LONGEST_END = 18
+# One for each slot.
+_MOST_FEATURES = 1 << 16
+_FEATURES = "features"
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A job file whose keys are all known and of the right type, and the file itself.
+
+    environment: the variables that it may speak of. served_from: the folder of the job whose servers answer with its model, if that
+    is another one.
+    """
+
+    settings: JobSettings
+    document: Document
+    environment: Mapping[str, str] = field(default_factory=dict, repr=False)
+    served_from: Path | None = None
+
+    @property
+    def code_folder(self) -> Path:
+        """Where the modules and encoders lie that it names."""
+        return self.served_from or self.document.folder
+
+    @property
+    def name(self) -> str:
+        return self.settings.job
+
+
+def load_job(
+    path: Path | str,
+    environment: Mapping[str, str] | None = None,
+    changes: Mapping[KeyPath, Any] | None = None,
+) -> Job:
+    """Read a job file. environment: None means that of the process. changes: values in place of those of the file,
+    or beside them, by their paths (Document.changed). Raises JobFileError.
+    """
+    known = _environment(environment)
+    document = read_document(Path(path), known)
+    for place, value in (changes or {}).items():
+        document = document.changed(place, value)
+    return checked_job(document, known)
+
+
+def parse_job(
+    text: str,
+    *,
+    file: str = "job",
+    folder: Path | None = None,
+    environment: Mapping[str, str] | None = None,
+) -> Job:
+    """A job from the text of a file; its relative paths start from folder. As load_job."""
+    where = Path.cwd() if folder is None else folder
+    known = _environment(environment)
+    return checked_job(parse_document(text, file, where, known), known)
+
+
+@cache
+def job_schema() -> dict[str, Any]:
+    """The JSON schema of job files, for editors."""
+    return JobSettings.model_json_schema(schema_generator=_InOrder)
+
+
+class _InOrder(GenerateJsonSchema):
+    """Leaves keys in the order in which they are written, in examples too, and calls them as a job file does."""
+
+    def encode_default(self, dft: object) -> object:
+        return super().encode_default(as_written(dft))
+
+    def sort(self, value: JsonSchemaValue, parent_key: str | None = None) -> JsonSchemaValue:
+        del parent_key
+        return value
+
+
+def _environment(given: Mapping[str, str] | None) -> Mapping[str, str]:
+    return os.environ if given is None else given
+
+
+def checked_job(document: Document, environment: Mapping[str, str]) -> Job:
+    """The job of a file that was read. Raises JobFileError."""
+    document = _with_ranges_expanded(document)
+    try:
+        # In JSON, unlike in Python, strict mode tells texts from numbers and takes lists for tuples.
+        settings = JobSettings.model_validate_json(json.dumps(document.root), strict=True)
+    except ValidationError as error:
+        raise JobFileError(problems_of(document, error, job_schema())) from error
+    return Job(settings, document, environment)
+
+
+def _with_ranges_expanded(document: Document) -> Document:
+    """The document with one entry for each feature that a range in a name stands for.
+
+    The range is replaced in all texts of the entry. Raises JobFileError for a range that runs
+    backwards or is longer than _LONGEST_RANGE, for two different ranges in one entry, and for more
+    than _MOST_FEATURES in all.
+    """
+    entries = document.root.get(_FEATURES)
+    if not isinstance(entries, list):
+        return document
+    lines = {path: line for path, line in document.lines.items() if path[:1] != (_FEATURES,)}
+    lines[(_FEATURES,)] = document.line((_FEATURES,)) or 1
+    lines_of: dict[str | int, dict[KeyPath, int]] = {}
+    for path, line in document.lines.items():
+        if path[:1] == (_FEATURES,) and len(path) > 1:
+            lines_of.setdefault(path[1], {})[path[2:]] = line
+    features: list[Any] = []
+    for place, entry in enumerate(entries):
+        old: KeyPath = (_FEATURES, place)
+        for expanded in _expanded(document, old, entry):
+            if len(features) == _MOST_FEATURES:
+                message = f"is feature {_MOST_FEATURES + 1:,}; a job has at most {_MOST_FEATURES:,}"
+                raise JobFileError([document.problem(old, message)])
+            new: KeyPath = (_FEATURES, len(features))
+            lines |= {(*new, *path): line for path, line in lines_of.get(place, {}).items()}
+            features.append(expanded)
+    return replace(document, root={**document.root, _FEATURES: features}, lines=lines)
+
+
+def _expanded(document: Document, path: KeyPath, entry: Any) -> list[Any]:
+    name = entry.get("name") if isinstance(entry, dict) else None
+    found = _RANGE.search(name) if isinstance(name, str) else None
+    if found is None:
+        return [entry]
+    first, last = (int(end[:_LONGEST_END]) for end in found.groups())
+    if not first <= last < first + _LONGEST_RANGE:
+        message = (
+            f"found the range {found[0]}; it must run upwards, over at most {_LONGEST_RANGE:,} "
+            "numbers"
+        )
+        raise JobFileError([document.problem((*path, "name"), message)])
+    for key, value in entry.items():
+        others = set(_RANGE.findall(str(value))) - {found.groups()}
+        if others:
+            message = f"found another range than {found[0]} of the name; use the same one"
+            raise JobFileError([document.problem((*path, key), message)])
+    return [_replaced(entry, found[0], str(number)) for number in range(first, last + 1)]
+
+
+def _replaced(value: Any, range_text: str, number: str) -> Any:
+    if isinstance(value, str):
+        return value.replace(range_text, number)
+    if isinstance(value, list):
+        return [_replaced(item, range_text, number) for item in value]
+    if isinstance(value, dict):
+        return {key: _replaced(item, range_text, number) for key, item in value.items()}
+    return value

@@ -1,0 +1,159 @@
+"""A file beside the job's own source, opened by the rules of the source section where it is of its format."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from pydantic import TypeAdapter
+
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.sources import columnar
+from trilith.ingest.sources.constant_columns import ConstantColumnsReader
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.delimited_text import DelimitedFormat
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.last_line import LastLines
+from trilith.ingest.sources.missing_columns import missing_columns
+from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
+from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
+from trilith.job.job_columns import named_columns, number_columns
+from trilith.job.open_reader import reader_of
+from trilith.job.problems import did_you_mean
+from trilith.job.sources import (
+    CsvSource,
+    MovieLensSource,
+    MovieTweetingsSource,
+    SourceSection,
+    TsvSource,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.reader import Reader
+    from trilith.job.job_file import Job
+
+FORMATS = ("csv", "tsv", "jsonl", "parquet", "arrow")
+_BY_SUFFIX = {
+    **{f".{name}": name for name in FORMATS},
+    ".ndjson": "jsonl",
+    ".feather": "arrow",
+    ".ipc": "arrow",
+    ".arrows": "arrow",
+}
+_TEXT = frozenset({"csv", "tsv", "criteo", "avazu", "movielens", "movietweetings"})
+
+
+def reader_of_everything(file: DataFile, kind: str | None = None) -> Reader:
+    """What reads all columns of a file. kind: one of FORMATS; None: as its name tells.
+
+    Raises SourceSpecError if nobody tells the format.
+    """
+    match kind or _told(file):
+        case "csv":
+            return DelimitedReader(
+                DelimitedFormat(newlines_in_values=True), last_lines=LastLines(are_final=True)
+            )
+        case "tsv":
+            return DelimitedReader(
+                DelimitedFormat(delimiter="\t", newlines_in_values=True),
+                last_lines=LastLines(are_final=True),
+            )
+        case "jsonl":
+            return JsonLinesReader(last_lines=LastLines(are_final=True))
+        case "parquet":
+            return columnar.ParquetReader()
+        case "arrow":
+            return columnar.ArrowReader()
+    raise _untold(file)
+
+
+def _told(file: DataFile) -> str | None:
+    """The format that the name of a file tells."""
+    suffixes = [suffix for suffix in file.suffixes if suffix in _BY_SUFFIX]
+    return _BY_SUFFIX[suffixes[-1]] if suffixes else None
+
+
+def _untold(file: DataFile) -> SourceSpecError:
+    return SourceSpecError(
+        f"nothing tells the format of {file}; let its name end in {', '.join(f'.{name}' for name in FORMATS)}, or give "
+        "--format where the command has it"
+    )
+
+
+class FileOfJob:
+    """One file of records, in the format of the job's source, or in another that its name tells."""
+
+    def __init__(self, job: Job, path: str, kind: str | None = None) -> None:
+        """path: of one file, or its URL. kind: one of FORMATS; None: as its name and the job tell.
+
+        Raises SourceSpecError if nobody tells the format, or there are several files; SourceError.
+        """
+        files = find_files(path)
+        if len(files) != 1:
+            raise SourceSpecError(f"{path} is {len(files)} files; name one of them")
+        self.file: DataFile = files[0]
+        self._path = path
+        self._job = job
+        section: Any = self._section_of(job, kind)
+        if (
+            isinstance(section, CsvSource | TsvSource)
+            and len(section.delimiter) == 1
+            and section.quote
+        ):
+            # Nobody goes on from a position in this file, so that a record may have as many lines as it has.
+            section = section.model_copy(update={"newlines_in_values": True})
+        self._section = section
+
+    def reader(self, columns: Sequence[str]) -> Reader:
+        """What reads these columns of the file, in the order of its records."""
+        section = self._section
+        if isinstance(section, MovieLensSource | MovieTweetingsSource):
+            is_movielens = isinstance(section, MovieLensSource)
+            opened = open_movielens if is_movielens else open_movietweetings
+            source = opened(self._path, order_by=None)
+            assert isinstance(source, FileSource)  # noqa: S101  # they are files
+            return source.reader
+        reader = reader_of(
+            section,
+            list(columns),
+            numbers=number_columns(self._job),
+            known=sorted(named_columns(self._job)),
+            are_final=True,
+        )
+        return ConstantColumnsReader(reader, list(columns))
+
+    def columns(self) -> Sequence[str]:
+        """The names of the file's columns; none if it is empty. Raises SourceError."""
+        return self.reader(()).columns(self.file)
+
+    def has(self, column: str) -> bool:
+        """Return whether any record may have a column. In JSON lines, that need not be one of the first. Raises SourceError."""
+        return not missing_columns([self.file], self.reader([column]), [column])[0]
+
+    def check(self, wanted: Sequence[str]) -> None:
+        """Raise SourceSpecError for a column that the file lacks: it would be read as never given."""
+        missing, known = missing_columns([self.file], self.reader(wanted), wanted)
+        if missing:
+            raise SourceSpecError(
+                f"{self.file} has no column {missing[0]}{did_you_mean(missing[0], known)}; there are "
+                f"{', '.join(known)}"
+            )
+
+    def _section_of(self, job: Job, kind: str | None) -> Any:
+        """The job's own source section, or one of another format with nothing but defaults."""
+        own = job.settings.source
+        told = kind or _told(self.file)
+        # Text of any kind may be called .csv: only the job knows its separator, header and encoding.
+        is_own = told == own.format or (kind is None and told in _TEXT and own.format in _TEXT)
+        if is_own or (told is None and not isinstance(own, ClickStreamSpec | WideStreamSpec)):
+            return own
+        if told is None:
+            raise _untold(self.file)
+        section: Any = TypeAdapter(SourceSection).validate_python(
+            {"format": told, "path": self._path}
+        )
+        return section

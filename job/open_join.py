@@ -1,0 +1,279 @@
+"""The join section of a job: checked as a whole, and opened, with its streams, its state, and a joiner that runs until told to stop."""
+
+from __future__ import annotations
+
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.base.clock import SystemClock
+from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
+from trilith.ingest.joiner.spec import ITEM, REQUEST, SCORE, TIME, JoinSpec, LabelSpec
+from trilith.job.document import ErrorLocations
+from trilith.job.job_columns import named_columns
+from trilith.job.join import MOST_PARTITIONS
+from trilith.job.live_sources import EmbeddedLogSource
+from trilith.job.open_kafka import check_registry, client_settings, registry_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.ingest.joiner.process import JoinPlan
+    from trilith.ingest.joiner.store import JoinState
+    from trilith.ingest.sink import EventSink
+    from trilith.ingest.stream.events import Source
+    from trilith.job.job_file import Job
+    from trilith.job.join import JoinSection
+
+logger = logging.getLogger(__name__)
+
+# Hidden, so that no stream has this name.
+JOINER_STATE = ".joined"
+
+
+def join_spec(job: Job, errors: ErrorLocations) -> JoinSpec | None:
+    """How examples are made; None: the job joins nothing. Raises JobFileError."""
+    section = job.settings.join
+    if section is None:
+        return None
+    streams = [section.impressions, section.actions, section.examples]
+    if len({*streams}) < len(streams):
+        errors.refuse(
+            ("join",), "impressions, actions and examples share a stream; give each its own"
+        )
+    if section.kafka is not None:
+        check_registry(section.kafka, errors, "join", "kafka")
+    with errors.located_at("join"):
+        return JoinSpec(
+            tuple(
+                LabelSpec(
+                    name,
+                    name if label.action is None else label.action,
+                    _microseconds(label.window),
+                    label.value,
+                    label.delay,
+                )
+                for name, label in section.labels.items()
+            ),
+            section.policy,
+            None if section.first_window is None else _microseconds(section.first_window),
+            _microseconds(section.remember),
+            tallied_columns(job),
+        )
+
+
+def tallied_columns(job: Job) -> frozenset[str] | None:
+    """What records have that are only counted (ingest.joiner.spec.JoinSpec); None: examples are counted as they come.
+
+    They can be where what is shown is written with what the stream knew, as the model saw it. What means are made of comes with the
+    examples alone.
+    """
+    settings = job.settings
+    if settings.join is None or settings.serve.impressions is None:
+        return None
+    if settings.statistics is None:
+        if not any(one.feature().is_remembered for one in settings.features):
+            return None
+    elif settings.statistics != "auto" and settings.statistics.mean:
+        return None
+    checked = () if settings.guard is None else settings.guard.columns
+    page = settings.train.metrics.impression_column
+    names = {*named_columns(job), *checked, REQUEST, ITEM, SCORE, *([page] if page else [])}
+    # A member lies in the column whose name comes first.
+    return frozenset(name[:i] for name in names for i, sign in enumerate(f"{name}.") if sign == ".")
+
+
+def _microseconds(seconds: float) -> int:
+    """Of a duration of the job file."""
+    return int(seconds * 1_000_000)
+
+
+def streams_folder(job: Job) -> Path:
+    """Where the streams are that the job joins, or takes events for."""
+    events, join = job.settings.events, job.settings.join
+    path = (None if join is None else join.path) or ("events" if events is None else events.folder)
+    return job.document.path(str(path))
+
+
+def awaits_first_events(job: Job) -> bool:
+    """Whether the job learns from a stream that it makes itself, and has not begun to make."""
+    source = job.settings.source
+    if not isinstance(source, EmbeddedLogSource) or not (job.settings.events or job.settings.join):
+        return False
+    path = job.document.path(source.path)
+    return path.is_relative_to(streams_folder(job)) and not path.exists()
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """One of several joiners, and how it reads and writes.
+
+    partitions: how many partitions of examples all joiners together should write. saved: its state, if it ran before.
+    """
+
+    number: int
+    parts: int
+    follow: bool
+    partitions: int
+    saved: JoinState | None
+
+    def written(self, available: int | None = None) -> range:
+        """Return the numbers of its partitions of examples: at least one, and all that it wrote before.
+
+        available: how many partitions the topic has; None: there is no limit.
+        """
+        wanted = self.partitions if available is None else min(self.partitions, available)
+        before = 1 if self.saved is None else self.saved.partitions
+        return range(
+            self.number, max(wanted, self.number + (before - 1) * self.parts + 1), self.parts
+        )
+
+
+class _Streams(NamedTuple):
+    """The opened streams of a joiner. partitioner: see JoinPlan."""
+
+    impressions: Source
+    actions: Source
+    sinks: Sequence[EventSink]
+    partitioner: str | None = None
+
+
+@contextmanager
+def open_join(
+    job: Job, part: int = 0, parts: int = 1, *, follow: bool = True, workers: int | None = None
+) -> Iterator[JoinPlan]:
+    """Open the streams of a joiner for as long as it runs.
+
+    part: which of several joiners it is, from 0.
+    follow: continue as the streams grow; otherwise all windows end with them.
+    workers: how many train on the examples; None: as in the job file.
+    Raises JobFileError, ingest.errors.SourceError, SinkError, JoinSpecError, JoinStoreError.
+    """
+    from trilith.ingest.joiner.process import JoinPlan, consumer_of
+    from trilith.ingest.joiner.store import saved_state
+
+    settings = job.settings
+    errors, section = ErrorLocations(job.document), settings.join
+    if not 0 <= part < parts:
+        raise JoinSpecError(f"part {part + 1} of {parts}: there is none; count from 1")
+    spec = join_spec(job, errors)
+    if section is None or spec is None:
+        errors.refuse(("join",), "is missing; say what to join, as in join: {labels: {click: …}}")
+    folder, consumer = streams_folder(job), consumer_of(part, parts)
+    state = folder / JOINER_STATE / section.examples
+    others = [one.name for one in state.glob("*")]
+    if any(name not in {consumer_of(n, parts) for n in range(parts)} for name in others):
+        raise JoinStoreError(
+            f"{state} was written in another number of parts ({', '.join(sorted(others))}); keep that number, or "
+            "join into a new stream"
+        )
+    workers = workers or max(settings.train.workers, settings.cluster.workers)
+    partitions = section.partitions or min(workers, MOST_PARTITIONS)
+    own = _Part(part, parts, follow, partitions, saved_state(state / consumer))
+    opened = _log_streams if section.kafka is None else _topics
+    with opened(job, section, errors, own) as streams:
+        yield JoinPlan(
+            spec,
+            streams.impressions,
+            streams.actions,
+            streams.sinks[0],
+            state / consumer,
+            memory_bytes=section.memory,
+            commit_every_s=section.commit_every,
+            lateness_us=_microseconds(section.lateness),
+            idle_s=section.idle,
+            max_ahead_us=_microseconds(section.max_ahead),
+            part=part,
+            parts=parts,
+            more_sinks=streams.sinks[1:],
+            partitioned_by=settings.train.metrics.impression_column or REQUEST,
+            partitioner=streams.partitioner,
+        )
+
+
+@contextmanager
+def _log_streams(
+    job: Job, section: JoinSection, errors: ErrorLocations, part: _Part
+) -> Iterator[_Streams]:
+    """Open streams of the embedded log."""
+    from trilith.ingest.joiner.process import consumer_of
+    from trilith.ingest.log.streams import LogStreams
+    from trilith.ingest.sources.log_source import LogSource
+
+    del errors
+    folder, name = streams_folder(job), consumer_of(part.number, part.parts)
+    source = partial(
+        LogSource, follow=part.follow, skip_lost=section.on_lost == "skip", is_timed=True
+    )
+    with (
+        LogStreams(folder, SystemClock()) as streams,
+        LogStreams(folder / section.examples, SystemClock()) as numbered,
+    ):
+        # A single joiner's first partition is the stream's own log, so adding workers moves no data.
+        yield _Streams(
+            source(folder / section.impressions),
+            source(folder / section.actions),
+            [
+                streams.sink(section.examples, name)
+                if number == 0 and part.parts == 1
+                else numbered.sink(str(number), name)
+                for number in part.written()
+            ],
+        )
+
+
+@contextmanager
+def _topics(
+    job: Job, section: JoinSection, errors: ErrorLocations, part: _Part
+) -> Iterator[_Streams]:
+    """Open topics of a broker. No two joiners write the same partition of the examples."""
+    from trilith.ingest.joiner.process import consumer_of
+    from trilith.ingest.kafka.connection import KafkaTopic
+    from trilith.ingest.kafka.shared_topic import Share, SharedTopic
+    from trilith.ingest.kafka.sink import KafkaSink
+    from trilith.ingest.kafka.source import KafkaSource, KafkaView
+
+    kafka = section.kafka
+    assert kafka is not None  # noqa: S101  # who calls this has looked
+    settings = client_settings(kafka, job.document.folder, errors, "join", "kafka")
+    view = KafkaView(
+        kafka.payload,
+        follow=part.follow,
+        skip_lost=section.on_lost == "skip",
+        vouch=part.follow,
+        registry=registry_of(kafka, job.document.folder, errors, "join", "kafka"),
+        counted_us=TIME,
+    )
+    # Joiners that were started by an earlier release keep their requests, which are in all partitions.
+    is_shared = part.parts > 1 and (part.saved is None or part.saved.partitioner is not None)
+    share = Share(
+        part.number, part.parts, REQUEST, kafka.partitioner, f"trilith-{section.examples}-joiners"
+    )
+
+    def source(name: str) -> Source:
+        topic = KafkaTopic(kafka.servers, name, settings)
+        return SharedTopic(topic, view, share) if is_shared else KafkaSource(topic, view)
+
+    impressions, actions = source(section.impressions), source(section.actions)
+    sink = partial(
+        KafkaSink,
+        KafkaTopic(kafka.servers, section.examples, settings),
+        consumer_of(part.number, part.parts),
+    )
+    first = sink(part.number)
+    if first.topic_partitions < part.partitions:
+        shortage = (
+            f"topic {section.examples} has {first.topic_partitions} partition(s), so only as many workers train; "
+            f"give it {part.partitions}"
+        )
+        if section.partitions is not None:
+            raise SinkError(f"{shortage}, or lower join.partitions")
+        logger.warning("%s", shortage)
+    # Each sink waits for the broker to end the last transaction of its partition.
+    with ThreadPoolExecutor() as threads:
+        more = list(threads.map(sink, part.written(first.topic_partitions)[1:]))
+    yield _Streams(impressions, actions, [first, *more], kafka.partitioner if is_shared else None)

@@ -1,0 +1,313 @@
+"""The source section of a job, opened; and a source without records, for plans that read none."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.events_service.served_log import ServedLogSource
+from trilith.ingest.kafka.payload import is_of_message
+from trilith.ingest.sources.constant_columns import ConstantColumnsReader
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.files import would_find
+from trilith.ingest.sources.followed_files import FollowedFiles
+from trilith.ingest.sources.log_files import LogFilesReader, LogFinder
+from trilith.ingest.sources.log_source import LogSource
+from trilith.ingest.sources.missing_columns import missing_columns
+from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
+from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.sources.stored_columns import column_names
+from trilith.ingest.sources.synthetic import (
+    ClickStreamSpec,
+    SyntheticClicks,
+    WideStreamSpec,
+    WideSyntheticClicks,
+)
+from trilith.ingest.sources.tables.opening import open_catalog_table, open_table, table_around
+from trilith.ingest.sources.tables.source import TableSource
+from trilith.ingest.stream.events import TALLY
+from trilith.job.document import url_or_path
+from trilith.job.job_columns import refuse_absent
+from trilith.job.live_sources import EmbeddedLogSource, KafkaSource
+from trilith.job.open_events import events_address, events_section
+from trilith.job.open_kafka import open_kafka
+from trilith.job.open_reader import reader_of, reader_of_job
+from trilith.job.resolve_examples import event_time_of, label_of
+from trilith.job.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
+from trilith.model.arrow import is_list
+from trilith.model.event_time import EventTimeSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.ingest.sources.columnar import ColumnarReader
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.tables.lake_table import LakeTable
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.job.document import ErrorLocations
+    from trilith.job.job_file import Job
+
+
+class NoSource:
+    """A source without partitions, for a plan that is made without its data."""
+
+    def partitions(self) -> Sequence[str]:
+        return ()
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        """Raises SourceError: there is nothing to read."""
+        raise SourceError(partition, begin, "this plan was made without its data")
+
+
+def open_source(
+    job: Job,
+    columns: Sequence[str],
+    errors: ErrorLocations,
+    *,
+    also: Sequence[str] = (),
+    follow: bool = False,
+    events_at: str | None = None,
+) -> Source:
+    """The source of a job. columns: those that the job reads. also: others that it reads where there are any. follow: go on as
+    records are added, unless the job says otherwise. events_at: host:port of the job's events service, by which its streams are read; None:
+    from their folder.
+
+    Raises JobFileError, and ingest.errors.SourceError if there is nothing to read.
+    """
+    section = job.settings.source
+    order_by = getattr(section, "order_by", None)
+    wanted = [*columns, *filter(None, [order_by])]
+    with errors.located_at("source"):
+        path = source_path(job) or ""
+        match section:
+            case MovieLensSource():
+                return open_movielens(path, order_by=order_by)
+            case MovieTweetingsSource():
+                return open_movietweetings(path, order_by=order_by)
+            case ClickStreamSpec():
+                return SyntheticClicks(section)
+            case WideStreamSpec():
+                return WideSyntheticClicks(section)
+            case EmbeddedLogSource():
+                return _open_log(
+                    job, section, wanted, errors, also=also, follow=follow, events_at=events_at
+                )
+            case KafkaSource():
+                both = [*wanted, *also, TALLY]
+                topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
+                _check_columns(job, wanted, topic.known_columns(), errors)
+                return topic
+        _check_own_files(job, path, errors)
+        wanted = list(dict.fromkeys(wanted))
+        plain = reader_of_job(job, wanted)
+        if isinstance(section, ParquetSource):
+            table = _table(section, path, wanted)
+            if table is not None:
+                return _open_table(job, section, table, wanted, errors, also)
+        find = LogFinder(path)
+        if also:
+            plain = reader_of_job(job, [*wanted, *_there(plain, find(), also)])
+        if section.follow:
+            _check_follow(job, errors)
+        keys = _needed(job, wanted, errors)
+        # Of a source that is followed, those that have come by then.
+        reader: Reader = LogFilesReader(
+            plain, wanted, keys, lambda: files if live is None else live.files
+        )
+        reader = ConstantColumnsReader(reader, wanted)
+        live = FollowedFiles(reader, find) if section.follow else None
+        files = live.files if live is not None else find()
+        missing, known = missing_columns(files, plain, wanted) if files else ((), ())
+    if missing:
+        refuse_absent(job, missing[0], known, errors)
+    if job.settings.train.metrics.group_by and job.settings.explode is None and files:
+        _check_groups(job, reader, files[0], errors)
+    if live is not None:
+        return live
+    return FileSource(files, _ordered(job, reader, errors), find)
+
+
+def _ordered(job: Job, reader: Reader, errors: ErrorLocations) -> Reader:
+    """The reader of a source that ends, with each file sorted if the job says so."""
+    order_by = getattr(job.settings.source, "order_by", None)
+    if order_by is None:
+        return reader
+    time = event_time_of(job, errors)
+    by_time = time if isinstance(time, EventTimeSpec) and time.column == order_by else None
+    return OrderedReader(reader, order_by, by_time)
+
+
+def _table(section: ParquetSource, path: str, wanted: Sequence[str]) -> LakeTable | None:
+    """Open the table that a source names; return None if it names plain files."""
+    if section.catalog is not None:
+        return open_catalog_table(section.path, section.catalog)
+    return open_table(path) or (None if section.follow else table_around(path, wanted))
+
+
+def _open_table(
+    job: Job,
+    section: ParquetSource,
+    table: LakeTable,
+    wanted: Sequence[str],
+    errors: ErrorLocations,
+    also: Sequence[str],
+) -> Source:
+    """The files of a table that count, as its log says."""
+    if section.follow:
+        errors.refuse(
+            ("source", "follow"),
+            "a table is read as it is when the run starts; leave follow out, and train again when it has grown",
+        )
+    known = column_names(table.schema)
+    for name in table.lacking(wanted):
+        refuse_absent(job, name, known, errors)
+    wanted = [*wanted, *(name for name in also if name in known)]
+    time = event_time_of(job, errors)
+    return TableSource(
+        table,
+        wanted,
+        opener=cast("ColumnarReader", reader_of(section, wanted)).opener,
+        ordered=lambda reader: _ordered(job, reader, errors),
+        event_time=time if isinstance(time, EventTimeSpec) else None,
+        reopen=partial(_table, section, source_path(job) or "", wanted),
+    )
+
+
+def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:
+    """Those of the names that the first or the last file has: a log may have begun without them."""
+    known: set[str] = set()
+    for file in {id(one): one for one in (*files[:1], *files[-1:])}.values():
+        with suppress(SourceError):  # told when the file is read
+            known.update(reader.columns(file))
+    return [name for name in names if name in known]
+
+
+def _needed(job: Job, wanted: Sequence[str], errors: ErrorLocations) -> Sequence[str]:
+    """The columns without which no record of a job can be used: its time and its labels."""
+    time = event_time_of(job, errors)
+    names = {
+        *label_of(job, errors).columns,
+        *([time.column] if isinstance(time, EventTimeSpec) else []),
+    }
+    return [name for name in wanted if name in names] or wanted
+
+
+def _check_own_files(job: Job, source: str, errors: ErrorLocations) -> None:
+    """Refuse to write where the source would read it: a job would take its own files for events."""
+    settings, folder = job.settings, job.document.folder
+    quarantine, store = settings.train.quarantine, settings.store
+    if quarantine is not None and would_find(source, folder / quarantine):
+        errors.refuse(
+            ("train", "quarantine"),
+            "is among the files that source reads, so that the next run would learn from it; name a file elsewhere",
+        )
+    url = "" if store is None else url_or_path(store.url, folder)
+    if url and "://" not in url and would_find(source, Path(url, "blocks", "block")):
+        errors.refuse(
+            ("store", "url"),
+            "is among the files that source reads, which would take it for events; name a folder elsewhere",
+        )
+
+
+def _check_follow(job: Job, errors: ErrorLocations) -> None:
+    """Refuse what asks for a stream that ends."""
+    if getattr(job.settings.source, "order_by", None) is not None:
+        errors.refuse(
+            ("source", "order_by"),
+            "lines that are still appended cannot be sorted; remove order_by, or set source.follow: false",
+        )
+    if job.settings.train.passes > 1:
+        errors.refuse(
+            ("train", "passes"),
+            "a source that is followed has no end after which to read it again; set train.passes: 1, or "
+            "source.follow: false",
+        )
+
+
+def _open_log(
+    job: Job,
+    section: EmbeddedLogSource,
+    columns: list[str],
+    errors: ErrorLocations,
+    *,
+    also: Sequence[str],
+    follow: bool,
+    events_at: str | None,
+) -> LogSource | ServedLogSource:
+    path = source_path(job) or ""
+    if "://" in path:
+        errors.refuse(("source", "path"), "must be a folder of this machine: a log is no URL")
+    follow = follow if section.follow is None else section.follow
+    if follow:
+        _check_follow(job, errors)
+    names, skip_lost = list(dict.fromkeys([*columns, *also, TALLY])), section.on_lost == "skip"
+    folder, events = Path(os.path.normpath(path)), events_section(job, errors)
+    source: LogSource | ServedLogSource
+    if (
+        events_at is None
+        or events is None
+        or folder.parent != Path(os.path.normpath(events.folder))
+    ):
+        source = LogSource(
+            Path(path), names, follow=follow, begin=section.begin, skip_lost=skip_lost
+        )
+    else:
+        source = ServedLogSource(
+            events_address(events, events_at),
+            folder.name,
+            names,
+            follow=follow,
+            begin=section.begin,
+            skip_lost=skip_lost,
+        )
+    _check_columns(job, columns, source.known_columns(), errors)
+    return source
+
+
+def _check_columns(
+    job: Job, columns: Sequence[str], known: Sequence[str], errors: ErrorLocations
+) -> None:
+    """Refuse columns that no record of a stream has, where it has any.
+
+    What servers write down of their requests has the columns that clients happened to send. A feature that none of them
+    has sent lately must not keep the job from starting again; one that the model does not have is refused there.
+    """
+    sent: set[str] = set()
+    if job.settings.join is not None and job.settings.serve.impressions is not None:
+        sent = {getattr(one, "column", None) or one.name for one in job.settings.features}
+        sent.update(name for one in (job.settings.computed or {}).values() for name in one.of)
+    missing = [
+        name
+        for name in columns
+        if known and name not in known and name not in sent and not is_of_message(name)
+    ]
+    if missing:
+        refuse_absent(job, missing[0], known, errors)
+
+
+def _check_groups(job: Job, reader: Reader, file: DataFile, errors: ErrorLocations) -> None:
+    """Refuse to group metrics by a column of lists, as the first records of a file have it."""
+    try:
+        head = reader.head(file)
+    except SourceError:
+        return  # the run itself will say what is wrong
+    if head is None:
+        return
+    kinds = {field.name: field.type for field in head.columns.schema}
+    for name in job.settings.train.metrics.group_by:
+        if name in kinds and is_list(kinds[name]):
+            errors.refuse(
+                ("train", "metrics", "group_by"),
+                f"found {name}, which holds lists; name a column with one value for each example",
+            )
+
+
+def source_path(job: Job) -> str | None:
+    """The path or URL of the source's files; None for a synthetic source."""
+    path: str | None = getattr(job.settings.source, "path", None)
+    return None if path is None else url_or_path(path, job.document.folder)

@@ -1,0 +1,170 @@
+"""The source of a job with its history before it; combinations that could not take each event once are refused."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, NoReturn
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
+from trilith.job.document import ErrorLocations
+from trilith.job.feature_slots import feature_slots
+from trilith.job.live_sources import EmbeddedLogSource, KafkaSource
+from trilith.job.resolve_examples import event_time_of, feature_spec
+from trilith.job.resolve_negatives import open_with_negatives
+from trilith.model.event_time import OffsetClock
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.ingest.stream.events import Source
+    from trilith.job.document import KeyPath
+    from trilith.job.job_file import Job
+    from trilith.job.sources import StagesSection
+    from trilith.model.event_time import EventTimeSpec
+
+_US = 1_000_000
+_HISTORY = ("stages", "history")
+
+
+class _HistoryErrors(ErrorLocations):
+    """Errors of a job whose source is its history, at the keys that a person has written."""
+
+    @contextmanager
+    def located_at(self, *path: str | int) -> Iterator[None]:
+        with super().located_at(*_in_history(path)):
+            yield
+
+    def refuse(self, path: KeyPath, message: str) -> NoReturn:
+        super().refuse(_in_history(path), message)
+
+
+def open_staged(
+    job: Job,
+    columns: Sequence[str],
+    errors: ErrorLocations,
+    *,
+    also: Sequence[str] = (),
+    follow: bool,
+    events_at: str | None = None,
+) -> Source:
+    """The source of a job, after its history where it has one; see open_with_negatives()."""
+    section = job.settings.stages
+    source = open_with_negatives(
+        job, columns, errors, also=also, follow=follow, events_at=events_at
+    )
+    if section is None:
+        return source
+    event_time = check_stages(job, errors)
+    since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
+    past, of_past = _as_source(job, section), _HistoryErrors(job.document)
+
+    def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
+        return open_with_negatives(
+            past, wanted, of_past, also=also, follow=False, events_at=events_at
+        )
+
+    def boundary_us() -> int:
+        if until_us is not None:
+            return until_us
+        max_jump_s = job.settings.train.max_jump_s
+        max_jump_us = None if max_jump_s is None else round(max_jump_s * _US)
+        return newest_event_time(open_history([event_time.column]), event_time, max_jump_us)
+
+    history: Source
+    try:
+        history = open_history(columns, also)
+    except SourceError as error:
+        history = AbsentHistory(error)
+    return StagedSource(history, source, event_time, since_us=since_us, until_us=boundary_us)
+
+
+def check_stages(job: Job, errors: ErrorLocations, *, on_cluster: bool = False) -> EventTimeSpec:
+    """The event time by which both stages go. Raises JobFileError for what could not take each event once."""
+    settings, section = job.settings, job.settings.stages
+    assert section is not None  # noqa: S101  # else there is nothing to check
+    event_time = event_time_of(job, errors)
+    if isinstance(event_time, OffsetClock):
+        errors.refuse(
+            ("stages",),
+            "history ends at an event time, but events have none; add event_time: {column: ...}",
+        )
+    past = _as_source(job, section)
+    if event_time_of(past, errors) != event_time:
+        errors.refuse(
+            _HISTORY,
+            "has its event time in another column than source; add event_time: {column: ...}, which holds for both",
+        )
+    feature_spec(past, feature_slots(settings.features, None), _HistoryErrors(job.document))
+    if settings.train.passes > 1:
+        errors.refuse(
+            ("train", "passes"),
+            "is about the whole stream, and a live one has no end; set stages.passes for those over history",
+        )
+    if getattr(section.history, "follow", None):
+        errors.refuse((*_HISTORY, "follow"), "history ends; leave follow out")
+    for path, one in ((_HISTORY, section.history), (("source",), settings.source)):
+        if getattr(one, "begin", "beginning") == "end":
+            errors.refuse(
+                (*path, "from"),
+                "found end, which leaves out what came before the job starts; leave from out: what lies on the other "
+                "side of stages.until is passed over",
+            )
+    if _is_same_stream(section, job):
+        errors.refuse(
+            _HISTORY,
+            "is the stream that source reads, and what comes late to it would be in neither; leave stages out: source "
+            "begins with the oldest record that is left, and goes on with what comes",
+        )
+    if section.until is None and isinstance(section.history, KafkaSource | EmbeddedLogSource):
+        errors.refuse(
+            ("stages", "until"),
+            "is missing; a stream has no newest event as long as somebody may write to it: say when history ends",
+        )
+    if section.until is None and on_cluster:
+        errors.refuse(
+            ("stages", "until"),
+            "is missing; on a cluster a process that takes over might see other files: say when history ends",
+        )
+    since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
+    if since_us is not None and until_us is not None and since_us >= until_us:
+        errors.refuse(("stages", "since"), "is not before until; history would be empty")
+    return event_time
+
+
+def _as_source(job: Job, section: StagesSection) -> Job:
+    """The job as if history were all it reads."""
+    return replace(job, settings=job.settings.model_copy(update={"source": section.history}))
+
+
+def _is_same_stream(section: StagesSection, job: Job) -> bool:
+    past, source = section.history, job.settings.source
+    if isinstance(past, KafkaSource) and isinstance(source, KafkaSource):
+        return (past.servers, past.topic) == (source.servers, source.topic)
+    is_live = isinstance(source, EmbeddedLogSource) or bool(getattr(source, "follow", False))
+    return is_live and getattr(past, "path", None) == getattr(source, "path", "")
+
+
+def _instant(job: Job, errors: ErrorLocations, name: str) -> int | None:
+    """An event time of the section, in microseconds; None: it is left out."""
+    text = getattr(job.settings.stages, name)
+    if text is None:
+        return None
+    try:
+        found = datetime.fromisoformat(text)
+    except ValueError:
+        errors.refuse(
+            ("stages", name),
+            f"found {text}; it should be a date or a time, such as 2026-12-01T00:00:00Z",
+        )
+    if found.tzinfo is None:
+        found = found.replace(tzinfo=UTC)
+    # Whole numbers: a float has no room for microseconds.
+    since = found - datetime(1970, 1, 1, tzinfo=UTC)
+    return (since.days * 86_400 + since.seconds) * _US + since.microseconds
+
+
+def _in_history(path: tuple[str | int, ...]) -> tuple[str | int, ...]:
+    return (*_HISTORY, *path[1:]) if path[:1] == ("source",) else path

@@ -1,0 +1,294 @@
+"""From a job to its plan: defaults filled in, parts built, impossible combinations refused."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.job.data_notes.notes import data_notes
+from trilith.job.defaults import BY_EXAMPLE, Defaults
+from trilith.job.document import ErrorLocations
+from trilith.job.feature_slots import feature_slots
+from trilith.job.features import FidFeatureSection
+from trilith.job.followed_model import followed_model
+from trilith.job.open_events import events_section
+from trilith.job.open_join import join_spec, open_join, streams_folder
+from trilith.job.open_stages import check_stages, open_staged
+from trilith.job.page_roles import first_records, shown_feature
+from trilith.job.plan import ModelPlan, Plan, source_columns
+from trilith.job.resolve_access import admin_section, status_page_section
+from trilith.job.resolve_base import bases_of
+from trilith.job.resolve_calibration import with_calibration
+from trilith.job.resolve_examples import (
+    event_time_of,
+    explode_of,
+    feature_spec,
+    label_of,
+    named_features,
+    unique_events,
+    with_events,
+)
+from trilith.job.resolve_guard import column_checks, guard_of
+from trilith.job.resolve_memories import with_memories, with_remembered
+from trilith.job.resolve_negatives import check_negatives, sampling_of
+from trilith.job.resolve_runtime import (
+    check_cluster,
+    cluster_section,
+    impressions_topic,
+    init_section,
+    serve_section,
+    store_section,
+    train_section,
+)
+from trilith.job.resolve_shards import shard_specs
+from trilith.job.resolve_statistics import page_of, slate_columns, with_counted, with_statistics
+from trilith.job.resolve_streams import check_feedback_path
+from trilith.model.assemble import ExampleSpec
+from trilith.model.event_time import OffsetClock
+from trilith.model.features import describe_features
+from trilith.model.tiers import TieredModel
+from trilith.ps.optimizers import Kalman
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.ingest.stream.events import Source
+    from trilith.job.bases import StoredBases
+    from trilith.job.job_file import Job
+    from trilith.job.page_roles import FirstRecords
+    from trilith.job.plan import Learned
+    from trilith.job.resolve_runtime import Spread
+    from trilith.model.features import FeatureLayout
+    from trilith.model.model import Model
+    from trilith.ps.shard import ShardSpec
+    from trilith.ps.store.serving_record import ModelSource
+    from trilith.worker.metrics.spec import MetricsSpec
+
+
+def resolve(
+    job: Job,
+    *,
+    source: Source | None = None,
+    shards: int | None = None,
+    store: str | None = None,
+    init_from: str | None = None,
+    spread: Spread | None = None,
+    follow: bool = False,
+    events_at: str | None = None,
+    base: ModelSource | None = None,
+) -> Plan:
+    """The plan of a job.
+
+    These replace what the job file says: source to read from, number of shards, URL of the block
+    store and of that to begin with (or paths from the working directory). spread: given for a run on a cluster, with numbers
+    that replace those of the cluster section. follow: whether to go on as records are added to the source,
+    where the job leaves that open; such a job serves, so its feedback must reach training. events_at: host:port of the job's events service, by which its streams are read;
+    None: from their folder. base: the job of the base; None: as its file says here. Raises JobFileError for a job that cannot work,
+    ingest.errors.SourceError if its source is not there.
+    """
+    settings, errors = job.settings, ErrorLocations(job.document)
+    cluster = cluster_section(job, errors, spread)
+    n_shards = settings.train.shards if shards is None else shards
+    if spread is not None:
+        n_shards = cluster.shards
+    join_spec(job, errors)
+    check_negatives(job, errors)
+    if settings.stages is not None:
+        check_stages(job, errors, on_cluster=spread is not None)
+    timed = not isinstance(event_time_of(job, errors), OffsetClock)
+    train = train_section(job, errors, timed=timed)
+    bases = bases_of(job, errors, resolve, base)
+
+    def open_first(columns: Sequence[str]) -> Source:
+        return source or open_staged(job, columns, errors, follow=follow, events_at=events_at)
+
+    look = partial(first_records, open_first)
+    fit_model = partial(_model_plan, job, n_shards, train.metrics, errors, bases, look)
+    model = fit_model(None)
+    examples = model.examples
+    if train.max_drift_s is not None and examples.features.is_live:
+        errors.refuse(
+            ("train", "max_drift"),
+            "workers that drift apart would read statistics or histories from an example's future; leave it out",
+        )
+    page = None if settings.explode else train.metrics.impression_column
+    shown = shown_feature(job, examples.features, page, look)
+    train = replace(train, grain=model.grain, metrics=replace(train.metrics, shown=shown))
+    kept = store_section(job, errors, store)
+    serve = serve_section(job, errors, None if spread is None else cluster.replicas)
+
+    if follow:
+        check_feedback_path(job, errors)
+
+    workers = train.workers if spread is None else cluster.workers
+
+    def open_all(examples: ExampleSpec) -> Source:
+        needed = source_columns(examples, train)
+        return open_staged(
+            job,
+            needed,
+            errors,
+            also=[name for name in examples.optional_columns if name not in needed],
+            follow=follow,
+            events_at=events_at,
+        )
+
+    plan = Plan(
+        name=job.name,
+        examples=examples,
+        source=source or open_all(examples),
+        open_source=None if source else open_all,
+        make_model=model.make_model,
+        shards=model.shards,
+        train=train,
+        serve=serve,
+        store=kept,
+        init_from=init_section(job, errors, kept, init_from),
+        admin=admin_section(job, errors),
+        status_page=status_page_section(job, errors),
+        tracing=settings.tracing,
+        guard=guard_of(job, errors, timed=timed),
+        events=events_section(job, errors),
+        streams=streams_folder(job) if settings.events or settings.join else None,
+        actions="actions" if settings.join is None else settings.join.actions,
+        open_join=None if settings.join is None else partial(open_join, job, workers=workers),
+        open_topic=impressions_topic(job, errors),
+        cluster=cluster,
+        make_shards=model.make_shards,
+        fit_model=fit_model,
+        follow_model=partial(followed_model, resolve=resolve, host=job),
+        data_notes=partial(data_notes, job, examples),
+    )
+    if spread is not None:
+        check_cluster(plan, errors)
+    return plan
+
+
+def _model_plan(
+    job: Job,
+    shards: int,
+    metrics: MetricsSpec,
+    errors: ErrorLocations,
+    bases: StoredBases | None,
+    look: FirstRecords,
+    learned: Learned | None,
+) -> ModelPlan:
+    """The model, with features as the store has learned them; None: as the job file lists them, or as its base has them."""
+    stored = None if learned is None else learned.description.features
+    if learned is None and bases is not None:
+        stored = bases.snapshots()[0].manifest.description.features
+    slots = feature_slots(job.settings.features, stored)
+    features = feature_spec(job, slots, errors, learned, stored)
+    features = replace(features, slate_columns=slate_columns(job, metrics))
+    with errors.located_at("label"):
+        label = label_of(job, errors)
+    features = with_statistics(
+        job,
+        features,
+        label,
+        page_of(job, metrics),
+        errors,
+        learned,
+        look,
+    )
+    features = with_memories(job, features, errors)
+    defaults = Defaults(job, learned)
+    with errors.located_at("model"):
+        make_model = defaults.model_maker(features.layout)
+    if bases is not None:
+        if job.settings.model.pools and features.layout.has_derived:
+            errors.refuse(
+                ("base",),
+                "what is learned over a base has no layers, which vectors and attention are to fm; use logistic, or leave them out",
+            )
+        with errors.located_at("base"):
+            bases = bases.beneath(describe_features(features))
+            bases.check()
+        make_model = partial(_in_tiers, make_model, features.layout, bases)
+    make_model = with_calibration(job, features, make_model, errors)
+    with errors.located_at("model"):
+        model = make_model()
+    weight = job.settings.weight
+    wanted = [*features.columns, *label.columns, *metrics.columns]
+    wanted += [] if weight is None else [weight.column]
+    checks = column_checks(job, errors)
+    wanted += [*checks, *features.counted_numbers]
+    explode = explode_of(job, wanted, features, errors)
+    examples = ExampleSpec(
+        features,
+        label,
+        event_time_of(job, errors),
+        explode,
+        named_features(job, features),
+        weight,
+        sampling_of(job),
+        checks,
+    )
+
+    unique = unique_events(job, errors)
+
+    def make_shards(number: int) -> tuple[ShardSpec, ...]:
+        _check_grain(job, number, errors)
+        specs = shard_specs(job, features, model, number, errors, learned)
+        specs = with_counted(with_events(specs, unique, learned), features, learned)
+        return with_remembered(specs, features, learned)
+
+    made = make_shards(shards)
+    return ModelPlan(
+        examples=examples,
+        make_model=make_model,
+        shards=made,
+        make_shards=make_shards,
+        grain=defaults.grain(
+            {
+                table.name: table.optimizer
+                for table in made[0].tables
+                if table.name in features.tables
+            }
+        ),
+    )
+
+
+def _in_tiers(
+    make_model: Callable[[], Model], layout: FeatureLayout, bases: StoredBases
+) -> TieredModel:
+    return TieredModel(make_model(), layout, bases)
+
+
+def _check_grain(job: Job, shards: int, errors: ErrorLocations) -> None:
+    settings = job.settings
+    if settings.train.grain != "example":
+        return
+    if settings.labels is not None:
+        errors.refuse(
+            ("train", "grain"),
+            "found example; several labels are learned from batches: leave grain out",
+        )
+    if not settings.model.by_example:
+        errors.refuse(
+            ("train", "grain"),
+            f"found example; learning by example is for models of kind {', '.join(BY_EXAMPLE)}, this is "
+            f"{settings.model.kind}: leave grain out, or set model: {{kind: deepfm}}",
+        )
+    if shards != 1:
+        errors.refuse(
+            ("train", "shards"),
+            f"found {shards}; learning by example needs its only shard in the same process: set "
+            "shards: 1, or grain: batch",
+        )
+    tables = {one.table for one in settings.features if isinstance(one, FidFeatureSection)}
+    for name in sorted(tables & settings.tables.keys()):
+        optimizer = settings.tables[name].optimizer
+        if Defaults(job).loss.of_numbers and not isinstance(optimizer, Kalman | None):
+            errors.refuse(
+                ("tables", name, "optimizer"),
+                f"found {optimizer.name}; learning from numbers example by example needs kalman: leave the optimizer "
+                "out, or set grain: batch",
+            )
+    if len(tables) > 1:
+        errors.refuse(
+            ("train", "grain"),
+            f"found example; learning by example keeps all features in one table, not in "
+            f"{', '.join(sorted(tables))}: put them into one, or set grain: batch",
+        )

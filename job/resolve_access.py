@@ -1,0 +1,115 @@
+"""Who may call the services of a job: files and variables of its job file, as servers take them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from trilith.base.rpc.addresses import is_loopback
+from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tokens import TokenSource
+
+if TYPE_CHECKING:
+    from trilith.base.rpc.service_keys import TlsSection, TokenSection
+    from trilith.job.document import ErrorLocations, KeyPath
+    from trilith.job.job_file import Job
+    from trilith.job.operator_sections import AdminSection, StatusPageSection
+    from trilith.job.settings import JobSettings
+
+LAST_PORT = 65_535
+
+
+def access(job: Job, errors: ErrorLocations, service: str, section: Any) -> dict[str, Any]:
+    """What `tls` and `tokens` of a service's section stand for: files, and texts of the environment. service: the key
+    that has them. Raises JobFileError.
+    """
+    return {
+        "tls": None if section.tls is None else _tls(job, section.tls),
+        "tokens": tuple(
+            _token(job, errors, (service, "tokens", number), one)
+            for number, one in enumerate(section.tokens)
+        ),
+    }
+
+
+def _tls(job: Job, section: TlsSection) -> Tls:
+    """Whoever opens the port reads the files."""
+    path = job.document.path
+    ca = None if section.ca is None else path(section.ca)
+    return Tls(path(section.cert), path(section.private_key), ca)
+
+
+def _token(job: Job, errors: ErrorLocations, place: KeyPath, section: TokenSection) -> TokenSource:
+    if (section.file is None) == (section.env is None):
+        errors.refuse(place, "names no token, or two; give either file or env")
+    text = None if section.env is None else job.environment.get(section.env)
+    if section.env is not None and not text:
+        errors.refuse(
+            # Not named: somebody may have written the token itself there.
+            (*place, "env"),
+            "names an environment variable that is not set; set it, or correct the name",
+        )
+    with errors.located_at(*place):
+        file = None if section.file is None else job.document.path(section.file)
+        return TokenSource(text, file, section.calls_per_s)
+
+
+def token_variables(settings: JobSettings) -> list[str]:
+    """The environment variables that hold tokens of a job."""
+    services = (settings.serve, settings.events, settings.admin, settings.status_page)
+    tokens: list[Any] = [one for service in services if service for one in service.tokens]
+    return [token.env for token in tokens if token.env is not None]
+
+
+def _address(errors: ErrorLocations, section: str, listen: str) -> tuple[str, int]:
+    """The host and the port of a section's `listen`. Raises JobFileError."""
+    host, port = host_and_port(listen)
+    if port > LAST_PORT:
+        errors.refuse(
+            (section, "listen"),
+            f"found port {port}; ports end at {LAST_PORT}: choose a lower one, or 0 for any free one",
+        )
+    return host, port
+
+
+def admin_section(job: Job, errors: ErrorLocations) -> AdminSection | None:
+    """Where the admin service listens and whom it answers; None if the job has none.
+
+    Raises JobFileError.
+    """
+    section = job.settings.admin
+    if section is None:
+        return None
+    host, port = _address(errors, "admin", section.listen)
+    missing = [name for name in ("tokens", "tls") if not getattr(section, name)]
+    if missing and not is_loopback(host):
+        errors.refuse(
+            ("admin", "listen"),
+            f"found {section.listen}, which other machines reach, and whoever reaches it can roll "
+            f"the model back: add admin.{' and admin.'.join(missing)}, or listen on "
+            f"127.0.0.1:{port}",
+        )
+    return replace(section, host=host, port=port, **access(job, errors, "admin", section))
+
+
+def status_page_section(job: Job, errors: ErrorLocations) -> StatusPageSection | None:
+    """Where the status page listens and who may read it; None if the job has none.
+
+    Raises JobFileError.
+    """
+    section = job.settings.status_page
+    if section is None:
+        return None
+    host, port = _address(errors, "status_page", section.listen)
+    if not section.tokens and not is_loopback(host):
+        errors.refuse(
+            ("status_page", "listen"),
+            f"found {section.listen}, which other machines reach: add status_page.tokens, or listen on "
+            f"127.0.0.1:{port}",
+        )
+    return replace(section, host=host, port=port, **access(job, errors, "status_page", section))
+
+
+def host_and_port(text: str) -> tuple[str, int]:
+    host, _, port = text.rpartition(":")
+    return host, int(port)

@@ -1,0 +1,105 @@
+"""The base of a job: another job's file, and the snapshots of its store."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from trilith.base.clock import SystemClock
+from trilith.job.bases import StoredBases
+from trilith.job.defaults import Defaults
+from trilith.job.document import url_or_path
+from trilith.job.job_file import parse_job
+from trilith.job.open_source import NoSource
+from trilith.job.resolve_access import token_variables
+from trilith.model.models import MODELS
+from trilith.ps.store.serving_record import ModelSource
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.job.document import ErrorLocations
+    from trilith.job.job_file import Job
+    from trilith.job.plan import Plan
+
+# In place of the tokens of services that are not started.
+_NO_TOKEN = "no-token-is-needed"  # noqa: S105
+
+
+def base_source(job: Job, errors: ErrorLocations) -> ModelSource | None:
+    """The file of the job that learns the base; None: there is none. Raises JobFileError."""
+    section = job.settings.base
+    if section is None:
+        return None
+    with errors.located_at("base", "job"):
+        file = job.document.path(section.job)
+    try:
+        text = file.read_text(encoding="utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        errors.refuse(("base", "job"), f"{file} cannot be read: {error}")
+    store = None if section.store is None else url_or_path(section.store, job.document.folder)
+    return ModelSource("", text, str(file), str(file.parent), store)
+
+
+def bases_of(
+    job: Job,
+    errors: ErrorLocations,
+    resolve: Callable[..., Plan],
+    source: ModelSource | None = None,
+) -> StoredBases | None:
+    """The bases that the job may have; None: it has none.
+
+    resolve: of job.resolve, for the job of the base. source: instead of the file of this machine.
+
+    Raises JobFileError, also where there is no snapshot yet.
+    """
+    section = job.settings.base
+    source = source or base_source(job, errors)
+    if section is None or source is None:
+        return None
+    _check_job(job, errors)
+    other = parse_job(
+        source.text, file=source.file, folder=Path(source.folder), environment=job.environment
+    )
+    if other.settings.base is not None:
+        errors.refuse(("base", "job"), f"job {other.name} has a base itself; a base stands alone")
+    # Nothing of it is started here.
+    tokens = dict.fromkeys(token_variables(other.settings), _NO_TOKEN)
+    plan = resolve(
+        replace(other, environment={**other.environment, **tokens}),
+        source=NoSource(),
+        store=source.store,
+    )
+    if plan.examples.label.loss.name != Defaults(job).loss.name or other.settings.labels:
+        errors.refuse(
+            ("base", "job"),
+            f"job {other.name} predicts something else: both need one label, with the same loss",
+        )
+    bases = StoredBases(plan, SystemClock(), section.look_every)
+    with errors.located_at("base"):
+        bases.snapshots()
+    return bases
+
+
+def _check_job(job: Job, errors: ErrorLocations) -> None:
+    settings = job.settings
+    if not settings.model.by_example or settings.model.has_layers:
+        shallow = [name for name, one in MODELS.items() if one.by_example and not one.has_layers]
+        errors.refuse(
+            ("model", "kind"),
+            f"found {settings.model.kind}; what is learned over a base is {' or '.join(shallow)}: put layers into the base",
+        )
+    if settings.labels is not None:
+        errors.refuse(("labels",), "a model over a base has one label; leave out labels or base")
+    if settings.train.initial_bias is not None:
+        errors.refuse(
+            ("train", "initial_bias"), "predictions begin at those of the base; leave it out"
+        )
+    for name in ("processes", "parts"):
+        if getattr(settings.serve, name) > 1:
+            errors.refuse(
+                ("serve", name),
+                f"found {getattr(settings.serve, name)}; servers of a model over a base have one process and all rows: leave "
+                "it out, and raise replicas",
+            )

@@ -1,0 +1,67 @@
+"""The calibration of a job, as what scales its model's predictions."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.job.defaults import Defaults
+from trilith.job.problems import did_you_mean
+from trilith.model.features import Categorical
+from trilith.model.features.rows import Rows
+from trilith.model.platt import PlattScaling, scaled
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.job.document import ErrorLocations
+    from trilith.job.job_file import Job
+    from trilith.model.features import FeatureSpec
+    from trilith.model.model import Model
+
+
+def with_calibration(
+    job: Job, features: FeatureSpec, make_model: Callable[[], Model], errors: ErrorLocations
+) -> Callable[[], Model]:
+    """Makes the model with calibrated predictions, where the job wants that. Raises JobFileError."""
+    section = job.settings.calibration
+    if section is None:
+        return make_model
+    if job.settings.base is not None:
+        errors.refuse(
+            ("calibration",), "does not go with a base, which learns nothing; leave one of them out"
+        )
+    loss = Defaults(job).loss
+    if loss.heads or loss.name != "logistic":
+        errors.refuse(
+            ("calibration",),
+            "needs a single label that is 0 or 1, with logistic loss; leave it out",
+        )
+    if (section.by is None) != (not section.values):
+        errors.refuse(
+            ("calibration",),
+            "needs both by and values for segments of their own, or neither of them",
+        )
+    if section.by is None:
+        return partial(scaled, make_model, PlattScaling(memory=section.memory))
+    plain = {one.name: one for one in features.features if isinstance(one, Categorical)}
+    feature = plain.get(section.by)
+    if feature is None:
+        errors.refuse(
+            ("calibration", "by"),
+            f"found {section.by}, which is no categorical feature{did_you_mean(section.by, sorted(plain))}",
+        )
+    fids: set[int] = set()
+    for value in section.values:
+        column = pa.RecordBatch.from_pydict({feature.column: [value]})
+        fids.update(
+            feature.extract(Rows(column, np.zeros(1, np.int64), features.missing), {}).fids.tolist()
+        )
+    if len(fids) < len(section.values):
+        errors.refuse(("calibration", "values"), "has a value twice; leave one of them out")
+    return partial(
+        scaled, make_model, PlattScaling(section.by, tuple(sorted(fids)), section.memory)
+    )

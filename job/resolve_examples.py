@@ -1,0 +1,370 @@
+"""The features, label and event time of a job: how a record becomes an example; and by what events are known that come again."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from trilith.ingest.sources.passes import name_in_source
+from trilith.job.problems import did_you_mean
+from trilith.model.computed import ComputedColumn, imported
+from trilith.model.event_time import EventTimeSpec, OffsetClock
+from trilith.model.explode import LABEL
+from trilith.model.features import FeatureSpec, ValueFeature
+from trilith.model.features.statistics import believed
+from trilith.model.features.vector import EncodedText
+from trilith.model.heads import Head, HeadLabels
+from trilith.model.labels import LabelSpec
+from trilith.model.loss import LOSSES
+from trilith.model.missing import USUAL_MISSING, MissingTexts
+from trilith.ps.features import EVENTS
+from trilith.ps.learned_events import events_table
+from trilith.ps.optimizers import Kalman
+from trilith.worker.stream.event_keys import UniqueEvents
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from trilith.job.document import ErrorLocations
+    from trilith.job.event_source import UniqueSection
+    from trilith.job.feature_slots import FeatureSlots
+    from trilith.job.job_file import Job
+    from trilith.job.plan import Learned
+    from trilith.model.explode import ExplodeSpec
+    from trilith.model.features import Feature
+    from trilith.ps.features import Features
+    from trilith.ps.shard_spec import ShardSpec
+
+# By source format. A rating has no rule of its own: the job must say what counts as positive.
+_LABELS: Mapping[str, str] = {
+    "criteo": "label",
+    "avazu": "click",
+    "synthetic": "click",
+    "synthetic-wide": "click",
+}
+_WITHOUT_LISTS = ("csv", "tsv")
+_EVENT_TIMES: Mapping[str, tuple[str, str]] = {
+    "movielens": ("timestamp", "s"),
+    "movietweetings": ("timestamp", "s"),
+    "avazu": ("event_ts_us", "us"),
+    "log": ("event_ts_us", "us"),
+    "kafka": ("kafka.timestamp_ms", "ms"),
+    "synthetic": ("event_ts_us", "us"),
+    "synthetic-wide": ("event_ts_us", "us"),
+}
+
+
+def feature_spec(
+    job: Job,
+    slots: FeatureSlots,
+    errors: ErrorLocations,
+    learned: Learned | None = None,
+    stored: Features | None = None,
+) -> FeatureSpec:
+    """The features in the order and with the slots given. Raises JobFileError.
+
+    learned: by the store. A number that it learned on a scale of 1 stays on it. stored: the features of the store or of the base
+    model. A text among them keeps the version of its encoder.
+    """
+    sections = job.settings.features
+    names = [section.name for section in sections]
+    unscaled = set() if learned is None else _unscaled(learned, names)
+    reset = () if learned is None else learned.reset
+    known = {one.name: dict(one.settings) for one in stored or () if one.name not in reset}
+    features: dict[int, Feature] = {}
+    for place, section in enumerate(sections):
+        path = ("features", place)
+        if section.name in names[:place]:
+            errors.refuse(
+                (*path, "name"), f"found {section.name} twice; give every feature a name of its own"
+            )
+        with errors.located_at(*path):
+            feature = section.feature(slots.slots[place], is_unscaled=section.name in unscaled)
+        for unknown in (name for name in feature.members if name not in names):
+            key = next((key for key, value in section if value == unknown), "of")
+            errors.refuse(
+                (*path, key),
+                f"found {unknown}, which is not a feature{did_you_mean(unknown, names)}; allowed: "
+                f"{', '.join(name for name in names if name != section.name)}",
+            )
+        if feature.reads == "time" and not has_calendar(job):
+            errors.refuse(
+                (*path, "kind"),
+                f"found {section.kind}, but events have no time of day; add event_time: "
+                "{column: ..., unit: s}, or leave the feature out",
+            )
+        if (
+            isinstance(feature, ValueFeature)
+            and feature.has_many
+            and feature.separator is None
+            and job.settings.source.format in _WITHOUT_LISTS
+        ):
+            errors.refuse(
+                path,
+                f"{section.name} has no separator, and {job.settings.source.format} files have no lists; "
+                'say where its values are split, such as separator: "|", or separator: "," for lists as Python, '
+                "JSON and PostgreSQL write them",
+            )
+        feature = feature.beside(job.code_folder)
+        if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
+            with errors.located_at(*path):
+                feature = feature.pinned(known.get(feature.name))
+        features[place] = feature
+    missing = job.settings.missing
+    with errors.located_at("features"):
+        return FeatureSpec(
+            tuple(features[place] for place in slots.order),
+            USUAL_MISSING if missing is None else MissingTexts(missing, ()),
+            _computed(job, errors),
+            held={
+                section.name: value
+                for section in sections
+                if (value := getattr(section, "in_requests", None)) is not None
+            },
+            recommended=_recommended(job, features.values(), errors),
+        )
+
+
+def _recommended(job: Job, features: Collection[Feature], errors: ErrorLocations) -> str | None:
+    """The feature with the items, where servers recommend them. Raises JobFileError."""
+    settings, path = job.settings, ("serve", "recommend")
+    if settings.serve.recommend is None:
+        return None
+    if settings.serve.parts > 1:
+        errors.refuse(path, "needs all rows in each server; leave serve.parts out")
+    held = {one.name for one in settings.features if getattr(one, "in_requests", None) is not None}
+    allowed = [
+        one.name
+        for one in features
+        if one.reads == "id"
+        and not one.is_remembered
+        and one.name not in held
+        and one.columns[0] not in (settings.computed or {})
+    ]
+    item = settings.serve.recommend.item
+    if item not in allowed:
+        errors.refuse(
+            (*path, "item"),
+            f"found {item}, which is no categorical feature that requests carry{did_you_mean(item, allowed)}; allowed: "
+            f"{', '.join(allowed) or 'none'}",
+        )
+    return item
+
+
+def _computed(job: Job, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
+    """The columns that the user's functions compute. Raises JobFileError."""
+    found = []
+    for name, section in (job.settings.computed or {}).items():
+        with errors.located_at("computed", name):
+            function = imported(section.function, job.document.folder)
+            found.append(ComputedColumn(name, function, dict(section.of)))
+    return tuple(found)
+
+
+def _unscaled(learned: Learned, names: Sequence[str]) -> Collection[str]:
+    """Which features' numbers a store has learned as they are, if they had no scale in the job file.
+
+    Stores that do not know features by name are older than any other scale.
+    """
+    stored = learned.description.features
+    if stored is None:
+        return names
+    return {one.name for one in stored if dict(one.settings).get("scale") == "1"}
+
+
+def named_features(job: Job, features: FeatureSpec) -> tuple[ValueFeature, ...]:
+    """The features whose ids keep their names."""
+    wanted = {
+        section.name for section in job.settings.features if getattr(section, "keep_names", False)
+    }
+    return tuple(
+        feature
+        for feature in features.features
+        if isinstance(feature, ValueFeature) and feature.name in (*wanted, features.recommended)
+    )
+
+
+def draws_negatives(job: Job) -> bool:
+    """Whether negatives are drawn beside the records, which makes the column LABEL."""
+    return job.settings.negatives is not None and job.settings.negatives.draw is not None
+
+
+def heads_of(job: Job) -> tuple[Head, ...]:
+    """The heads of a model of several labels; none: it has one label."""
+    return tuple(
+        Head(section.name or section.column, LOSSES[section.loss], section.weight)
+        for section in job.settings.labels or ()
+    )
+
+
+def label_of(job: Job, errors: ErrorLocations) -> LabelSpec | HeadLabels:
+    """The label or labels that the job or its source format names. Raises JobFileError if neither does."""
+    if job.settings.labels is not None:
+        return _head_labels(job, errors)
+    section, explode = job.settings.label, job.settings.explode
+    makers = ("positive_in", "positive_at", "label_after")
+    maker = next((name for name in makers if explode and getattr(explode, name)), None)
+    if section is not None:
+        if maker is not None and section.column != LABEL:
+            errors.refuse(
+                ("label", "column"),
+                f"found {section.column}, but explode.{maker} gives the column label; keep one of them",
+            )
+        return LabelSpec(section.column, section.positive_if, LOSSES[section.loss])
+    if maker is not None or draws_negatives(job):
+        return LabelSpec(LABEL)
+    column = _LABELS.get(job.settings.source.format)
+    if column is None:
+        errors.refuse(
+            ("label",),
+            "is missing; say which column holds 0 and 1 (label: {column: clicked}), or a number and "
+            'a rule (label: {column: rating, positive_if: ">= 4"})',
+        )
+    return LabelSpec(column)
+
+
+def _head_labels(job: Job, errors: ErrorLocations) -> HeadLabels:
+    settings, heads = job.settings, heads_of(job)
+    for name in ("label", "negatives"):
+        if getattr(settings, name) is not None:
+            errors.refuse(
+                (name,), "is for jobs with one label, but labels are given; keep one of them"
+            )
+    for name, table in settings.tables.items():
+        if isinstance(table.optimizer, Kalman):
+            errors.refuse(
+                ("tables", name, "optimizer"),
+                "found kalman, which learns one label; leave it out, or choose another for several",
+            )
+    names = [head.name for head in heads]
+    specs = []
+    for place, section in enumerate(settings.labels or ()):
+        if names.index(names[place]) < place:
+            errors.refuse(
+                ("labels", place, "name"),
+                f"found {names[place]} twice; give every label a name of its own",
+            )
+        with errors.located_at("labels", place):
+            specs.append(LabelSpec(section.column, section.positive_if, heads[place].loss))
+    return HeadLabels(heads, specs)
+
+
+def explode_of(
+    job: Job, wanted: Sequence[str], features: FeatureSpec, errors: ErrorLocations
+) -> ExplodeSpec | None:
+    """How records become several examples; None: they do not. wanted: columns that somebody reads.
+
+    Raises JobFileError.
+    """
+    section = job.settings.explode
+    if section is None:
+        return None
+    source = job.settings.source.format
+    if section.separator is None and source in _WITHOUT_LISTS:
+        errors.refuse(
+            ("explode",),
+            f"has no separator, and {source} files have no lists; say where texts are split, such as "
+            'separator: "|"',
+        )
+    columns: Any = section.lists
+    lists = columns if isinstance(columns, dict) else {name: name for name in columns}
+    vectors = {name for one in features.features if one.is_vector for name in one.columns}
+    whole = tuple(source for name, source in lists.items() if name in vectors)
+    spec = replace(
+        section,
+        lists=lists,
+        missing=features.missing,
+        optional=believed(features.statistics),
+        whole=whole,
+    )
+    shared = dict.fromkeys(name for name in wanted if name not in spec.makes)
+    return replace(spec, repeated=tuple(shared))
+
+
+def event_time_of(job: Job, errors: ErrorLocations) -> EventTimeSpec | OffsetClock:
+    """The event time that the job or its source format names, else record order. Raises JobFileError."""
+    section = job.settings.event_time
+    if section is None:
+        known = _EVENT_TIMES.get(job.settings.source.format)
+        return OffsetClock() if known is None else EventTimeSpec(*known)
+    path = ("event_time",)
+    if section.unit is not None and section.format is not None:
+        errors.refuse((*path, "format"), "is given beside unit; keep one of them")
+    if (section.column is None) == (section.records_per_s is None):
+        errors.refuse(
+            path,
+            "give either column, or records_per_s to use the order of the records as time",
+        )
+    if section.records_per_s is not None:
+        if (section.unit, section.format, section.zone) != (None, None, None):
+            errors.refuse(
+                path, "unit, format and zone describe a column; leave them out, or give column"
+            )
+        return OffsetClock(step_us=max(1, round(1e6 / section.records_per_s)))
+    with errors.located_at(*path):
+        return EventTimeSpec(
+            section.column or "", section.format or section.unit or "auto", section.zone
+        )
+
+
+def has_clock(job: Job) -> bool:
+    """Whether events have a time: a column, or a rate of records that the job gives."""
+    return job.settings.event_time is not None or job.settings.source.format in _EVENT_TIMES
+
+
+def has_calendar(job: Job) -> bool:
+    """Whether events have a time of day: their time is a column."""
+    section = job.settings.event_time
+    return has_clock(job) and (section is None or section.column is not None)
+
+
+_KEY = ("source", "unique")
+
+
+def unique_events(job: Job, errors: ErrorLocations) -> UniqueEvents | None:
+    """None: every record is an event of its own. Raises JobFileError."""
+    settings = job.settings
+    section: UniqueSection | None = getattr(settings.source, "unique", None)
+    if settings.stages is not None and getattr(settings.stages.history, "unique", None):
+        errors.refuse(
+            ("stages", "history", "unique"),
+            "holds for the whole stream: set it in source, and leave it out here",
+        )
+    if section is None:
+        return None
+    if section.column in (settings.computed or {}):
+        errors.refuse(
+            _KEY, f"found {section.column}, which is computed; name a column of the records"
+        )
+    is_timed = has_clock(job)
+    if "within" in section.model_fields_set:
+        if not is_timed:
+            errors.refuse(
+                (*_KEY, "within"),
+                "is a duration in event time, but events have no time; add event_time: {column: ...}, or leave within "
+                "out to remember every event",
+            )
+        if section.within < 1:
+            errors.refuse((*_KEY, "within"), "is below a second; set it to 1s or more")
+    draw = None if settings.negatives is None else settings.negatives.draw
+    return UniqueEvents(
+        section.column,
+        section.within if is_timed else None,
+        each=1 if draw is None else draw.per_record + 1,
+        missing=USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ()),
+        name_in_source=name_in_source,
+    )
+
+
+def with_events(
+    shards: Sequence[ShardSpec], unique: UniqueEvents | None, learned: Learned | None
+) -> tuple[ShardSpec, ...]:
+    """The shards with the table of events, if the job needs it; one that the store has and nobody needs stays, to run empty."""
+    if unique is not None:
+        table = events_table(None if unique.within_s is None else math.ceil(unique.within_s))
+    elif learned is not None and EVENTS in learned.description.tables:
+        table = events_table(1)
+    else:
+        return tuple(shards)
+    return tuple(replace(shard, tables=(*shard.tables, table)) for shard in shards)

@@ -1,0 +1,61 @@
+"""The guard section of a job, checked as a whole."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.job.document import ErrorLocations
+    from trilith.job.job_file import Job
+    from trilith.model.checks import ColumnCheckSection
+    from trilith.worker.guard.settings import GuardSection
+
+_LEAST_WINDOW_S = 1.0
+
+
+def guard_of(job: Job, errors: ErrorLocations, *, timed: bool) -> GuardSection | None:
+    """What the guard goes by; None: there is none, or events have no time. timed: they have one.
+
+    Raises JobFileError.
+    """
+    section = job.settings.guard
+    if section is None:
+        return None
+    if not timed:
+        if {*(job.document.at(("guard",)) or ())} - {"columns"}:
+            errors.refuse(
+                ("guard",),
+                "compares windows of event time, and these events have no time: set event_time, or guard: off",
+            )
+        return None
+    if section.window_s < _LEAST_WINDOW_S:
+        errors.refuse(("guard", "window"), "found less than 1s; set it to 1s or more, 5m is usual")
+    if section.on_alarm == "roll_back" and job.settings.store is None:
+        errors.refuse(
+            ("guard", "on_alarm"),
+            "found roll_back, which goes back to a checkpoint: add store: {url: ...}, or set it to hold",
+        )
+    if section.webhook is not None:
+        url = urlsplit(section.webhook)
+        if url.scheme not in ("http", "https") or not url.hostname:
+            # What was found may be a secret.
+            errors.refuse(("guard", "webhook"), "is no URL that begins with https:// or http://")
+    return section
+
+
+def column_checks(job: Job, errors: ErrorLocations) -> Mapping[str, ColumnCheckSection]:
+    """What columns may hold, by name. Raises JobFileError."""
+    section = job.settings.guard
+    checks = {} if section is None else section.columns
+    for name, check in checks.items():
+        if check.min is not None and check.max is not None and check.min > check.max:
+            errors.refuse(
+                ("guard", "columns", name, "min"),
+                f"found {check.min:g}, above max ({check.max:g}); no number is both",
+            )
+        if check.min is None and check.max is None and not check.required:
+            errors.refuse(("guard", "columns", name), "checks nothing; set min, max or required")
+    return checks

@@ -1,0 +1,76 @@
+"""The negatives section of a job, checked as a whole, and the source with the negatives that it draws."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.ingest.sources.drawn_negatives import with_negatives
+from trilith.job.open_source import open_source
+from trilith.model.calibration import NegativeSampling
+from trilith.model.explode import LABEL
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.ingest.stream.events import Source
+    from trilith.job.document import ErrorLocations
+    from trilith.job.job_file import Job
+
+
+def sampling_of(job: Job) -> NegativeSampling | None:
+    """How negatives are sampled; None: all are learned from."""
+    section = job.settings.negatives
+    if section is None or section.keep == 1:
+        return None
+    return NegativeSampling(section.keep, section.correction)
+
+
+def check_negatives(job: Job, errors: ErrorLocations) -> None:
+    """Raise JobFileError where negatives cannot be sampled or drawn."""
+    section, label = job.settings.negatives, job.settings.label
+    if section is None:
+        return
+    if job.settings.labels is not None:
+        errors.refuse(
+            ("negatives",),
+            "is given beside labels, where a negative of one may be a positive of another: leave negatives out, or "
+            "learn from a single label",
+        )
+    if section.keep < 1 and not job.settings.model.predicts:
+        errors.refuse(("negatives", "keep"), "is for models that predict; leave it out")
+    if section.keep < 1 and label is not None and label.loss != "logistic":
+        errors.refuse(
+            ("negatives", "keep"),
+            f"found {section.keep:g}, but the loss {label.loss} goes by how many negatives there are: leave "
+            "keep out, or set label.loss to logistic",
+        )
+    if section.draw is None:
+        return
+    if job.settings.explode is not None:
+        errors.refuse(
+            ("negatives", "draw"), "is given beside explode, which has negatives; keep one of them"
+        )
+    if label is not None and label.column != LABEL:
+        errors.refuse(
+            ("label", "column"),
+            f"found {label.column}, but negatives.draw gives the column {LABEL}; leave label out",
+        )
+
+
+def open_with_negatives(
+    job: Job,
+    columns: Sequence[str],
+    errors: ErrorLocations,
+    *,
+    also: Sequence[str] = (),
+    follow: bool,
+    events_at: str | None = None,
+) -> Source:
+    """The source of a job, with the negatives that it draws; see open_source()."""
+    draw = None if job.settings.negatives is None else job.settings.negatives.draw
+    if draw is None:
+        return open_source(job, columns, errors, also=also, follow=follow, events_at=events_at)
+    wanted = dict.fromkeys([*columns, *draw.columns])
+    wanted.pop(LABEL, None)
+    source = open_source(job, list(wanted), errors, follow=follow, events_at=events_at)
+    return with_negatives(source, draw)

@@ -1,0 +1,339 @@
+"""The train, serve, store, init_from and cluster sections of a job, as parts of its plan."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, fields, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from trilith.base.redaction import ALMOST_A_URL, is_almost_a_url, printable_url
+from trilith.base.section import as_written
+from trilith.base.units import format_duration
+from trilith.job.defaults import Defaults
+from trilith.job.document import url_or_path
+from trilith.job.open_kafka import open_producer
+from trilith.job.problems import did_you_mean
+from trilith.job.resolve_access import LAST_PORT, access, host_and_port
+from trilith.job.resolve_examples import heads_of, unique_events
+from trilith.ps.store.settings import InitFromSection, StoreSection
+from trilith.serving.server.impressions import ITEM, RESERVED
+from trilith.worker.stream.replay import ReplaySpec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import pyarrow as pa
+
+    from trilith.job.document import ErrorLocations
+    from trilith.job.job_file import Job
+    from trilith.job.operator_sections import ClusterSection, NeedsSection
+    from trilith.job.plan import Plan
+    from trilith.job.train_section import TrainSection
+    from trilith.serving.config import ServingConfig
+
+# A compactor with less memory would read and write a few rows at a time.
+_LEAST_COMPACTOR_BYTES = 1 << 20
+
+# Resources with a key of their own: Ray does not grant them as custom ones.
+_NAMED_RESOURCES = {"CPU": "num_cpus", "memory": "memory"}
+
+
+@dataclass(frozen=True, slots=True)
+class Spread:
+    """Numbers of processes that replace those of the job file; None: as in the job file."""
+
+    shards: int | None = None
+    standbys: int | None = None
+    workers: int | None = None
+    replicas: int | None = None
+
+
+def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSection:
+    """How to learn. timed: events have a time of their own. Raises JobFileError."""
+    train, loss = job.settings.train, Defaults(job).loss
+    heads = tuple((head.name, head.loss.of_numbers) for head in heads_of(job))
+    heads = heads or (("", loss.of_numbers),)
+    negatives = job.settings.negatives
+    with errors.located_at("train", "metrics"):
+        metrics = replace(
+            train.metrics,
+            impressions=train.metrics.impression_column is not None
+            or job.settings.explode is not None
+            or (negatives is not None and negatives.draw is not None),
+            # Where time is the order of records, an hour is no hour.
+            frozen_s=train.metrics.frozen_s
+            if timed and not all(numbers for _, numbers in heads)
+            else None,
+            of_numbers=loss.of_numbers,
+            heads=heads if loss.heads else (),
+        )
+    if train.initial_bias is not None and (loss.of_numbers or loss.heads):
+        errors.refuse(
+            ("train", "initial_bias"),
+            f"found {train.initial_bias}, but with label.loss {loss.name} predictions begin at the mean of the labels "
+            "so far; leave it out",
+        )
+    if train.max_wait_s < 1:
+        errors.refuse(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
+    if train.max_jump_s == 0:
+        errors.refuse(("train", "max_jump"), "found 0; set it above 0, or to null for any jump")
+    stages, source = job.settings.stages, job.settings.source
+    if train.replay is not None and "kafka" in (source.format, stages and stages.history.format):
+        errors.refuse(
+            ("train", "replay"),
+            "reads what was learned from again, for which a topic of a broker has no second reader here; write the "
+            "examples to a log (join, or `trilith events append`) and learn from that, or leave replay out",
+        )
+    share: Any = train.replay
+    return replace(
+        train,
+        batch_size=Defaults(job).batch_size,
+        grows=Defaults(job).grows,
+        predicts=job.settings.model.predicts,
+        grain=train.grain or "batch",
+        passes=train.passes if stages is None else stages.passes,
+        metrics=metrics,
+        # A clock made of record order cannot jump.
+        max_jump_s=train.max_jump_s if timed else None,
+        quarantine=train.quarantine and job.document.folder / train.quarantine,
+        lateness_s=getattr(source, "lateness", None) if timed else None,
+        replay=None if share is None else ReplaySpec(share),
+        unique=unique_events(job, errors),
+    )
+
+
+def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None) -> ServingConfig:
+    """Where and how replicas are served. replicas: of all parts, instead of the job's.
+
+    Raises JobFileError.
+    """
+    serve = job.settings.serve
+    replicas = serve.replicas * serve.parts if replicas is None else replicas
+    if serve.parts > 1 and serve.processes > 1:
+        errors.refuse(
+            ("serve", "processes"),
+            f"found {serve.processes}; servers that hold a part of the rows have one process: leave it out, and raise "
+            "serve.replicas",
+        )
+    if serve.sync_interval_s == 0:
+        errors.refuse(("serve", "sync_interval"), "found 0; set it above 0, 1s is usual")
+    host, port = host_and_port(serve.listen)
+    metrics_host, metrics_port = (
+        ("127.0.0.1", None) if serve.metrics is None else host_and_port(serve.metrics)
+    )
+    http_host, http_port = ("127.0.0.1", None) if serve.http is None else host_and_port(serve.http)
+    for key, first in (("listen", port), ("http", http_port or 0), ("metrics", metrics_port or 0)):
+        if first + replicas - 1 > LAST_PORT:
+            errors.refuse(
+                ("serve", key),
+                f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
+                "choose a lower one, or 0 for any free ones",
+            )
+    reached = access(job, errors, "serve", serve)
+    with errors.located_at("serve"):
+        found = replace(
+            serve,
+            replicas=replicas,
+            host=host,
+            port=port,
+            http_host=http_host,
+            http_port=http_port,
+            metrics_host=metrics_host,
+            metrics_port=metrics_port,
+            # Threads that wait for rows leave the others room to compute.
+            parallel_predictions=serve.threads if serve.parts > 1 else 1,
+            tracing=job.settings.tracing,
+            **reached,
+        )
+    _check_impressions(job, errors)
+    return found
+
+
+def _check_impressions(job: Job, errors: ErrorLocations) -> None:
+    """Raise JobFileError where what is shown cannot be written."""
+    section = job.settings.serve.impressions
+    if section is None:
+        return
+    join = job.settings.join
+    kafka = None if join is None else join.kafka
+    if job.settings.events is None and kafka is None:
+        errors.refuse(
+            ("serve", "impressions"),
+            "needs a service that keeps the stream: add events: {path: events}, or join.kafka for a topic",
+        )
+    columns = {getattr(one, "column", None) or one.name for one in job.settings.features}
+    if section.item is not None and section.item not in columns:
+        errors.refuse(
+            ("serve", "impressions", "item"),
+            f"no feature reads a column {section.item}{did_you_mean(section.item, sorted(columns))}",
+        )
+    taken = sorted(RESERVED & columns) or ([ITEM] if ITEM in columns - {section.item} else [])
+    if taken:
+        errors.refuse(
+            ("serve", "impressions"),
+            f"a feature reads a column {taken[0]}, which means something else in a stream of impressions; "
+            + ("set item: item, or rename it" if taken == [ITEM] else "rename it"),
+        )
+
+
+def impressions_topic(
+    job: Job, errors: ErrorLocations
+) -> Callable[[], Callable[[pa.RecordBatch], None]] | None:
+    """Makes what appends to the broker's topic for what is shown; None: there is none."""
+    section, join = job.settings.serve.impressions, job.settings.join
+    if section is None or join is None or join.kafka is None:
+        return None
+    return partial(open_producer, join.kafka, section.stream, job.document.folder, errors)
+
+
+def store_section(job: Job, errors: ErrorLocations, url: str | None = None) -> StoreSection | None:
+    """Where checkpoints go, how often and how long they stay; None if the job has no store.
+
+    url: instead of the job's; a path in it starts from the working directory. Raises JobFileError.
+    """
+    section = job.settings.store
+    if url is not None:
+        if not url:
+            errors.refuse(("store", "url"), "is empty; name a folder or a URL, or leave it out")
+        url_or_path(url, Path.cwd())  # what no path can be has no place in a section either
+        section = StoreSection(url) if section is None else replace(section, url=url)
+    if section is None:
+        return None
+    if is_almost_a_url(section.url):
+        errors.refuse(("store", "url"), f"found {printable_url(section.url)}, which {ALMOST_A_URL}")
+    interval_s = job.settings.serve.sync_interval_s
+    every_s = section.interval_s(interval_s)
+    if every_s < interval_s or every_s == 0:
+        errors.refuse(
+            ("store", "checkpoint_every"),
+            f"found {format_duration(every_s)}; a checkpoint is an epoch, and there is one every "
+            f"{format_duration(interval_s)}: set it to that or more, or lower "
+            "serve.sync_interval",
+        )
+    for name, limit in as_written(section.keep).items():
+        if limit == 0:
+            errors.refuse(
+                ("store", "keep", name),
+                "found 0; the newest checkpoint stays in any case: set it above 0, or to null for "
+                "no limit",
+            )
+    memory_bytes = section.compact_after.memory_bytes
+    if memory_bytes < _LEAST_COMPACTOR_BYTES:
+        errors.refuse(
+            ("store", "compact_after", "memory"),
+            f"found {memory_bytes} bytes; set it to 1MiB or more, 512MiB is usual",
+        )
+    folder = job.document.folder if url is None else Path.cwd()
+    return replace(section, url=_store_url(folder, section.url))
+
+
+def init_section(
+    job: Job, errors: ErrorLocations, store: StoreSection | None, url: str | None
+) -> InitFromSection | None:
+    """What a new model begins with; None: nothing.
+
+    store: the job's own. url: instead of the section's, from the working directory. Raises JobFileError.
+    """
+    section = job.settings.init_from
+    if url is not None:
+        plan = InitFromSection(url_or_path(url, Path.cwd()))
+    elif section is not None:
+        checkpoint = None if section.checkpoint is None else str(section.checkpoint)
+        plan = replace(
+            section, url=url_or_path(section.url, job.document.folder), checkpoint=checkpoint
+        )
+    else:
+        return None
+    if store is None:
+        errors.refuse(
+            ("init_from",),
+            "what a model begins with is copied to its own store; add store: {url: ...}",
+        )
+    if os.path.realpath(plan.url) == os.path.realpath(store.url):
+        errors.refuse(
+            ("init_from", "store"),
+            "is the job's own store, from which it goes on by itself; give the new model a store of its own, or "
+            "leave init_from out",
+        )
+    return plan
+
+
+def cluster_section(
+    job: Job, errors: ErrorLocations, spread: Spread | None = None
+) -> ClusterSection:
+    """How many processes, what they need, how far apart. Keys left out: as in one process.
+
+    Raises JobFileError.
+    """
+    section, train = job.settings.cluster, job.settings.train
+    if spread is not None and train.grain == "example":
+        errors.refuse(
+            ("train", "grain"),
+            "found example; learning by example needs its only shard in the same process, and on a "
+            "cluster each shard has a process of its own: set grain: batch, or run it without "
+            "--cluster",
+        )
+    wanted = spread or Spread()
+    if section.start_timeout_s == 0:
+        errors.refuse(("cluster", "start_timeout"), "found 0; set it above 0, 60s is usual")
+    _check_resources(section, errors)
+    copies = section.replicas if wanted.replicas is None else wanted.replicas
+    return replace(
+        section,
+        shards=_first_given(wanted.shards, section.shards, train.shards),
+        standbys=_first_given(wanted.standbys, section.standbys, train.standbys),
+        workers=_first_given(wanted.workers, section.workers),
+        replicas=None if copies is None else copies * job.settings.serve.parts,
+    )
+
+
+def check_cluster(plan: Plan, errors: ErrorLocations) -> None:
+    """Raise JobFileError if the job cannot run on a cluster."""
+    if plan.store is None:
+        errors.refuse(
+            ("store",),
+            "is missing; on a cluster, processes are replaced from the block store: add store: "
+            "{url: ...} that every machine reaches, or give --store URL",
+        )
+    if plan.store.url.startswith("memory:"):
+        errors.refuse(
+            ("store", "url"),
+            f"found {printable_url(plan.store.url)}, which is in the memory of one process; on a cluster every "
+            "machine must reach the store: name a shared folder, s3://... or the like",
+        )
+    if plan.closes_loop and plan.events is not None and plan.events.listen.endswith(":0"):
+        errors.refuse(
+            ("events", "listen"),
+            f"found {plan.events.listen}; on a cluster the service may be started again, and is looked for where "
+            "it was: give it a port, 8600 is usual",
+        )
+    if plan.events is not None and plan.streams != plan.events.folder:
+        errors.refuse(
+            ("join", "path"),
+            f"leads elsewhere than events.path, {plan.events.folder}, where the job's processes read on a cluster: "
+            "leave it out",
+        )
+
+
+def _store_url(folder: Path, text: str) -> str:
+    """One spelling for one folder, since messages name it."""
+    found = url_or_path(text, folder)
+    return found if found == text else os.path.normpath(found)
+
+
+def _check_resources(section: ClusterSection, errors: ErrorLocations) -> None:
+    for role in fields(section.resources):
+        needs: NeedsSection = getattr(section.resources, role.name)
+        for name in needs.custom:
+            if name in _NAMED_RESOURCES:
+                errors.refuse(
+                    ("cluster", "resources", role.name, "custom", name),
+                    f"is not a custom resource; give it as {_NAMED_RESOURCES[name]}",
+                )
+
+
+def _first_given(*numbers: int | None) -> int:
+    """The first number that is not None; the last never is."""
+    return next(number for number in numbers if number is not None)

@@ -1,0 +1,262 @@
+"""What the stream counts for a job, and which inputs the model gets of it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.ingest.joiner.spec import REQUEST
+from trilith.job.page_roles import Roles, roles_of, stored_roles
+from trilith.job.problems import did_you_mean
+from trilith.job.resolve_examples import has_clock, heads_of
+from trilith.model.features.statistic import VIEW, Counted, Statistic
+from trilith.model.features.statistics import (
+    VIEWS,
+    Statistics,
+    StatisticsSection,
+    slots_of,
+)
+from trilith.model.slates import DRAWN_SLATE
+from trilith.ps.features import STATISTICS
+from trilith.ps.kernels.tallies import TICK_S
+from trilith.ps.statistics import statistics_table, unused_table
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from trilith.job.document import ErrorLocations
+    from trilith.job.job_file import Job
+    from trilith.job.page_roles import FirstRecords
+    from trilith.job.plan import Learned
+    from trilith.model.features import FeatureSpec
+    from trilith.model.features.statistic import Context, Measure
+    from trilith.model.heads import HeadLabels
+    from trilith.model.labels import LabelSpec
+    from trilith.ps.shard_spec import ShardSpec
+    from trilith.worker.metrics.spec import MetricsSpec
+
+_PATH = ("statistics",)
+_IN_PAGES: tuple[Context, ...] = ("", "lead", "rank")
+
+
+def page_of(job: Job, metrics: MetricsSpec) -> str | None:
+    """The column that has the same value for all that was shown at once; None: each record is a page."""
+    if job.settings.explode is not None:
+        return None
+    return metrics.impression_column or (None if job.settings.join is None else REQUEST)
+
+
+def slate_columns(job: Job, metrics: MetricsSpec) -> tuple[str, ...]:
+    """Return the columns that identify a record's slate; see FeatureSpec."""
+    column, negatives = metrics.impression_column or page_of(job, metrics), job.settings.negatives
+    drawn = () if negatives is None or negatives.draw is None else (DRAWN_SLATE,)
+    return drawn if column is None else (column, *drawn)
+
+
+def with_statistics(
+    job: Job,
+    features: FeatureSpec,
+    label: LabelSpec | HeadLabels,
+    page: str | None,
+    errors: ErrorLocations,
+    learned: Learned | None,
+    first_records: FirstRecords,
+) -> FeatureSpec:
+    """The features with what the stream counts of them, if the job wants that. page: the column that says what was shown at once.
+
+    Raises JobFileError.
+    """
+    given = job.settings.statistics
+    if given is None:
+        return features
+    section = StatisticsSection() if given == "auto" else given
+    _check(job, errors)
+    known = {one.name: one for one in features.with_fids if one.pooling is None or not one.has_many}
+    for at, name in enumerate(section.of or ()):
+        if name not in known:
+            errors.refuse(
+                (*_PATH, "of", at),
+                f"found {name}, which is no feature with one id for each example{did_you_mean(name, known)}; allowed: "
+                f"{', '.join(known)}",
+            )
+    heads = [head.name for head in heads_of(job)]
+    labels = tuple(heads or label.columns[:1])
+    for at, window_s in enumerate(section.windows):
+        if window_s % TICK_S:
+            errors.refuse(
+                (*_PATH, "windows", at),
+                f"is {window_s:g} s; give an even number of seconds, 10 or more",
+            )
+    windows_s = tuple(sorted({round(window_s) for window_s in section.windows}))
+    measured = _measured(section.count, labels, errors)
+    is_paged = page is not None or job.settings.explode is not None
+    if section.of is not None:
+        counted, inputs = _listed(section.of, labels, windows_s, is_paged=is_paged)
+    else:
+        # Nobody is shown a position, or looks as one.
+        known = {name: one for name, one in known.items() if name not in features.held}
+        stored = None if learned is None else stored_roles(learned, known)
+        roles = stored or roles_of(job, features, list(known.values()), page, first_records)
+        counted, inputs = _automatic(roles, labels, windows_s, is_paged=is_paged)
+    inputs = tuple(
+        one for one in inputs if one.context == "size" or (one.outcome or VIEW) in measured
+    )
+    inputs = (*inputs, *_means(section.mean, inputs, windows_s))
+    used = {one.of for one in inputs}
+    counted = tuple(one for one in counted if one in used)
+    statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
+    with errors.located_at(*_PATH):
+        _ = statistics.tally
+        return replace(features, features=(*features.features, *inputs), statistics=statistics)
+
+
+def with_counted(
+    shards: Sequence[ShardSpec], features: FeatureSpec, learned: Learned | None
+) -> tuple[ShardSpec, ...]:
+    """The shards with the table of what is counted, if the job needs it; one that the store has and nobody needs stays, to run
+    empty.
+    """
+    statistics = features.statistics
+    if statistics is not None:
+        slots = slots_of(statistics.counted, {one.name: one.slot for one in features.with_fids})
+        table = statistics_table(statistics.tally, slots)
+    elif learned is not None and STATISTICS in learned.description.tables:
+        stored = learned.description.tables[STATISTICS]
+        table = unused_table(stored.optimizer, stored.slots)
+    else:
+        return tuple(shards)
+    return tuple(replace(shard, tables=(*shard.tables, table)) for shard in shards)
+
+
+def _means(
+    columns: Sequence[str], inputs: Sequence[Statistic], windows_s: Sequence[int]
+) -> Iterator[Statistic]:
+    """The mean of each column for each id, seen as its other inputs are; pairs that nobody named have none."""
+    contexts: dict[Counted, dict[Context, None]] = {}
+    for one in inputs:
+        if len(one.of.of) == 1:
+            contexts.setdefault(one.of, {})[one.context] = None
+    for of, seen in contexts.items():
+        yield from _inputs(of, "mean", columns, windows_s, tuple(seen))
+
+
+def _measured(
+    names: Sequence[str] | None, labels: Sequence[str], errors: ErrorLocations
+) -> Collection[str]:
+    """The outcomes that inputs are made of. names: as a job has them; None: all. Raises JobFileError."""
+    outcomes = {VIEWS: VIEW, **{name: name for name in labels}}
+    for at, name in enumerate(names or ()):
+        if name not in outcomes:
+            errors.refuse(
+                (*_PATH, "count", at),
+                f"found {name}, which is no label{did_you_mean(name, outcomes)}; allowed: {', '.join(outcomes)}",
+            )
+    return {outcomes[name] for name in names or outcomes}
+
+
+def _check(job: Job, errors: ErrorLocations) -> None:
+    """Refuse what would give other numbers than there were when the events happened."""
+    settings = job.settings
+    if not has_clock(job):
+        errors.refuse(
+            _PATH, "go by event time, but events have none; add event_time: {column: ..., unit: s}"
+        )
+    if settings.train.passes > 1:
+        errors.refuse(
+            _PATH,
+            f"are of the moment, and train.passes: {settings.train.passes} reads the stream again when it is over; leave passes "
+            "out, or statistics",
+        )
+    if settings.train.replay is not None:
+        errors.refuse(
+            _PATH,
+            "are of the moment, and train.replay brings back examples of earlier ones; leave replay out, or statistics",
+        )
+    if settings.negatives is not None and settings.negatives.draw is not None:
+        errors.refuse(
+            _PATH, "count what was shown, which drawn negatives were not; leave negatives.draw out"
+        )
+
+
+def _inputs(
+    of: Counted,
+    measure: Measure,
+    outcomes: Sequence[str],
+    windows_s: Sequence[int] = (0,),
+    contexts: Sequence[Context] = ("",),
+) -> Iterator[Statistic]:
+    for outcome in outcomes:
+        for window_s in windows_s:
+            for context in contexts:
+                yield Statistic(of, measure, outcome, window_s, context)
+
+
+def _whole(
+    of: Counted, labels: Sequence[str], windows_s: Sequence[int], contexts: Sequence[Context]
+) -> Iterator[Statistic]:
+    """All that is known of an id."""
+    yield from _inputs(of, "count", (VIEW, *labels), windows_s, contexts)
+    yield from _inputs(of, "rate", labels, windows_s, contexts)
+    yield from _inputs(of, "age", ("",), (0,), contexts)
+    yield from _inputs(of, "since", (VIEW, *labels), (0,), contexts)
+
+
+def _listed(
+    names: Sequence[str], labels: Sequence[str], windows_s: Sequence[int], *, is_paged: bool
+) -> tuple[tuple[Counted, ...], tuple[Statistic, ...]]:
+    """What is counted of the features that a job names, and the inputs."""
+    contexts = _IN_PAGES if is_paged else ("",)
+    counted = tuple(Counted((name,)) for name in names)
+    inputs = [one for of in counted for one in _whole(of, labels, windows_s, contexts)]
+    return counted, (*inputs, *_sizes(is_paged=is_paged))
+
+
+def _sizes(*, is_paged: bool) -> Iterator[Statistic]:
+    if is_paged:
+        yield Statistic(Counted(()), "count", VIEW, 0, "size")
+
+
+def _automatic(
+    roles: Roles, labels: Sequence[str], windows_s: Sequence[int], *, is_paged: bool
+) -> tuple[tuple[Counted, ...], tuple[Statistic, ...]]:
+    """What is counted where the job leaves it open, and the inputs."""
+    day = windows_s[max(len(windows_s) - 2, 0) :][:1]
+    longest = windows_s[-1:]
+    if not is_paged:
+        counted = tuple(Counted((name,)) for name in roles.items)
+        of_ids = [
+            one
+            for of in counted
+            for one in (
+                *_inputs(of, "count", (VIEW,), longest),
+                *_inputs(of, "rate", labels, windows_s[-2:]),
+            )
+        ]
+        return counted, tuple(of_ids)
+    found: list[Statistic] = []
+    for item in roles.items:
+        found += _whole(Counted((item,)), labels, windows_s, _IN_PAGES)
+        for name in roles.shared:
+            pair = Counted((name, item))
+            if name == roles.who:
+                found += _inputs(pair, "count", (VIEW, *labels), longest)
+                found += _inputs(pair, "rate", labels, longest)
+                found += _inputs(pair, "age", ("",))
+                found += _inputs(pair, "since", (VIEW,))
+            else:
+                found += _inputs(pair, "count", labels, day, _IN_PAGES)
+                found += _inputs(pair, "rate", labels, day, _IN_PAGES)
+    if roles.who is not None:
+        who = Counted((roles.who,))
+        found += _inputs(who, "rate", labels, windows_s[-2:])
+        found += _inputs(who, "count", (VIEW,), day)
+        found += _inputs(who, "since", (VIEW, *labels))
+        if roles.items:
+            after = Counted((roles.who, roles.items[0]), after=True)
+            found += _inputs(after, "count", labels[:1], day, _IN_PAGES)
+            found += _inputs(after, "count", labels[:1], longest, _IN_PAGES)
+            found += _inputs(after, "rate", labels[:1], longest, _IN_PAGES)
+            found += _inputs(after, "count", (VIEW,), longest)
+    counted = tuple(dict.fromkeys(one.of for one in found))
+    # With few windows, some are the same.
+    return counted, (*dict.fromkeys(found), *_sizes(is_paged=True))

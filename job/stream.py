@@ -1,0 +1,215 @@
+"""The job's stream as a worker reads it: pass by pass, from where the shards stand, prepared."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.parts import go_on
+from trilith.ingest.sources.passes import (
+    SourcePass,
+    name_in_pass,
+    name_in_source,
+    pass_of,
+    positions_in_all_passes,
+    skips_in_pass,
+)
+from trilith.ingest.sources.staged import source_of
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, only_counted, recognise
+from trilith.job.plan import source_columns
+from trilith.model.assemble import concatenated
+from trilith.ps.stream import oldest
+from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.reader import StreamReader
+from trilith.worker.stream.replay import with_replays
+from trilith.worker.stream.skip_ranges import drop_skipped
+from trilith.worker.stream.steadiness import watched
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import U64
+    from trilith.base.clock import Clock
+    from trilith.ingest.stream.events import Source, Unread
+    from trilith.job.plan import Plan
+    from trilith.model.batch import Batch
+    from trilith.ps.store.manifest import Skips
+    from trilith.ps.stream import Positions, Span
+    from trilith.worker.stream.aligned import Windows
+    from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.preparation import Prepared
+
+_US = 1_000_000
+# Batches of a job that lets them grow: after how many examples (as a power of 2), and how often.
+_GROWS_AFTER, _MOST_DOUBLINGS = 19, 3
+
+
+def open_stream(
+    plan: Plan,
+    clock: Clock,
+    partitions: Sequence[str],
+    standings: Sequence[Positions],
+    skips: Skips,
+    only_uneven: bool = False,
+    is_over: Callable[[], bool] = lambda: False,
+    windows: Windows | None = None,
+    *,
+    unread: Unread | None = None,
+) -> Iterator[tuple[int, Iterator[Prepared]]]:
+    """The passes over these partitions that are left: number, and batches to learn from; see passes(). unread: told what
+    cannot be read.
+    """
+    if unread is not None:
+        unread.begin()
+    _, stage = source_of(plan.source, partitions)
+    for number, stream in passes(
+        plan,
+        partitions,
+        standings,
+        skips,
+        only_uneven=only_uneven,
+        is_over=is_over,
+        windows=windows,
+        unread=unread,
+    ):
+        at_once = plan.train.batch_size if _splits_freely(plan) else None
+        prepared = prepare(stream, plan.examples, clock, at_once, plan.train.unique)
+        if plan.examples.features.computed:
+            prepared = watched(prepared, plan.examples.features)
+        if plan.train.replay is not None:
+            earlier = partial(_examples, plan, clock, skips)
+            prepared = with_replays(prepared, plan.train.replay, earlier)
+        yield number, _as_old(prepared) if stage == "history" else prepared
+
+
+def passes(
+    plan: Plan,
+    partitions: Sequence[str],
+    standings: Sequence[Positions],
+    skips: Skips,
+    *,
+    only_uneven: bool = False,
+    is_over: Callable[[], bool] = lambda: False,
+    windows: Windows | None = None,
+    unread: Unread | None = None,
+) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
+    """The passes over the source: number, and what is left of it, in batches.
+
+    partitions: to read, by their names in the first pass. standings: where each shard stands. skips:
+    ranges that are not learned from. only_uneven: see StreamReader.read. is_over, windows: see StreamReader. unread: see
+    open_stream. A pass of which nothing is left
+    has no batches.
+    """
+    source, stage = source_of(plan.source, partitions)
+    recognise(source, partitions)
+    there = source.partitions()
+    # Of what is gone by now, the shards may have different parts: what some lack is counted as lost.
+    gone = [name for name in partitions if name not in there]
+    partitions = [*(name for name in there if name in partitions), *gone]
+    at = oldest(standings)
+    go_on(plan.source, positions_in_all_passes(at, plan.train.passes), None)
+    for number in range(1 if stage == "live" else plan.train.passes):
+        reader = _reader(plan, source, number, plan.train.batch_size, is_over, unread, windows)
+        place = sum(offset for name, offset in at.items() if pass_of(name) == number)
+        stream = reader.read(
+            [name_in_pass(name, number) for name in partitions],
+            standings,
+            place=place,
+            stop=_stop(plan, len(there), partitions, place),
+            only_uneven=only_uneven,
+        )
+        yield number, drop_skipped(stream, skips_in_pass(skips, number))
+
+
+def _reader(
+    plan: Plan,
+    source: Source,
+    number: int,
+    batch_size: int,
+    is_over: Callable[[], bool],
+    unread: Unread | None = None,
+    windows: Windows | None = None,
+    *,
+    keeps_slates: bool = True,
+) -> StreamReader:
+    """Reads a pass over the source."""
+    train, explode = plan.train, plan.examples.explode
+    features = plan.examples.features
+    return StreamReader(
+        SourcePass(source, number) if number else source,
+        plan.examples.event_time,
+        columns=source_columns(plan.examples, train),
+        batch_size=batch_size,
+        max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
+        sizes=None if explode is None else explode.sizes,
+        at_once=batches_at_once(batch_size) if _splits_freely(plan) else 1,
+        is_over=is_over,
+        on_broken=None if unread is None else unread.note,
+        slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
+        size_at=partial(_grown, batch_size) if train.grows else None,
+        windows=windows,
+        pass_number=number,
+    )
+
+
+def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
+    """Return a key for each record that is equal within a slate."""
+    keys = plan.examples.features.slate_keys(columns)
+    if plan.open_join is None and only_counted(columns) is None:
+        return keys
+    # A joiner writes a slate's examples together. Its other records of that request are later events.
+    return np.cumsum(keys != np.roll(keys, 1), dtype=np.uint64)
+
+
+def _splits_freely(plan: Plan) -> bool:
+    """Return whether several batches may be prepared as one, and split afterwards at any record."""
+    features = plan.examples.features
+    return not (features.is_live or features.slate_columns)
+
+
+def _grown(batch_size: int, place: int) -> int:
+    """Examples of a batch that begins there: twice as many each time the stream has doubled."""
+    return batch_size << min((place >> _GROWS_AFTER).bit_length(), _MOST_DOUBLINGS)
+
+
+def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
+    """What was learned from some records of one partition. Raises ingest.errors.SourceError."""
+    number = pass_of(span.partition)
+    source, _ = source_of(plan.source, [name_in_source(span.partition)])
+    # What is there no more is not waited for.
+    stream = _reader(
+        plan, source, number, DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
+    ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
+    skipped = drop_skipped(stream, skips_in_pass(skips, number))
+    batches = [each.batch for each in prepare(skipped, plan.examples, clock)]
+    if not batches:
+        raise SourceError(span.partition, span.begin, "it does not hold these records any more")
+    return concatenated(batches)
+
+
+def _as_old(batches: Iterator[Prepared]) -> Iterator[Prepared]:
+    """What history teaches is as old as its events, not as their reading: so the age of what is served is true."""
+    for prepared in batches:
+        batch = prepared.batch
+        if batch.size:
+            batch = replace(batch, ingest_us=int(batch.event_ts_us.min()))
+        yield replace(prepared, batch=batch)
+
+
+def _stop(plan: Plan, known: int, partitions: Sequence[str], place: int) -> int | None:
+    """The place at which to end this pass; None: the end of the stream.
+
+    known: how many partitions there are. Where several workers read, each ends after its share of what is left.
+    """
+    most = plan.train.max_examples
+    if most is None:
+        return None
+    left = max(0, most - place)
+    return place + (left if len(partitions) >= known else left * len(partitions) // known)

@@ -1,0 +1,260 @@
+"""Compiling before it matters: every kernel a plan will use runs once on a few made-up rows."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.base.clock import ManualClock
+from trilith.ingest.errors import SourceError
+from trilith.ingest.joiner.joiner import Joiner
+from trilith.ingest.joiner.records import AFTER_ALL
+from trilith.ingest.joiner.spec import ACTION, ITEM, REQUEST, TIME, JoinSpec, LabelSpec
+from trilith.ingest.sources.ordered import OrderedReader
+from trilith.model.assemble import select
+from trilith.model.batch import Batch, FidColumn
+from trilith.model.errors import FeatureError
+from trilith.model.features.vector import EncodedText, Vector
+from trilith.model.lookup import LookupBuilder
+from trilith.ps.block.block import Cursor
+from trilith.ps.block.merge import merge_blocks
+from trilith.ps.client import RoutingClient
+from trilith.ps.shard import Shard
+from trilith.ps.store.block_file import write_block
+from trilith.ps.store.compaction import compact
+from trilith.ps.store.description import describe
+from trilith.ps.store.manifest import Manifest, ShardChain
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.restore import restore_shards
+from trilith.ps.stream import Span
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.row_store import TableStore
+from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.server.answers import ModelAnswers
+from trilith.serving.server.metrics import ServingMetrics
+from trilith.worker.batch_loop import completing
+from trilith.worker.example_learners import ExampleLearner, example_learner, is_at_hand
+from trilith.worker.frozen_model import FrozenModel
+from trilith.worker.learners import BatchLearner, Ready
+from trilith.worker.metrics.progressive import ProgressiveMetrics
+from trilith.worker.stages import Stages
+from trilith.worker.stream.micro_batch import MicroBatch
+from trilith.worker.stream.preparation import Prepared, Seen
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.job.plan import Plan
+    from trilith.model.features import FeatureLayout
+    from trilith.ps.block.block import Block
+    from trilith.ps.shard_spec import ShardSpec
+    from trilith.worker.metrics.spec import MetricsSpec
+from trilith.worker.learners import Learner
+
+# What a process of a job does. Where there is only one: everything, or all but answering requests.
+Duty = Literal["everything", "training", "shard", "worker", "replica"]
+
+_ROWS = 8
+_MEMORY_BYTES = 1 << 20
+
+
+def warm_up(
+    plan: Plan, on_step: Callable[[str], None] | None = None, duty: Duty = "everything"
+) -> None:
+    """Compile what the plan will call in a process of this duty, or load it from the cache.
+
+    on_step: told what comes next, for a progress line; the first run on a machine takes up to a
+    minute, later ones a second.
+    """
+    say = on_step or (lambda _: None)
+    plan = _without_encoders(plan)
+    is_alone = duty in ("everything", "training")
+    specs = [replace(spec, model="warm-up") for spec in plan.shards]
+    shards = [Shard(spec) for spec in specs]
+    layout = plan.examples.features.layout
+    say("compiling the learner")
+    client, stages = RoutingClient(shards), Stages(ManualClock())
+    features, heads = plan.examples.features, 0
+    looked_up: FeatureLayout | None = layout
+    learner: Learner
+    if plan.train.grain == "example" or (plan.train.grain == "auto" and is_at_hand(client)):
+        learner = example_learner(plan.make_model(), layout, client, 0, stages)
+        looked_up = None if type(learner) is ExampleLearner else layout
+    else:
+        heads = len(plan.examples.label.loss.heads)
+        learner = BatchLearner(plan.make_model(), client, 0, stages)
+    learner = completing(learner, client, features.statistics, features.memories, looked_up)
+    warm_up_learner(learner, layout, heads, len(features.counted_numbers))
+    if plan.train.metrics.frozen_s is not None and is_alone:
+        frozen = FrozenModel(plan.train.metrics.frozen_s, plan.make_model(), layout)
+        frozen.begin(shards)
+        frozen.freeze()
+        frozen.predict(select(_made_up(layout, 0), np.arange(1)))
+    if duty != "worker":
+        say("compiling sync")
+        _warm_up_sync(shards, replicas=duty != "shard")
+    if plan.store is not None and (is_alone or duty == "shard"):
+        say("compiling the store")
+        blocks = [shard.seal(sealed_us=0) for shard in shards]
+        _warm_up_store(specs[0], [blocks[0], shards[0].seal(sealed_us=0)])
+    if is_alone or duty == "worker":
+        say("compiling features")
+        _extract_first_rows(plan)
+        _warm_up_metrics(plan.train.metrics)
+    if plan.open_join is not None and is_alone:
+        say("compiling the joiner")
+        _warm_up_joiner()
+    if duty in ("everything", "replica"):
+        say("compiling predictions")
+        _warm_up_predictions(plan, specs)
+
+
+def _without_encoders(plan: Plan) -> Plan:
+    """Replace texts by vectors. Only the store knows which version of an encoder to load."""
+    spec = plan.examples.features
+    features = tuple(
+        Vector(one.name, one.column, one.size, attribute_of=one.attribute_of)
+        if isinstance(one, EncodedText)
+        else one
+        for one in spec.features
+    )
+    if features == spec.features:
+        return plan
+    return replace(plan, examples=replace(plan.examples, features=replace(spec, features=features)))
+
+
+def _warm_up_metrics(spec: MetricsSpec) -> None:
+    """Compile what the order within impressions takes."""
+    if spec.impressions:
+        one = ProgressiveMetrics(replace(spec, heads=(), group_by=(), impression_column=None))
+        half = np.full(2, 0.5, np.float32)
+        clicked, ids = np.array([0, 1], np.float32), np.zeros(2, np.uint64)
+        one.update(half, clicked, np.zeros(2, np.int64), records=np.zeros(2, np.int64), shown=ids)
+        ProgressiveMetrics(one.spec).merge(one)
+
+
+def warm_up_reading(plan: Plan) -> None:
+    """Compile what a process calls that prepares batches for others to learn from."""
+    layout = plan.examples.features.layout
+    LookupBuilder(layout.tables).build(_made_up(layout, 0))
+    _extract_first_rows(plan)
+
+
+def _warm_up_sync(shards: Sequence[Shard], *, replicas: bool) -> None:
+    for shard in shards:
+        base = shard.export(sealed_us=0)
+        for spec in shard.spec.tables if replicas else ():
+            rows = base.tables[spec.name]
+            replica = TableStore(spec, seed=0)
+            replica.upsert(rows.fids, rows.weights, rows.last_seen_s)
+            replica.set_clock(0)
+            replica.read(rows.fids)
+            replica.remove(rows.fids)
+        shard.expire(now_s=0, budget_rows=1)
+
+
+def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
+    """Answer from a replica that knows nothing. The one of the job tries itself out when it has its first weights, and takes
+    in no others until it is through.
+    """
+    clock, config = ManualClock(0), plan.serve
+    replica = replica_of(specs, clock, make_model=plan.make_model)
+    for spec in specs:
+        replica.apply(Shard(spec).seal(sealed_us=0))
+    predictor = Predictor(plan.examples.features, plan.make_model, replica, clock)
+    metrics = ServingMetrics(replica)
+    ModelAnswers(predictor, metrics, clock, config.max_candidates, config.max_ids).rehearse()
+
+
+def _warm_up_joiner() -> None:
+    """Join an impression and its click: the compiler would take the processor from the servers beside it."""
+    joiner = Joiner(JoinSpec((LabelSpec("click", "click", window_us=1),)))
+    shown: dict[str, Any] = {REQUEST: ["warm-up"], ITEM: ["1"], TIME: [0]}
+    impressions = pa.RecordBatch.from_pydict(shown)
+    joiner.step(impressions, pa.RecordBatch.from_pydict({**shown, ACTION: ["click"]}), 0)
+    joiner.step(None, None, AFTER_ALL)
+
+
+def _extract_first_rows(plan: Plan) -> None:
+    """Make features of the first rows of the source, where reading them is no work."""
+    if isinstance(getattr(plan.source, "reader", None), OrderedReader):
+        return  # it would read and sort everything to know them
+    try:
+        columns = next(iter(plan.source.read(plan.source.partitions()[0], 0))).columns
+        if plan.examples.explode is not None:
+            columns = plan.examples.explode.explode(columns.slice(0, _ROWS)).columns
+        plan.examples.assemble(columns, np.zeros(columns.num_rows, np.int64))
+    except (StopIteration, IndexError, SourceError, FeatureError):
+        return  # the run itself will say what is wrong
+
+
+def warm_up_learner(
+    learner: Learner, layout: FeatureLayout, heads: int = 0, counted_numbers: int = 0
+) -> None:
+    """Let a learner learn from a few made-up examples; it is spoilt for real ones.
+
+    The first batch makes rows, the second finds them. heads: labels of a model of several. counted_numbers: columns whose means are
+    taken.
+    """
+    lookups = LookupBuilder(layout.tables)
+    for step in range(2):
+        batch = _made_up(layout, step, heads)
+        each, numbers = np.arange(_ROWS), np.zeros((_ROWS, counted_numbers))
+        seen = Seen(batch, each, each, numbers=numbers if counted_numbers else None)
+        prepared = Prepared(_no_records(), batch, seen=seen)
+        learner.offer(Ready(prepared, lookups.build(batch)))
+        learner.advance()
+        learner.collect()
+
+
+def _no_records() -> MicroBatch:
+    """The records that a made-up batch did not come from."""
+    nothing = np.empty(0, dtype=np.int64)
+    empty = pa.RecordBatch.from_pylist([], schema=pa.schema([]))
+    return MicroBatch(0, 0, ("warm-up",), (0,), None, nothing, empty, nothing)
+
+
+def _made_up(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
+    identities = np.arange(_ROWS, dtype=np.uint64)
+    columns = {}
+    for field in layout.fields:
+        fids = identities + np.uint64(field.slot << 48)
+        offsets = None if field.pooling is None else np.arange(_ROWS + 1, dtype=np.int64)
+        columns[field.name] = FidColumn(fids, offsets)
+    return Batch(
+        size=_ROWS,
+        columns=columns,
+        dense=np.zeros((_ROWS, layout.dense_width), dtype=np.float32),
+        event_ts_us=np.zeros(_ROWS, dtype=np.int64),
+        labels=np.zeros((_ROWS, heads) if heads else _ROWS, dtype=np.float32),
+        spans=(Span("warm-up", step * _ROWS, (step + 1) * _ROWS),),
+        ingest_us=0,
+    )
+
+
+def _warm_up_store(spec: ShardSpec, blocks: Sequence[Block]) -> None:
+    """Save, merge, compact and restore the first blocks of one made-up shard (number 0)."""
+    merge_blocks(blocks)
+    with TemporaryDirectory(prefix="trilith-") as folder:
+        location = open_location(folder)
+        for block in blocks:
+            write_block(location, block)
+        chain = ShardChain(0, None, tuple(block.cursor for block in blocks))
+        compact(location, chain, memory_bytes=_MEMORY_BYTES)
+        for way in (chain, ShardChain(0, chain.cursor, ())):
+            manifest = Manifest(
+                at=Cursor(chain.cursor.epoch, 0),
+                model=spec.model,
+                description=describe([spec]),
+                shards=(way,),
+                positions={},
+                event_ts_us=0,
+                created_us=0,
+            )
+            [restored] = restore_shards(location, manifest, [spec])
+        names = [table.name for table in spec.tables]
+        restored.mark_changed({name: restored.table(name).export().fids for name in names})

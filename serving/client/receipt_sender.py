@@ -1,0 +1,113 @@
+"""Send a client's receipts to one server, in batches and off the request path (see serving.receipts)."""
+
+from __future__ import annotations
+
+import threading
+import uuid
+from collections import deque
+from itertools import count
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from trilith.serving import predict_pb2 as pb
+from trilith.serving import predict_pb2_grpc as pb_grpc
+
+if TYPE_CHECKING:
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.tokens import OwnToken
+
+# The pause between two batches. It limits the calls to a server, and delays an impression by at most this much.
+_PAUSE_S = 0.05
+_CALL_S = 1.0
+# A server that was paused for this long still learns which of the requests in its queue were abandoned.
+_RETRY_S = 180.0
+_MOST_WAITING, _BATCH = 100_000, 5_000
+
+
+class ReceiptSender:
+    """The receipts for one server. Thread-safe.
+
+    Calls stop announcing receipts while the server is known to write no impressions, so that it pays nothing.
+    """
+
+    def __init__(self, channel: grpc.Channel, token: OwnToken, clock: Clock) -> None:
+        stub: Any = pb_grpc.ReceiptsStub(channel)
+        self._report = stub.Report
+        self._token = token
+        self._clock = clock
+        self._prefix, self._numbers = uuid.uuid4().hex, count()
+        self._has_request_ids = self._takes_receipts = True
+        self._waiting: deque[tuple[str, bool]] = deque(maxlen=_MOST_WAITING)
+        self._added, self._closed = threading.Event(), threading.Event()
+        self._starting = threading.Lock()
+        self._thread: threading.Thread | None = None
+
+    def new_receipt(self) -> str | None:
+        """Return the receipt for a call to announce, or None if the server needs none."""
+        if self._has_request_ids and self._takes_receipts:
+            return f"{self._prefix}{next(self._numbers):x}"
+        return None
+
+    def note_response(self, request_id: str) -> None:
+        """Record a response's request ID. A server that writes impressions always returns one."""
+        self._has_request_ids = bool(request_id)
+
+    def note_reconnect(self) -> None:
+        """Forget what is known about the server: it may have restarted with other settings."""
+        self._has_request_ids = self._takes_receipts = True
+
+    def send(self, receipt: str, *, used: bool) -> None:
+        """Queue a receipt, and return at once."""
+        if not self._has_request_ids:
+            return
+        self._waiting.append((receipt, used))
+        if not self._added.is_set():
+            self._added.set()
+        if self._thread is None:
+            with self._starting:
+                if self._thread is None:
+                    thread = threading.Thread(target=self._run, name="receipts", daemon=True)
+                    thread.start()
+                    self._thread = thread
+
+    def close(self) -> None:
+        """Send the queued receipts, waiting a second at most, and stop."""
+        self._closed.set()
+        self._added.set()
+        if self._thread is not None:
+            self._thread.join(_CALL_S)
+
+    def _run(self) -> None:
+        while self._waiting or not self._closed.is_set():
+            self._added.wait()
+            self._added.clear()
+            while self._waiting:
+                size = min(len(self._waiting), _BATCH)
+                self._deliver([self._waiting.popleft() for _ in range(size)])
+                if size < _BATCH:
+                    self._closed.wait(_PAUSE_S)
+
+    def _deliver(self, batch: list[tuple[str, bool]]) -> None:
+        request = pb.ReportRequest(
+            used=[receipt for receipt, used in batch if used],
+            unused=[receipt for receipt, used in batch if not used],
+        )
+        until_s = self._clock.monotonic_s() + _RETRY_S
+        while self._clock.monotonic_s() < until_s:
+            is_last = self._closed.is_set()
+            try:
+                response = self._report(request, timeout=_CALL_S, metadata=self._token.metadata)
+            except ValueError:  # gRPC raises this for a closed channel
+                return
+            except grpc.RpcError as error:
+                call: Any = error
+                if call.code() is grpc.StatusCode.UNIMPLEMENTED:
+                    self._takes_receipts = False
+                    return
+            else:
+                self._takes_receipts = response.writes_impressions
+                return
+            if is_last:
+                return
+            self._closed.wait(_PAUSE_S)

@@ -1,0 +1,275 @@
+"""A client of one service: asks any number of its servers, with retries and hedging."""
+
+from __future__ import annotations
+
+import queue
+import random
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from trilith.base.clock import SystemClock
+from trilith.serving.client.roster import Roster
+from trilith.serving.client.upstream import ASK_ANOTHER
+from trilith.serving.errors import (
+    BusyError,
+    ConfigError,
+    NoReplicaError,
+    PredictError,
+    PredictTimeoutError,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from typing import Self
+
+    from trilith.base.clock import Clock
+    from trilith.serving.client.upstream import Upstream
+
+# A server that is not connected may take up this much of a call while there are others: a machine
+# that is gone does not answer at all.
+_CONNECT_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class RetrySettings:
+    """How often all servers are tried, and the wait between two rounds.
+
+    The wait is drawn uniformly from 0 to a bound that starts at first_s and doubles up to max_s.
+    """
+
+    rounds: int = 8
+    first_s: float = 0.02
+    max_s: float = 0.5
+
+    def __post_init__(self) -> None:
+        if self.rounds < 1:
+            raise ConfigError(f"rounds is {self.rounds}; it must be at least 1")
+
+    def bound_s(self, rounds: int) -> float:
+        """The longest wait after this many rounds, 1 or more."""
+        return float(min(self.max_s, self.first_s * 2 ** min(rounds - 1, 20)))
+
+
+class RetryBudget:
+    """How many calls may ask again, though servers had too much to do: a tenth of those answered, and some at first.
+
+    Otherwise each refused call comes back several times within its deadline, and servers that fell behind for a moment never
+    catch up. For any thread; where two count at once, one may be lost.
+    """
+
+    MOST = 100.0
+    SHARE = 0.1
+
+    def __init__(self) -> None:
+        self._left = self.MOST
+
+    def answered(self) -> None:
+        """A call was answered."""
+        self._left = min(self._left + self.SHARE, self.MOST)
+
+    def take(self) -> bool:
+        """Whether one more may ask again."""
+        if self._left < 1.0:
+            return False
+        self._left -= 1.0
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class BegunCall:
+    """A call under way. call: gRPC's future of the answer of `server`; None: no server is known. others: to ask next."""
+
+    method: str
+    request: object
+    deadline_s: float
+    call: Any = None
+    server: Upstream | None = None
+    others: Iterator[Upstream] = field(default_factory=lambda: iter(()))
+
+
+class ServiceClient:
+    """Asks servers in turn, and passes over those that cannot answer.
+
+    The health of every server is watched, so a server that is down or not serving costs a call
+    nothing. If a server is lost in the middle of a call, another one is asked. Thread-safe. Close
+    it, or use it as a context manager.
+    """
+
+    def __init__(
+        self,
+        targets: str | Sequence[str] | Callable[[], Sequence[str]],
+        connect: Callable[[str, Clock], Upstream],
+        *,
+        timeout_s: float,
+        retry: RetrySettings | None = None,
+        hedge_after_s: float | None = None,
+        refresh_s: float = 2.0,
+        clock: Clock | None = None,
+        rng: random.Random | None = None,
+    ) -> None:
+        """targets, and the others: see PredictClient. connect: makes the Upstream of a target."""
+        self._timeout_s = timeout_s
+        self._retry = retry or RetrySettings()
+        self._hedge_after_s = hedge_after_s
+        self._clock = clock = clock or SystemClock()
+        self._rng = rng or random.Random()  # noqa: S311  # jitter, not a secret
+        self._closed = threading.Event()
+        self._budget = RetryBudget()
+        self._roster = Roster(targets, lambda target: connect(target, clock), refresh_s)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close all connections; calls under way fail."""
+        self._closed.set()
+        self._roster.close()
+
+    def _call(self, method: str, request: object, timeout_s: float | None) -> Any:
+        """Ask servers in turn until one answers, refuses the request, or the time is over."""
+        deadline_s = self._clock.monotonic_s() + (timeout_s or self._timeout_s)
+        return self._ask_in_turn(method, request, deadline_s)
+
+    def _begin(self, method: str, request: object) -> BegunCall:
+        """Ask the server whose turn it is, and do not wait: _finish() gives the answer."""
+        deadline_s = self._clock.monotonic_s() + self._timeout_s
+        servers = self._roster.in_turn()
+        for server in servers:
+            with suppress(NoReplicaError):  # it was retired just now
+                call = server.ask_soon(method, request, self._patience_s(server, deadline_s))
+                return BegunCall(method, request, deadline_s, call, server, servers)
+        return BegunCall(method, request, deadline_s)
+
+    def _finish(self, begun: BegunCall) -> Any:
+        """The answer to a call that was begun, from another server if need be. Raises as _call does."""
+        if begun.call is not None:
+            try:
+                answer = self._race(begun, self._hedge_after_s or self._timeout_s)
+            except ASK_ANOTHER:
+                if self._left_s(begun.deadline_s) <= 0.0:
+                    raise
+            else:
+                self._budget.answered()
+                return answer
+        return self._ask_in_turn(begun.method, begun.request, begun.deadline_s)
+
+    def _ask_in_turn(self, method: str, request: object, deadline_s: float) -> Any:
+        rounds = 0
+        while True:
+            failure: PredictError = self._no_server()
+            is_any_busy = False
+            servers = self._roster.in_turn()
+            for server in servers:
+                try:
+                    answer = self._ask(server, servers, method, request, deadline_s)
+                except ASK_ANOTHER as error:
+                    failure = error
+                    is_any_busy |= isinstance(error, BusyError)
+                    if isinstance(error, PredictTimeoutError) and self._left_s(deadline_s) <= 0.0:
+                        raise
+                else:
+                    self._budget.answered()
+                    return answer
+            rounds += 1
+            # Other servers may have come since the list of them was last to be had.
+            is_outdated = self._roster.is_outdated
+            if not is_any_busy:
+                self._roster.refresh(self._left_s(deadline_s))
+                is_outdated |= self._roster.is_outdated
+            wait_s = self._rng.uniform(0.0, self._retry.bound_s(rounds))
+            is_last = rounds >= self._retry.rounds and not is_outdated
+            is_last |= wait_s >= self._left_s(deadline_s)
+            if is_last or (is_any_busy and not self._budget.take()) or self._closed.wait(wait_s):
+                raise failure
+
+    def _ask(
+        self,
+        server: Upstream,
+        others: Iterator[Upstream],
+        method: str,
+        request: object,
+        deadline_s: float,
+    ) -> Any:
+        """The answer of a server, or of a second one if the first takes too long."""
+        left_s = self._patience_s(server, deadline_s)
+        if self._hedge_after_s is None:
+            return self._accepted(server.ask(method, request, left_s), server)
+        call = server.ask_soon(method, request, left_s)
+        return self._race(
+            BegunCall(method, request, deadline_s, call, server, others), self._hedge_after_s
+        )
+
+    def _patience_s(self, server: Upstream, deadline_s: float) -> float:
+        """How long a server may take."""
+        left_s = self._left_s(deadline_s)
+        if not server.is_connected and len(self._roster) > 1:
+            left_s = min(left_s, max(left_s / 2, 0.01), _CONNECT_S)
+        return left_s
+
+    def _race(self, begun: BegunCall, hedge_after_s: float) -> Any:
+        """The answer of a server that was asked, or of a second one if that takes too long."""
+        assert begun.server is not None  # noqa: S101  # there is a call
+        asked, winner = {begun.call: begun.server}, None
+        try:
+            winner, answer = self._first_answer(begun, hedge_after_s, asked)
+            return answer
+        finally:
+            for call, server in asked.items():
+                server.settle(call, used=call is winner)
+
+    def _first_answer(
+        self, begun: BegunCall, hedge_after_s: float, asked: dict[Any, Upstream]
+    ) -> tuple[Any, Any]:
+        """Return the first call that succeeds, and its response. Add the hedged calls to `asked`."""
+        done: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        begun.call.add_done_callback(done.put)
+        failure: PredictError | None = None
+        left_s = self._left_s(begun.deadline_s)
+        wait_s, ended = min(hedge_after_s, left_s), 0
+        while ended < len(asked):
+            try:
+                call = done.get(timeout=max(wait_s, 0.0))
+            except queue.Empty:
+                wait_s = left_s + 1.0  # gRPC ends every call at its deadline
+                other = next(begun.others, None)
+                with suppress(NoReplicaError):
+                    if other is not None:
+                        left_now_s = self._left_s(begun.deadline_s)
+                        hedge = other.ask_soon(begun.method, begun.request, left_now_s)
+                        asked[hedge] = other
+                        hedge.add_done_callback(done.put)
+                continue
+            by, ended = asked[call], ended + 1
+            try:
+                return call, self._accepted(call.result(), by)
+            except grpc.FutureCancelledError:
+                failure = NoReplicaError("the client was closed", by.target)
+            except grpc.RpcError as error:
+                failure = by.error_of(error)
+                if not isinstance(failure, ASK_ANOTHER):
+                    break
+            except NoReplicaError as error:
+                failure = error
+        target = asked[begun.call].target
+        raise failure or PredictTimeoutError("no answer within the deadline", target)
+
+    def _accepted(self, answer: Any, server: Upstream) -> Any:
+        """The answer, if it can be used. Raises NoReplicaError: another server is to be asked."""
+        del server
+        return answer
+
+    def _left_s(self, deadline_s: float) -> float:
+        return max(deadline_s - self._clock.monotonic_s(), 0.0)
+
+    def _no_server(self) -> PredictError:
+        why = self._roster.fault
+        return NoReplicaError(
+            "no server is known" + ("; none is ready" if why is None else f": {why}")
+        )

@@ -1,0 +1,301 @@
+"""Upstream: one server as the client sees it, with its channel, its health and its calls."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import grpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from trilith.base.rpc.addresses import why_unreached
+from trilith.base.rpc.tls import open_channel
+from trilith.serving import predict_pb2 as pb
+from trilith.serving import predict_pb2_grpc as pb_grpc
+from trilith.serving.client.receipt_sender import ReceiptSender
+from trilith.serving.errors import (
+    BusyError,
+    NoReplicaError,
+    PredictError,
+    PredictTimeoutError,
+    RequestRefusedError,
+    ServerFaultError,
+    TooLargeError,
+)
+from trilith.serving.receipts import RECEIPT_KEY
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from google.protobuf.descriptor import ServiceDescriptor
+
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.tls import Tls
+    from trilith.base.rpc.tokens import OwnToken
+
+
+class Service(NamedTuple):
+    """What is asked of a server. max_answer_bytes: as much as gRPC takes in by default."""
+
+    descriptor: ServiceDescriptor
+    stub: Callable[[grpc.Channel], Any]
+    max_answer_bytes: int = 4 << 20
+
+
+PREDICT = Service(pb.DESCRIPTOR.services_by_name["Predict"], pb_grpc.PredictStub)
+
+_OPTIONS: tuple[tuple[str, Any], ...] = (
+    # A server that is back is found within half a second.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 500),
+    # In spite of its name: how long an attempt to connect may take.
+    ("grpc.min_reconnect_backoff_ms", 2_000),
+    # A machine that vanishes is noticed: data sent to it must be acknowledged within a second, and
+    # an idle connection is pinged every two. gRPC waits for the answer to a ping for the ping
+    # timeout, a minute by default, whatever the keepalive timeout is.
+    ("grpc.keepalive_time_ms", 2_000),
+    ("grpc.keepalive_timeout_ms", 1_000),
+    ("grpc.http2.ping_timeout_ms", 1_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    # gRPC would send what was refused again at once, to the same server, which has too much to do.
+    ("grpc.enable_retries", 0),
+    # Replicas are processes of ours: no proxy of the environment leads to them.
+    ("grpc.enable_http_proxy", 0),
+)
+
+_ERRORS: dict[grpc.StatusCode, type[PredictError]] = {
+    grpc.StatusCode.INVALID_ARGUMENT: RequestRefusedError,
+    grpc.StatusCode.NOT_FOUND: RequestRefusedError,
+    grpc.StatusCode.UNAUTHENTICATED: RequestRefusedError,
+    grpc.StatusCode.RESOURCE_EXHAUSTED: BusyError,
+    grpc.StatusCode.UNAVAILABLE: NoReplicaError,
+    grpc.StatusCode.FAILED_PRECONDITION: NoReplicaError,  # it has other rows than it is asked for
+    # The client never cancels: this is a server that stops, and whose grace is over.
+    grpc.StatusCode.CANCELLED: NoReplicaError,
+    grpc.StatusCode.DEADLINE_EXCEEDED: PredictTimeoutError,
+    grpc.StatusCode.INTERNAL: ServerFaultError,
+}
+# How gRPC reports a connection that broke in the middle of a call, apart from UNAVAILABLE.
+_BROKEN = ("RST_STREAM", "Stream removed", "Socket closed", "Connection reset")
+
+# How gRPC reports a stream that a server refuses while it is behind (base.rpc.stream_window): REFUSED_STREAM of HTTP/2.
+_REFUSED_STREAM = "RST_STREAM with error code 7"
+
+# How gRPC says, at either end, that it is the message which RESOURCE_EXHAUSTED is about.
+_TOO_LARGE = "larger than max"
+
+# Errors of one server: another may answer.
+ASK_ANOTHER = (NoReplicaError, PredictTimeoutError, BusyError)
+
+# The methods whose responses become impressions.
+_SHOWING = ("Predict", "Recommend")
+
+# A server that did not answer is passed over this long, even if its health says SERVING.
+_BENCHED_S = 1.0
+# One that has too much to do, which a moment changes.
+_BUSY_S = 0.05
+# Between two health watches. gRPC itself waits for a server that is down.
+_WATCH_AGAIN_S = 0.05
+
+
+class Upstream:
+    """One server. Thread-safe.
+
+    A thread watches its health by the standard gRPC service, so that a server which is lost, or
+    says NOT_SERVING, is known to be so before a call, and known to be back.
+    """
+
+    def __init__(
+        self,
+        target: str,
+        token: OwnToken,
+        tls: Tls | None,
+        clock: Clock,
+        service: Service = PREDICT,
+        *,
+        receipts: bool = False,
+    ) -> None:
+        """Connect to a server. receipts: tell it which responses were used (serving.receipts)."""
+        self.target = target
+        self._clock = clock
+        self._token = token
+        limit = ("grpc.max_receive_message_length", service.max_answer_bytes)
+        self._channel = open_channel(target, tls, (*_OPTIONS, limit))
+        self._service = service.descriptor.full_name
+        stub = service.stub(self._channel)
+        self._calls: dict[str, Any] = {
+            method.name: getattr(stub, method.name) for method in service.descriptor.methods
+        }
+        self._receipts = ReceiptSender(self._channel, token, clock) if receipts else None
+        # The receipts of the calls of ask_soon() that are not settled yet.
+        self._unsettled: dict[Any, str | None] = {}
+        self._lock = threading.Lock()
+        self._is_serving = False
+        self._has_failed = False
+        self._benched_until_s: float | None = None
+        self._under_way = 0
+        self._retired = False
+        self._closed = False
+        self._closing = threading.Event()
+        threading.Thread(target=self._watch, name=f"health {target}", daemon=True).start()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the server was connected and SERVING when last heard of."""
+        return self._is_serving
+
+    def is_good(self) -> bool:
+        """Whether a call would probably be answered; True if the server was never tried."""
+        if self._has_failed:
+            return False
+        until_s = self._benched_until_s
+        return until_s is None or self._clock.monotonic_s() >= until_s
+
+    def ask(self, method: str, request: object, timeout_s: float) -> Any:
+        """Call, and return the answer. Raises a PredictError; NoReplicaError: ask another server."""
+        self._begin()
+        receipt, metadata = self._announce(method)
+        response = None
+        try:
+            response = self._calls[method](request, timeout=max(timeout_s, 0.0), metadata=metadata)
+        except grpc.RpcError as error:
+            failure = self.error_of(error)
+            if isinstance(failure, BusyError | RequestRefusedError):
+                receipt = None  # the server computed no response
+        else:
+            return response
+        finally:
+            if method in _SHOWING:
+                self._send_receipt(receipt, response)
+            self._end()
+        raise failure
+
+    def ask_soon(self, method: str, request: object, timeout_s: float) -> Any:
+        """Start a call. Returns gRPC's future of the answer; error_of() converts its errors.
+
+        Pass the future to settle() in the end. Raises NoReplicaError if the call cannot be started.
+        """
+        self._begin()
+        receipt, metadata = self._announce(method)
+        call = self._calls[method].future(request, timeout=max(timeout_s, 0.0), metadata=metadata)
+        if self._receipts is not None and method in _SHOWING:
+            self._unsettled[call] = receipt
+        else:
+            call.add_done_callback(lambda _: self._end())
+        return call
+
+    def settle(self, call: Any, *, used: bool) -> None:
+        """End a call of ask_soon(): cancel it if it still runs, and tell the server whether its response was used."""
+        call.cancel()
+        if call in self._unsettled:
+            self._send_receipt(self._unsettled.pop(call), call.result() if used else None)
+            self._end()
+
+    def _announce(self, method: str) -> tuple[str | None, tuple[tuple[str, str], ...]]:
+        """Return the receipt of a new call, or None if it needs none, and the call's metadata."""
+        metadata = self._token.metadata
+        if self._receipts is None or method not in _SHOWING:
+            return None, metadata
+        receipt = self._receipts.new_receipt()
+        return receipt, metadata if receipt is None else (*metadata, (RECEIPT_KEY, receipt))
+
+    def _send_receipt(self, receipt: str | None, used: Any) -> None:
+        """Queue a call's receipt. used: its response; None: the caller gets none from this call."""
+        if self._receipts is None:
+            return
+        if isinstance(used, pb.PredictResponse):
+            self._receipts.note_response(used.request_id)
+        elif used is not None and used.items:
+            self._receipts.note_response(used.prediction.request_id)
+        if receipt is not None:
+            self._receipts.send(receipt, used=used is not None)
+
+    def error_of(self, error: grpc.RpcError) -> PredictError:
+        """The PredictError for a gRPC error. Benches a server that did not answer."""
+        # Every error of a call is also a grpc.Call, which the type does not say.
+        call: Any = error
+        code: grpc.StatusCode = call.code()
+        details: str = call.details() or ""
+        if _REFUSED_STREAM in details:
+            code = grpc.StatusCode.RESOURCE_EXHAUSTED
+        kind = _ERRORS.get(code, PredictError)
+        if code in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN) and any(
+            sign in details for sign in _BROKEN
+        ):
+            kind = NoReplicaError
+        if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _TOO_LARGE in details:
+            kind = TooLargeError
+        if kind is BusyError:
+            busy_until_s = self._clock.monotonic_s() + _BUSY_S
+            self._benched_until_s = max(self._benched_until_s or busy_until_s, busy_until_s)
+        elif kind in ASK_ANOTHER:
+            self.bench()
+        reason = f"{code.name}: {details}"
+        if why := why_unreached(details):
+            reason = f"no server answers ({why}); see that it runs, and listens there, with TLS if this client uses it"
+        failure = kind(reason, self.target)
+        failure.status = code.name
+        return failure
+
+    def bench(self) -> None:
+        """Prefer other servers: for a moment, or, if its health is not known, until it is."""
+        self._has_failed |= not self._is_serving
+        self._benched_until_s = self._clock.monotonic_s() + _BENCHED_S
+
+    def retire(self) -> None:
+        """Close the connection once the calls under way have ended."""
+        with self._lock:
+            self._retired = True
+            is_idle = self._closed = self._under_way == 0
+        if is_idle:
+            self.close()
+
+    def close(self) -> None:
+        """Send the last receipts, and close the connection; calls in flight fail."""
+        with self._lock:
+            self._closed = True
+        if self._receipts is not None:
+            self._receipts.close()
+        self._closing.set()
+        self._channel.close()
+
+    def _begin(self) -> None:
+        with self._lock:
+            if self._closed:
+                raise NoReplicaError("is no longer one of the servers", self.target)
+            self._under_way += 1
+
+    def _end(self) -> None:
+        with self._lock:
+            self._under_way -= 1
+            is_over = self._retired and self._under_way == 0
+            self._closed |= is_over
+        if is_over:
+            # The last receipts may take a second, which the caller must not wait for.
+            threading.Thread(target=self.close, name=f"close {self.target}", daemon=True).start()
+
+    def _watch(self) -> None:
+        """Follow the health of the server until it is closed."""
+        stub: Any = health_pb2_grpc.HealthStub(self._channel)
+        wanted = health_pb2.HealthCheckRequest(service=self._service)
+        while not self._closing.is_set():
+            try:
+                for answer in stub.Watch(wanted, wait_for_ready=True):
+                    self._note(serving=answer.status == health_pb2.HealthCheckResponse.SERVING)
+            except grpc.RpcError as error:
+                call: Any = error
+                if call.code() is grpc.StatusCode.UNIMPLEMENTED:
+                    self._note(serving=True)  # a server without the health service is simply tried
+                    return
+            except ValueError:  # gRPC raises this for a closed channel
+                return
+            self._note(serving=False)
+            self._closing.wait(_WATCH_AGAIN_S)
+
+    def _note(self, *, serving: bool) -> None:
+        self._is_serving = serving
+        self._has_failed = not serving
+        if serving:
+            self._benched_until_s = None
+        elif self._receipts is not None:
+            self._receipts.note_reconnect()

@@ -1,0 +1,1 @@
+"""Serve one replica from several processes."""

@@ -1,0 +1,84 @@
+"""The metrics of several answering processes, added up for Prometheus as if they were one server."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from prometheus_client import CollectorRegistry, Metric
+
+from trilith.serving.server.request_counts import request_counts
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from trilith.serving.server.request_counts import RequestCounts
+
+_ADDED = ("counter", "histogram")
+# A name and its labels, sorted.
+_Key = tuple[str, tuple[tuple[str, str], ...]]
+
+
+class MergedMetrics:
+    """A collector: counts of this process and of all others, those that have ended among them. Thread-safe.
+
+    Gauges are those of this process, which has the model.
+    """
+
+    def __init__(self, own: CollectorRegistry) -> None:
+        self.registry = CollectorRegistry()
+        self._own = own
+        self._adding = threading.Lock()
+        self._ended: Counter[_Key] = Counter()
+        self._running: dict[int, Counter[_Key]] = {}
+        self.registry.register(self)
+
+    def count(self, process: int, metrics: Sequence[Metric]) -> None:
+        """Take all that a process has counted, in place of what it said before."""
+        counted = _counts(metrics)
+        with self._adding:
+            self._running[process] = counted
+
+    def end(self, process: int) -> None:
+        """Keep what a process has counted; its number may be used again."""
+        with self._adding:
+            self._ended.update(self._running.pop(process, Counter()))
+
+    def requests(self) -> RequestCounts:
+        """Calls to Predict so far, by all processes."""
+        with self._adding:
+            counted = [dict(one) for one in (*self._running.values(), self._ended)]
+        return request_counts(
+            (name, dict(labels), value) for one in counted for (name, labels), value in one.items()
+        )
+
+    def collect(self) -> Iterator[Metric]:
+        own = list(self._own.collect())
+        total = _counts(own)
+        with self._adding:
+            for counted in (*self._running.values(), self._ended):
+                total.update(counted)
+        for metric in own:
+            if metric.type not in _ADDED:
+                yield metric
+                continue
+            merged = Metric(metric.name, metric.documentation, metric.type)
+            names = {sample.name for sample in metric.samples}
+            names |= {metric.name + end for end in ("_total", "_bucket", "_count", "_sum")}
+            for (name, labels), value in total.items():
+                if name in names:
+                    merged.add_sample(name, dict(labels), value)
+            yield merged
+
+
+def _counts(metrics: Iterable[Metric]) -> Counter[_Key]:
+    return Counter(
+        {
+            (sample.name, tuple(sorted(sample.labels.items()))): sample.value
+            for metric in metrics
+            if metric.type in _ADDED
+            for sample in metric.samples
+            if not sample.name.endswith("_created")
+        }
+    )

@@ -1,0 +1,1 @@
+"""Compute predictions from a request and a replica."""

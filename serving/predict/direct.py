@@ -1,0 +1,302 @@
+"""The direct way of a request: from its bytes to fids and numbers, by kernels over all values at once.
+
+It takes most requests of most jobs and says nothing of the others: whatever is unusual, or wrong, goes the ordinary way
+(serving.predict.query, model.features), which is the reference and has the words for it. Both give the same features.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.base.jit.decorators import BRIEF
+from trilith.base.rpc.undecodable import decoded
+from trilith.model.batch import FidColumn
+from trilith.model.features import DenseFeature
+from trilith.model.features.rows import Rows
+from trilith.model.fids import MISSING_IDENTITY, aliases, slot_prefix
+from trilith.model.missing import USUAL_MISSING
+from trilith.model.numbers import Numbers
+from trilith.model.time_units import is_wrong_unit
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.kernels import wire
+from trilith.serving.kernels.ids import REFUSED, UNUSUAL, read_features, read_few_features
+from trilith.serving.requests import packed_request
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from trilith.base.arrays import F32, F64, I64, U8, U64
+    from trilith.model.features import FeatureSpec
+
+_MISSING = np.uint64(MISSING_IDENTITY)
+
+
+class WireRequest(NamedTuple):
+    """A PredictRequest whose values are in cells (serving.kernels.wire), and whose body can be decoded.
+
+    event_ts_us: None: not given. order, shared, fids: of its categorical features, by serving.kernels.ids.
+    """
+
+    body: bytes
+    size: int
+    model: str
+    request_id: str
+    event_ts_us: int | None
+    kinds: U8
+    words: I64
+    origins: U8
+    order: I64
+    shared: int
+    fids: U64
+
+    def message(self) -> pb.PredictRequest:
+        """The same, decoded."""
+        return pb.PredictRequest.FromString(self.body)
+
+
+class RequestFeatures(NamedTuple):
+    """The features of n candidates, each with one fid.
+
+    order, shared: as in model.candidates. fids: uint64[shared + others * n], not unique. numbers: float32[n, width].
+    """
+
+    size: int
+    order: I64
+    shared: int
+    fids: U64
+    numbers: F32
+
+    def ids(self, number: int) -> U64:
+        """Those of a feature, by its number in the layout: one for all candidates, or one for each."""
+        at = self.order.tolist().index(number)
+        if at < self.shared:
+            return self.fids[at : at + 1]
+        begin = self.shared + (at - self.shared) * self.size
+        return self.fids[begin : begin + self.size]
+
+
+class DirectReader:
+    """Reads requests for one specification of features. For any thread."""
+
+    def __init__(self, spec: FeatureSpec, max_candidates: int, max_ids: int | None) -> None:
+        """max_candidates, max_ids: what a request may have; one with more is left to the ordinary way."""
+        self._features = _Features(spec)
+        self._max_candidates = max_candidates
+        self._max_ids = max_ids
+        self._fields = max(1, len(spec.layout.fields))
+        names = [name.encode() for name in self._features.columns]
+        self._names: U8 = np.frombuffer(b"".join(names) or b"\0", np.uint8).copy()
+        self._starts = np.cumsum([0, *map(len, names)]).astype(np.int32)
+
+    @staticmethod
+    def can_read(spec: FeatureSpec) -> bool:
+        """Whether there is a direct way for these features: each of one value, ids of one table, nothing computed or held."""
+        return (
+            not spec.computed
+            and not spec.memories
+            and not spec.held
+            and spec.missing == USUAL_MISSING
+            and len(spec.tables) == 1
+            and not any(feature.reads == "values" for feature in spec.given)
+        )
+
+    def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
+        """A request, in cells if they can hold it. Raises protobuf's DecodeError."""
+        return self._read(body) or decoded(pb.PredictRequest, body)
+
+    def rehearsals(self) -> list[bytes]:
+        """Requests that between them need every kernel of this way: two candidates that share nothing, two that share all
+        but one column, and so many that kernels for few ids do not take them.
+        """
+        columns = self._features.columns
+        many = min(BRIEF + 1, self._max_candidates)
+        if self._max_ids is not None:
+            many = max(1, min(many, self._max_ids // self._fields))
+        return [
+            packed_request(
+                dict.fromkeys(columns[own:], 0),
+                {name: list(range(size)) for name in columns[:own]},
+            ).SerializeToString()
+            for own, size in ((len(columns), 2), (1, 2), (1, many))
+        ]
+
+    def features(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
+        """The features at a time; None: a value is unusual, or wrong."""
+        if request.event_ts_us is not None and is_wrong_unit(request.event_ts_us):
+            return None  # serving.predict.query reports it
+        return self._features.extract(request, event_ts_us)
+
+    def _read(self, body: bytes) -> WireRequest | None:
+        data = np.frombuffer(body, np.uint8)
+        outline = np.empty(wire.OUTLINE, np.int64)
+        if not wire.read_outline(data, outline):
+            return None
+        found: list[int] = outline.tolist()
+        size = found[wire.SIZE]
+        if size > self._max_candidates or found[wire.TIME] < 0:
+            return None
+        if self._max_ids is not None and size * self._fields > self._max_ids:
+            return None
+        columns, plain = len(self._starts) - 1, self._features.plain
+        features = len(plain.columns)
+        kinds, origins = np.zeros(columns * size, np.uint8), np.zeros(columns, np.uint8)
+        words = np.empty(columns * size, np.int64)
+        order, fids = np.empty(features, np.int64), np.empty(features * size, np.uint64)
+        read = read_few_features if len(words) <= BRIEF else read_features
+        shared = read(
+            data,
+            outline,
+            self._names,
+            self._starts,
+            kinds,
+            words,
+            origins,
+            plain.columns,
+            plain.prefixes,
+            _MISSING,
+            plain.aliases,
+            order,
+            fids,
+        )
+        if shared == REFUSED:
+            return None
+        return WireRequest(
+            body,
+            size,
+            body[found[wire.MODEL] : found[wire.MODEL + 1]].decode(),
+            body[found[wire.REQUEST_ID] : found[wire.REQUEST_ID + 1]].decode(),
+            found[wire.TIME] if found[wire.HAS_TIME] else None,
+            kinds,
+            words,
+            origins,
+            order,
+            shared,
+            fids,
+        )
+
+
+class _Plain(NamedTuple):
+    """The categorical features, for read_features()."""
+
+    columns: I64
+    prefixes: U64
+    aliases: U64
+
+
+class _Features:
+    """The features of a specification, from cells: ids by one kernel, all others by their own extract()."""
+
+    def __init__(self, spec: FeatureSpec) -> None:
+        self.columns = spec.columns
+        self._at = {name: at for at, name in enumerate(self.columns)}
+        fields = {field.name: number for number, field in enumerate(spec.layout.fields)}
+        plain = [one for one in spec.with_fids if one.reads == "id"]
+        self.plain = _Plain(
+            np.array([self._at[column] for one in plain for column in one.columns], np.int64),
+            np.array([slot_prefix(one.name, one.slot) for one in plain], np.uint64),
+            aliases(spec.missing),
+        )
+        self._numbers = np.array([fields[one.name] for one in plain], np.int64)
+        self._others = [one for one in spec.in_order_of_need if one.reads != "id"]
+        self._dense = [one for one in spec.given if isinstance(one, DenseFeature)]
+        self._width = spec.dense_width
+        read = dict.fromkeys(name for one in (*self._others, *self._dense) for name in one.columns)
+        self._read = [(name, self._at[name]) for name in read]
+        self._fields = fields
+
+    def extract(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
+        size, shared = request.size, request.shared
+        if shared == UNUSUAL:
+            return None
+        found = RequestFeatures(
+            size,
+            self._numbers[request.order],
+            shared,
+            request.fids[: shared + (len(self._numbers) - shared) * size],
+            # Statistics, which are the last ones, stay open.
+            np.full((size, self._width), np.nan, np.float32),
+        )
+        if not self._others and not self._dense:
+            return found
+        return self._with_others(found, request, event_ts_us)
+
+    def _with_others(
+        self, found: RequestFeatures, request: WireRequest, event_ts_us: int
+    ) -> RequestFeatures | None:
+        """The same with features that are no plain ids; None: a value is unusual, or wrong."""
+        size = found.size
+        # Columns in which the candidates differ.
+        origins = request.origins.tolist()
+        own = {name for name, at in self._read if origins[at] == wire.CANDIDATES}
+        once, each = (_CellRows(request, self._at, own, rows, event_ts_us) for rows in (1, size))
+        for at, number in enumerate(self._dense):
+            rows = once if own.isdisjoint(number.columns) else each
+            found.numbers[:, at] = number.extract(rows)
+        names = list(self._fields)
+        firsts = found.fids[: found.shared, None]
+        rest = found.fids[found.shared :].reshape(-1, size)
+        done = {
+            names[number]: FidColumn(fids)
+            for number, fids in zip(found.order.tolist(), (*firsts, *rest), strict=True)
+        }
+        for feature in self._others:
+            members = {name: done[name] for name in feature.members}
+            is_shared = own.isdisjoint(feature.columns)
+            if members and any(len(column.fids) > 1 for column in members.values()):
+                is_shared = False
+                members = {name: _repeated(column, size) for name, column in members.items()}
+            done[feature.name] = feature.extract(once if is_shared else each, members)
+        if once.is_odd or each.is_odd or once.rejections or each.rejections:
+            return None
+        # Of a single candidate, everything is shared.
+        ordered = sorted(done.items(), key=lambda one: len(one[1].fids) > 1)
+        return RequestFeatures(
+            size,
+            np.array([self._fields[name] for name, _ in ordered], np.int64),
+            sum(len(column.fids) == 1 for _, column in ordered),
+            np.concatenate([column.fids for _, column in ordered]),
+            found.numbers,
+        )
+
+
+def _repeated(column: FidColumn, size: int) -> FidColumn:
+    return FidColumn(np.repeat(column.fids, size)) if len(column.fids) == 1 else column
+
+
+class _CellRows(Rows):
+    """Cells as the rows of an extraction: `rows` candidates, or the single row that they share.
+
+    is_odd: a number was asked for and is a text, which the ordinary way can read.
+    """
+
+    def __init__(
+        self,
+        request: WireRequest,
+        places: Mapping[str, int],
+        own: Collection[str],
+        rows: int,
+        event_ts_us: int,
+    ) -> None:
+        """own: the columns in which candidates differ."""
+        self.size = rows
+        self.event_ts_us = np.full(rows, event_ts_us, np.int64)
+        self.missing = USUAL_MISSING
+        self.rejections = {}
+        self.is_odd = False
+        self._request = request
+        self._places = places
+        self._own = own
+
+    def numbers(self, feature: str, name: str) -> Numbers:  # noqa: ARG002
+        begin = self._places[name] * self._request.size
+        # What the candidates share is in one cell.
+        count = self.size if name in self._own else 1
+        cells = slice(begin, begin + count)
+        kinds, words = self._request.kinds[cells], self._request.words[cells]
+        if (kinds == wire.TEXT).any():
+            self.is_odd = True
+        values: F64 = np.where(kinds == wire.INTEGER, words, np.nan)
+        values = np.where(kinds == wire.NUMBER, words.view(np.float64), values)
+        return Numbers(values if count == self.size else np.repeat(values, self.size))

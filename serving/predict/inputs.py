@@ -1,0 +1,107 @@
+"""Inputs of a model: the columns that a request may carry, and their values as Arrow columns.
+
+A column takes values of every type, since what the features need decides what a value means
+(model.values): "12", 12 and 12.0 are one id, and "1.5" is a number.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.arrow import Lists
+from trilith.serving.errors import FeatureValueError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.model.arrow import Column
+    from trilith.model.features import FeatureSpec
+
+# The types of values in a request.
+TYPES = ("string", "int", "number", "bool")
+
+_ARROW: dict[str, pa.DataType] = {
+    "string": pa.string(),
+    "int": pa.int64(),
+    "number": pa.float64(),
+    "bool": pa.bool_(),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class InputField:
+    """One column of a request.
+
+    kind: how the model uses it. multi_valued: whether an example may have several values. required: the
+    model has no default for a missing value. features: that read it under another name, and computed columns. size: how many
+    numbers an example has, of a vector; None: it is none.
+    """
+
+    name: str
+    kind: str
+    multi_valued: bool = False
+    required: bool = False
+    features: tuple[str, ...] = ()
+    size: int | None = None
+
+
+def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
+    """The columns that features read, by name. Crosses and clocks read none, and so add none.
+
+    Of a computed column, those that it is computed from take its place.
+    """
+    of = {one.name: one.of for one in spec.computed}
+    sizes = {one.name: one.size for one in spec.dense if one.has_many}
+    fields: dict[str, InputField] = {}
+    for feature in spec.features:
+        for column in feature.columns:
+            required = feature.is_required and feature.name not in spec.held
+            found = [
+                InputField(
+                    column, feature.kind, feature.has_many, required, size=sizes.get(feature.name)
+                )
+            ]
+            if column in of:
+                found = [InputField(name, "computed") for name in of[column]]
+            others = dict.fromkeys((feature.name, column))
+            for one in found:
+                one = replace(one, features=tuple(name for name in others if name != one.name))
+                before = fields.get(one.name)
+                fields[one.name] = one if before is None else _merged(before, one)
+    return fields
+
+
+def column_of(sent: str, values: Sequence[object] | np.ndarray[Any, Any]) -> Column:
+    """A column of one value for each example, of one of TYPES; None is a missing value."""
+    column: Column = pa.array(values, _ARROW[sent])
+    return column
+
+
+def list_column(name: str, values: Column, lengths: I64) -> Column:
+    """A column of lists: lengths, int64[n], how many of the values each example has, in order.
+
+    Raises FeatureValueError if the lengths do not add up.
+    """
+    if int(lengths.sum()) != len(values):
+        raise FeatureValueError(
+            name, f"lengths add up to {int(lengths.sum())}, but there are {len(values)} values"
+        )
+    offsets = np.zeros(len(lengths) + 1, dtype=np.int64)
+    np.cumsum(lengths, out=offsets[1:])
+    return Lists(offsets, values).column
+
+
+def _merged(one: InputField, other: InputField) -> InputField:
+    kinds = [one.kind, *([other.kind] if other.kind not in one.kind.split("+") else [])]
+    return replace(
+        one,
+        kind="+".join(kinds),
+        multi_valued=one.multi_valued and other.multi_valued,
+        required=one.required or other.required,
+        features=tuple(dict.fromkeys((*one.features, *other.features))),
+    )

@@ -1,0 +1,353 @@
+"""The predictor: computes probabilities from a query, a model and a replica."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import cache, partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.assemble import select
+from trilith.model.batch import Batch, Inputs
+from trilith.model.candidates import Candidates, forward_candidates
+from trilith.model.computed import SUBJECT as COMPUTED
+from trilith.model.errors import ModelError
+from trilith.model.explanation import explain
+from trilith.model.heads import OneHead
+from trilith.model.lookup import LookupBuilder
+from trilith.model.loss import finite_predictions, loss_of
+from trilith.model.model import prepare_to_serve
+from trilith.model.platt import log_odds
+from trilith.model.values import shown
+from trilith.ps.features import STATISTICS
+from trilith.serving.errors import BadRequestError, FeatureValueError, ServingError
+from trilith.serving.exploration.policies import Explore, Thompson, choose
+from trilith.serving.exploration.uncertainty import uncertainty
+from trilith.serving.predict.inputs import input_fields
+from trilith.serving.predict.query import Query
+from trilith.serving.prediction import ExplainedPrediction, Known, Prediction
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.clock import Clock
+    from trilith.model.arrow import Column
+    from trilith.model.features import FeatureSpec
+    from trilith.model.features.spec import Extracted
+    from trilith.model.model import Model
+    from trilith.serving.predict.direct import RequestFeatures
+    from trilith.serving.predict.inputs import InputField
+    from trilith.serving.replica.freshness import ModelVersion
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.replica.weights import ModelWeights, WeightSource
+
+
+# Of a matrix that fills the memory of OpenBLAS: 400 are enough.
+_BLAS_SIDE = 512
+
+
+class Predictor:
+    """Columns -> fids -> rows -> logits -> probabilities, by the same code as in training.
+
+    Any number of threads may predict. Each call has a Model object to itself, which holds scratch memory: the one used
+    last, so that there are as many as were ever needed at once.
+    """
+
+    def __init__(
+        self,
+        spec: FeatureSpec,
+        make_model: Callable[[], Model],
+        replica: Replica,
+        clock: Clock,
+        *,
+        name: str | None = None,
+        weights: WeightSource | None = None,
+    ) -> None:
+        """name: what requests call the model; None: as the replica does, which may be a fingerprint. weights: where they are
+        read; None: from the replica alone.
+        """
+        self.name = name or replica.model
+        self.replica = replica
+        self.weights: WeightSource = weights or replica
+        self.fields: Mapping[str, InputField] = input_fields(spec)
+        self.spec = spec
+        self.make_model = make_model
+        self._clock = clock
+        self._idle: list[tuple[Model, LookupBuilder]] = []
+        self._table = next(iter(spec.tables), "")
+        self.depends_on_slate = spec.statistics is not None and spec.statistics.depend_on_slate
+        self._number = {field.name: at for at, field in enumerate(spec.layout.fields)}
+
+    def predict(self, query: Query) -> Prediction:
+        """The probability of each candidate.
+
+        Raises NotReadyError before the replica is ready; FeatureValueError for a value that the
+        features cannot use; ServingError if the model's answer is not finite.
+        """
+        batch = self.batch_of(query)
+        return self.with_known(self.predict_batch(batch), batch)
+
+    def explore(self, query: Query, explore: Explore, request_id: str) -> Prediction:
+        """What predict() says, with the candidates that a policy chooses; the request's id decides what is left to chance.
+
+        Raises BadRequestError for a model that predicts no single probability, and for a policy that needs to know how sure
+        the model is where the replica does not; and what predict raises.
+        """
+        batch = self.batch_of(query)
+        with self._tools() as (model, lookups):
+            inputs, weights = self.inputs(batch, lookups)
+            logits = model.forward(inputs)
+            found = self._prediction(model, logits, weights)
+        if found.of_numbers or found.heads:
+            raise BadRequestError(
+                "explore needs a model that predicts one probability; leave it out"
+            )
+        known = uncertainty(self.spec.layout, inputs, self.replica.stores, self.weights)
+        if known is None and explore.policy.needs_deviations:
+            raise BadRequestError(
+                "this model does not know how sure it is; set serve: {uncertainty: true} in its job file, or explore with "
+                "epsilon_greedy"
+            )
+        own = np.zeros(query.size) if known is None else known.own
+        slate = choose(explore, log_odds(found.probabilities).astype(np.float64), own, request_id)
+        deviations = None if known is None else known.deviations.astype(np.float32)
+        found = replace(found, slate=slate, deviations=deviations)
+        return self.with_known(found, batch)
+
+    def explain(self, query: Query, label: str = "") -> ExplainedPrediction:
+        """Return each feature's contribution to the logit of the first candidate. The others are the rest of its slate.
+
+        label: which one, of a model of several; "": the first. Raises BadRequestError if there is no such label, or
+        several candidates for a model that does not depend on slates; and what predict raises.
+        """
+        if query.size != 1 and not self.depends_on_slate:
+            raise BadRequestError(f"there are {query.size} candidates; one is explained at a time")
+        batch = select(self.batch_of(query), np.zeros(1, np.int64))
+        with self._tools() as (model, lookups):
+            return self._explained(batch, model, lookups, label)
+
+    def _explained(
+        self, batch: Batch, model: Model, lookups: LookupBuilder, label: str
+    ) -> ExplainedPrediction:
+        inputs, weights = self.inputs(batch, lookups)
+        layout = self.spec.layout
+        try:
+            head = OneHead(model, label)
+            found = explain(head, inputs, layout, self.spec.unknown_inputs)
+        except ModelError as error:
+            raise BadRequestError(str(error)) from error
+        if not np.isfinite(found.logit):
+            raise _not_finite(weights.version)
+        unknown = {
+            field.name: self.weights.read({field.table: np.unique(batch.columns[field.name].fids)})
+            for field in layout.fields
+        }
+        logit = np.array([found.logit], dtype=np.float32)
+        return ExplainedPrediction(
+            probability=float(head.loss.predictions(logit)[0]),
+            explanation=found,
+            version=weights.version,
+            staleness_s=weights.version.staleness_s(self._clock.now_us()),
+            unknown_fids={name: sum(read.unknown.values()) for name, read in unknown.items()},
+        )
+
+    def batch_of(self, query: Query) -> Batch:
+        """The features of a query. Raises BadRequestError, FeatureValueError."""
+        event_ts_us = np.full(query.size, query.event_ts_us, dtype=np.int64)
+        try:
+            candidates, context = self.spec.with_computed(query.candidates, query.context)
+            extracted = self.spec.extract(
+                candidates, event_ts_us, context, max_ids=query.max_ids, asked=True
+            )
+        except ModelError as error:
+            raise BadRequestError(str(error)) from error
+        if extracted.rejections and not query.made_up:
+            raise _unusable(extracted, candidates, context or query.context)
+        return self.completed(
+            Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
+        )
+
+    def completed(self, batch: Batch, slates: I64 | None = None) -> Batch:
+        """Return the batch with its statistics, histories and attributes. Raises NotReadyError.
+
+        slates: where each slate begins, and the end of the last. None: the batch is one slate.
+        """
+        # Memories read the whole batch as one slate, so that no candidate's attributes reach another.
+        page = np.array([0, batch.size])
+        for memory in self.spec.memories:
+            batch = memory.complete(batch, page, partial(self._rows, memory.table)).batch
+        return self._counted(batch, slates)
+
+    def _counted(self, batch: Batch, slates: I64 | None) -> Batch:
+        """With what the stream counted of the ids, where the request does not say it. Raises NotReadyError.
+
+        It is read at the event clock of the weights: by that of the wall, all windows would be empty after the stream stood still.
+        """
+        statistics = self.spec.statistics
+        if statistics is None:
+            return batch
+        found = np.empty((batch.size, len(statistics.inputs)), np.float32)
+        with self._tools() as (_, lookups):
+            statistics.write_slates(
+                found,
+                lambda name: batch.columns[name].fids,
+                self.weights.read({}).version.newest_event_ts_us,
+                partial(self._rows, STATISTICS),
+                lookups,
+                slates,
+            )
+        return statistics.completed(batch, found)
+
+    def _rows(self, table: str, fids: U64) -> F32:
+        return self.weights.read({table: fids}).rows[table]
+
+    def with_known(self, found: Prediction, batch: Batch) -> Prediction:
+        """The prediction, with what the stream knew of its candidates, for whoever learns from them."""
+        return replace(found, known=Known(self.spec, batch)) if self.spec.is_live else found
+
+    def predict_batch(self, batch: Batch) -> Prediction:
+        """The probability of each example of a batch that the model's features were extracted into.
+
+        Raises NotReadyError; ServingError if the model's answer is not finite.
+        """
+        with self._tools() as (model, lookups):
+            inputs, weights = self.inputs(batch, lookups)
+            return self._prediction(model, model.forward(inputs), weights)
+
+    def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
+        """Complete a batch, then predict it. See completed() and predict_batch()."""
+        return self.predict_batch(self.completed(batch, slates) if batch.size else batch)
+
+    def logits(self, batch: Batch) -> F32:
+        """The logits of such a batch, float32[size] or [size, heads]. Raises NotReadyError."""
+        with self._tools() as (model, lookups):
+            return model.forward(self.inputs(batch, lookups)[0])
+
+    def predict_features(self, features: RequestFeatures) -> Prediction:
+        """The probability of each candidate, of features that came the direct way.
+
+        Raises as predict_batch does.
+        """
+        table = self._table
+        tools = self._take_tools()
+        try:
+            model, lookups = tools
+            fids, places = lookups.unique(features.fids)
+            weights = self.weights.read({table: fids})
+            if self.spec.statistics is not None:
+                self.spec.statistics.write_slates(
+                    features.numbers,
+                    lambda name: features.ids(self._number[name]),
+                    weights.version.newest_event_ts_us,
+                    partial(self._rows, STATISTICS),
+                    lookups,
+                )
+            candidates = Candidates(
+                self.spec.layout,
+                features.size,
+                features.order,
+                features.shared,
+                places,
+                fids,
+                weights.rows[table],
+                features.numbers,
+                weights.dense,
+            )
+            return self._prediction(model, forward_candidates(model, candidates), weights)
+        finally:
+            self._idle.append(tools)
+
+    def _prediction(self, model: Model, logits: F32, weights: ModelWeights) -> Prediction:
+        """What logits, float32[n] or [n, heads], say."""
+        loss = loss_of(model)
+        found = finite_predictions(loss, logits)
+        if found is None:
+            raise _not_finite(weights.version)
+        return Prediction(
+            probabilities=found[:, 0].copy() if loss.heads else found,
+            loss=loss.name,
+            heads=dict(zip(loss.heads, found.T, strict=False)) if loss.heads else {},
+            version=weights.version,
+            staleness_s=weights.version.staleness_s(self._clock.now_us()),
+            unknown_fids=weights.unknown,
+            model=self.name,
+        )
+
+    def inputs(self, batch: Batch, lookups: LookupBuilder) -> tuple[Inputs, ModelWeights]:
+        """What the model is given for a batch. Raises NotReadyError."""
+        found = lookups.build(batch)
+        weights = self.weights.read({table: lookup.fids for table, lookup in found.items()})
+        return Inputs(batch, found, weights.rows, weights.dense), weights
+
+    def rehearse(self) -> Prediction:
+        """Predict for one candidate in each way, and explain it, so that no user waits for the compiler.
+
+        The replica must be ready. Raises as predict does.
+        """
+        one = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
+        _touch_blas_memory()
+        with self._tools() as (model, _):
+            prepare_to_serve(model)
+        for kind in (pa.string(), pa.int64()):  # texts and integers go through kernels of their own
+            zero: Column = pa.array([0]).cast(kind)
+            columns = [zero] * len(self.fields)
+            context = pa.RecordBatch.from_arrays(columns, names=list(self.fields))
+            query = Query(one, context, self._clock.now_us(), made_up=True)
+            prediction = self.predict(query)
+        self.explain(query)
+        with suppress(BadRequestError):  # of a model that does not know how sure it is
+            self.explore(query, Explore(Thompson()), "")
+        return prediction
+
+    @contextmanager
+    def _tools(self) -> Iterator[tuple[Model, LookupBuilder]]:
+        """A model and a lookup builder that no other call uses meanwhile."""
+        tools = self._take_tools()
+        try:
+            yield tools
+        finally:
+            self._idle.append(tools)
+
+    def _take_tools(self) -> tuple[Model, LookupBuilder]:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return self.make_model(), LookupBuilder(self.spec.tables)
+
+
+@cache
+def _touch_blas_memory() -> None:
+    """Have OpenBLAS write to all of the memory that it packs matrices in; once, also for processes forked later.
+
+    Its kernels ask for what lies behind the packed part. Where nobody has written yet, each such prefetch is a walk through
+    the page tables in vain: the products of 100 candidates took 3.5 times as long (Zen, virtual machine).
+    """
+    square = np.ones((_BLAS_SIDE, _BLAS_SIDE), np.float32)
+    np.matmul(square, square)
+
+
+def _not_finite(version: ModelVersion) -> ServingError:
+    return ServingError(
+        f"the model's answer is not finite at {version}; roll back to an older epoch"
+    )
+
+
+def _unusable(
+    extracted: Extracted, candidates: pa.RecordBatch, context: pa.RecordBatch
+) -> FeatureValueError:
+    """The error for the first candidate that cannot be used."""
+    candidate = min(extracted.rejections)
+    found = extracted.rejections[candidate]
+    shared = found.column in context.schema.names
+    columns, row = (context, 0) if shared else (candidates, candidate)
+    value = columns.column(found.column)[row]
+    if found.feature == COMPUTED:
+        return FeatureValueError(
+            found.column, f"raised {shown(value)}", None if shared else candidate
+        )
+    sent = f"; {shown(value)} was sent" if value.is_valid else ""
+    return FeatureValueError(found.column, f"{found.problem}{sent}", None if shared else candidate)

@@ -1,0 +1,8 @@
+"""Keep a read-only copy of the model up to date."""
+
+from typing import TYPE_CHECKING
+
+from trilith._moved import forward
+
+if not TYPE_CHECKING:
+    __getattr__ = forward(__name__, "trilith.serving.replica.replica")

@@ -1,0 +1,76 @@
+"""Changeover to another number of shards, made beside the set that is served."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import PsError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.ps.net.feed import LeaderFeed
+    from trilith.serving.replica.shard_set import ShardSet
+
+logger = logging.getLogger(__name__)
+
+# Between two tries: the leaders of a new set start one after the other.
+_RETRY_S = 0.2
+
+
+class Changeover:
+    """Loads another set of shards in its own thread, and tries again until that succeeds.
+
+    feed: of the new set. load: reads the set from the feed. take_over: called with the loaded set;
+    if it raises, both steps are repeated.
+    """
+
+    def __init__(
+        self,
+        feed: LeaderFeed,
+        load: Callable[[LeaderFeed], ShardSet],
+        take_over: Callable[[Changeover, ShardSet], None],
+    ) -> None:
+        self.feed = feed
+        self._load = load
+        self._take_over = take_over
+        self._cancelled = threading.Event()
+        self._fault: str | None = None
+        self._thread = threading.Thread(target=self._run, name="changeover", daemon=True)
+
+    @property
+    def fault(self) -> str | None:
+        """Why the last try failed; None: no try has failed yet."""
+        return self._fault
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def cancel(self) -> None:
+        """Give up, without waiting. The new set does not take over, unless that has begun already."""
+        self._cancelled.set()
+        self.feed.close(timeout_s=0.0)
+
+    def _run(self) -> None:
+        while not self._cancelled.is_set():
+            try:
+                self._take_over(self, self._load(self.feed))
+            except Exception as error:  # noqa: BLE001  # whatever it is, the present set is served
+                self._note(error)
+                self._cancelled.wait(_RETRY_S)
+            else:
+                return
+
+    def _note(self, error: Exception) -> None:
+        if self._cancelled.is_set():
+            return
+        is_first, self._fault = self._fault is None, f"{type(error).__name__}: {error}"
+        shards = self.feed.routing_table.shards
+        if not isinstance(error, PsError):
+            logger.error(
+                "cannot change over to %d shard(s) yet; will retry", shards, exc_info=error
+            )
+        elif is_first:
+            logger.warning("cannot change over to %d shard(s) yet; will retry: %s", shards, error)

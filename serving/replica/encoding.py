@@ -1,0 +1,96 @@
+"""Encodings of serving weights: fewer bytes a row than in training, decoded as rows are read.
+
+float16 and int8 round to the nearest number they have. q2.13 (McMahan et al. 2013, 4.1) has steps of 2^-13 and rounds
+up or down at random, so that what it adds to a sum of weights is 0 on the average. The draw is a hash of fid, column and
+event time: the same block gives the same row on every replica.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.serving.kernels import layout
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, F64, U32, U64
+
+_INT8_STEPS = 127.0
+_LARGEST_HALF = 65_504.0
+_Q2_13_STEPS = 2.0**13
+_Q2_13_LEAST, _Q2_13_MOST = -32_767.0, 32_767.0
+_Q2_13_NAN = -32_768
+_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+
+
+class Encoding(Enum):
+    """How the weights of a table are kept for serving: ps.table.spec.ServedAs."""
+
+    FLOAT32 = "float32"
+    FLOAT16 = "float16"
+    INT8 = "int8"
+    Q2_13 = "q2.13"
+
+    @property
+    def code(self) -> int:
+        """The number by which kernels know it."""
+        return _CODES[self]
+
+    def words(self, width: int) -> int:
+        """Words of 32 bits that so many weights take."""
+        if self is Encoding.FLOAT32:
+            return width
+        if self is Encoding.INT8:
+            return -(-(layout.SCALE_BYTES + width) // 4)
+        return -(-width // 2)
+
+    def encode(self, weights: F32, fids: U64, last_seen_s: U32) -> U32:
+        """weights float32[n, width] of fids, as uint32[n, words(width)]; NaN stays NaN.
+
+        What is beyond the largest number of an encoding becomes that: 65,504 in float16, 4 in q2.13.
+        """
+        if self is Encoding.FLOAT32:
+            return np.ascontiguousarray(weights).view(np.uint32)
+        n, width = weights.shape
+        words = np.zeros((n, self.words(width)), dtype=np.uint32)
+        if self is Encoding.FLOAT16:
+            words.view(np.float16)[:, :width] = np.clip(weights, -_LARGEST_HALF, _LARGEST_HALF)
+        elif self is Encoding.INT8:
+            scales = _rounded_up(np.abs(weights).max(axis=1) / np.float32(_INT8_STEPS))
+            words.view(np.uint16)[:, 0] = scales.view(np.uint32) >> 16
+            with np.errstate(invalid="ignore"):
+                steps = weights / np.where(scales > 0, scales, 1)[:, None]
+            octets = words.view(np.int8)[:, layout.SCALE_BYTES :][:, :width]
+            octets[:] = np.rint(np.nan_to_num(steps, posinf=0, neginf=0))
+        else:
+            steps = np.floor(weights * _Q2_13_STEPS + _draws(fids, last_seen_s, width))
+            steps = np.clip(steps, _Q2_13_LEAST, _Q2_13_MOST)
+            words.view(np.int16)[:, :width] = np.where(np.isnan(steps), _Q2_13_NAN, steps)
+        return words
+
+
+_CODES = {
+    Encoding.FLOAT32: layout.FLOAT32,
+    Encoding.FLOAT16: layout.FLOAT16,
+    Encoding.INT8: layout.INT8,
+    Encoding.Q2_13: layout.Q2_13,
+}
+
+
+def _rounded_up(scales: F32) -> F32:
+    """float32[n], none below 0, as the next numbers whose lower 16 bits are 0; NaN stays NaN."""
+    bits = np.where(np.isnan(scales), np.float32(np.nan), scales).view(np.uint32)
+    rounded: F32 = ((bits + np.uint32(0xFFFF)) & np.uint32(0xFFFF_0000)).view(np.float32)
+    return rounded
+
+
+def _draws(fids: U64, last_seen_s: U32, width: int) -> F64:
+    """Uniform in [0, 1), float64[n, width], by fid, event time and column (SplitMix64)."""
+    columns = np.arange(1, width + 1, dtype=np.uint64) * _GOLDEN
+    mixed = (fids ^ (last_seen_s.astype(np.uint64) * _GOLDEN))[:, None] + columns
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+        mixed = (mixed ^ (mixed >> np.uint64(shift))) * np.uint64(factor)
+    draws: F64 = (mixed >> np.uint64(11)).astype(np.float64) * 2.0**-53
+    return draws

@@ -1,0 +1,259 @@
+"""The follower: a loop that keeps a replica current from a feed of blocks."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from trilith.base.allocator import trim_heap
+from trilith.base.errors import BlockGapError, ForeignBlockError, NotLeadingError, PsError
+from trilith.ps.status import ReplicaStatus
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Self
+
+    from trilith.ps.block.block import Block
+    from trilith.serving.replica.replica import Replica
+
+logger = logging.getLogger(__name__)
+
+
+class BlockFeed(Protocol):
+    """A source of the blocks of all shards, such as ps.net.feed.LeaderFeed."""
+
+    def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
+        """The next blocks after a cursor, in order, as many as is convenient; empty if there are none.
+
+        Raises BlockGapError if the next one has been trimmed, ForeignBlockError if the shard is at
+        another generation.
+        """
+        ...
+
+    def base(self, shard: int) -> Block:
+        """A base block of the newest generation."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class RetryDelays:
+    """The wait after each failure in a row: first_s, then doubled each time, at most max_s."""
+
+    first_s: float = 0.05
+    max_s: float = 5.0
+
+    def after(self, failures: int) -> float:
+        """The wait after this many failures in a row, 1 or more."""
+        # max_s applies long before 2^20 times first_s; a larger power could overflow.
+        return float(min(self.max_s, self.first_s * 2 ** min(failures - 1, 20)))
+
+
+# Whoever leads a shard instead is known sooner than after so many tries, about ten seconds.
+_MOVED_TRIES = 25
+_MOVED_DELAY_S = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class FollowerStatus:
+    """State of a follower. failures: ever, but for those while a shard changed its leader. failures_in_a_row: 0 if
+    the last round succeeded.
+    """
+
+    running: bool
+    bases_read: int
+    failures: int
+    failures_in_a_row: int
+    last_error: str | None
+
+
+class Follower:
+    """Applies a feed to a replica, in its own thread or by calls of catch_up().
+
+    The thread catches up when woken (a feed calls `wake` on every new block) and every poll_s. It
+    survives any error of the feed or of a block.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        feed: BlockFeed,
+        *,
+        poll_s: float = 0.25,
+        delays: RetryDelays | None = None,
+        is_current: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """is_current: whether what was applied is all there is; asked until the replica is ready."""
+        self._replica = replica
+        self._feed = feed
+        self._poll_s = poll_s
+        self._delays = delays or RetryDelays()
+        self._is_current = is_current
+        self._changed = threading.Condition()
+        self._woken = False
+        self._stopping = False
+        self._thread: threading.Thread | None = None
+        self._bases_read = 0
+        self._failures = 0
+        self._failures_in_a_row = 0
+        self._moved_in_a_row = 0
+        self._last_error: str | None = None
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def start(self) -> None:
+        """Start the thread, which catches up at once."""
+        if self._thread is not None:
+            raise RuntimeError("this follower was started before; make a new one")
+        self._thread = threading.Thread(target=self._run, name="block-follower", daemon=True)
+        self._thread.start()
+
+    def wake(self) -> None:
+        """Say that there may be new blocks. Returns at once; several calls in a row count as one."""
+        with self._changed:
+            self._woken = True
+            self._changed.notify_all()
+
+    def stop(self, timeout_s: float = 10.0) -> bool:
+        """Stop after the present block. Returns whether the thread ended within timeout_s."""
+        with self._changed:
+            self._stopping = True
+            self._changed.notify_all()
+        if self._thread is None:
+            return True
+        self._thread.join(timeout_s)
+        return not self._thread.is_alive()
+
+    def status(self) -> FollowerStatus:
+        """Whether the thread runs, and what went wrong last."""
+        return FollowerStatus(
+            running=self._thread is not None and self._thread.is_alive(),
+            bases_read=self._bases_read,
+            failures=self._failures,
+            failures_in_a_row=self._failures_in_a_row,
+            last_error=self._last_error,
+        )
+
+    def catch_up(self) -> int:
+        """Apply all that the feed has now, of every shard. Returns how many blocks were applied.
+
+        Must not be called while the thread runs. A shard that fails does not delay the others; the
+        first error is raised once all shards were tried.
+        """
+        applied = 0
+        errors: list[Exception] = []
+        behind = list(range(self._replica.shards))
+        while behind and not self._stopping:
+            # One read of each shard per round, so that a busy shard does not delay the others.
+            for shard in tuple(behind):
+                try:
+                    step = self._advance(shard)
+                except Exception as error:  # noqa: BLE001  # raised below, once all were tried
+                    self._log(shard, error)
+                    errors.append(error)
+                    step = 0
+                applied += step
+                if step == 0:
+                    behind.remove(shard)
+        if errors:
+            raise errors[0]
+        return applied
+
+    def _log(self, shard: int, error: Exception) -> None:
+        """Log the first error of a series; an unexpected one always, with its traceback."""
+        text = f"shard {shard}: the replica cannot follow; will retry"
+        if not isinstance(error, PsError):
+            logger.error(text, exc_info=error)
+        elif self._failures_in_a_row == 0 and not self._is_moving(error):
+            logger.warning("%s: %s", text, error)
+
+    def _advance(self, shard: int) -> int:
+        """Apply one read of a shard's blocks; a base if its next block cannot be had."""
+        cursor = self._replica.cursor(shard)
+        if cursor is None:
+            return self._start_over(shard)
+        applied = 0
+        try:
+            for block in self._feed.read(shard, cursor.epoch, generation=cursor.generation):
+                if self._stopping:
+                    break
+                applied += self._replica.apply(block)
+        except (BlockGapError, ForeignBlockError) as error:
+            logger.warning("%s; reading a base block", error)
+            return applied + self._start_over(shard)
+        return applied
+
+    def _start_over(self, shard: int) -> int:
+        applied = self._replica.apply(self._feed.base(shard))
+        self._bases_read += 1
+        trim_heap()  # a base takes much, and blocks little
+        return int(applied)
+
+    def _run(self) -> None:
+        while not self._stopping:
+            try:
+                self.catch_up()
+            except Exception as error:  # noqa: BLE001  # catch_up has logged it; the thread goes on
+                self._note_news(went_well=False)
+                if self._is_moving(error):
+                    self._moved_in_a_row += 1
+                    self._pause(min(self._delays.after(self._moved_in_a_row), _MOVED_DELAY_S))
+                    continue
+                self._failures += 1
+                self._failures_in_a_row += 1
+                self._last_error = f"{type(error).__name__}: {error}"
+                self._pause(self._delays.after(self._failures_in_a_row))
+            else:
+                self._failures_in_a_row = self._moved_in_a_row = 0
+                self._note_news(went_well=True)
+                self._wait_for_news()
+
+    def _note_news(self, *, went_well: bool) -> None:
+        if not self._replica.ready:
+            self._replica.note_news(is_current=went_well and self._is_current())
+
+    def _is_moving(self, error: Exception) -> bool:
+        """Whether a shard only has another leader, which the feed is about to learn."""
+        return isinstance(error, NotLeadingError) and self._moved_in_a_row < _MOVED_TRIES
+
+    def _wait_for_news(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._woken or self._stopping, self._poll_s)
+            self._woken = False
+
+    def _pause(self, seconds: float) -> None:
+        """Wait after an error. A stop cuts the wait short, a new block does not."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._stopping, seconds)
+
+
+def replica_status(
+    address: str, replica: Replica, follower: Follower | None, fault: str | None = None
+) -> ReplicaStatus:
+    """State of a replica for operators.
+
+    follower: keeps it current; None: nothing does yet. fault: reported as the last error, unless
+    the follower has one of its own.
+    """
+    stats = replica.stats()
+    progress = None if follower is None else follower.status()
+    if progress is not None and progress.failures_in_a_row:
+        fault = progress.last_error
+    return ReplicaStatus(
+        address=address,
+        ready=stats.ready,
+        epochs=[shard.epoch for shard in stats.version.shards],
+        generations=[shard.generation for shard in stats.version.shards],
+        rows=stats.rows,
+        staleness_p50_s=stats.staleness.p50_s,
+        staleness_p99_s=stats.staleness.p99_s,
+        last_error=fault,
+        age_s=stats.staleness_s,
+        newest_event_ts_us=stats.version.newest_event_ts_us if stats.ready else None,
+    )

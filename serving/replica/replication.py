@@ -1,0 +1,211 @@
+"""Replication to a serving replica, from the leaders of however many shards there are."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from typing import TYPE_CHECKING
+
+from trilith.ps.net.feed import LeaderFeed
+from trilith.serving.replica.changeover import Changeover
+from trilith.serving.replica.follower import Follower, RetryDelays
+from trilith.serving.replica.row_store import shared_stores, stores_of
+from trilith.serving.replica.shard_set import owner_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from trilith.ps.block.block import Block, Cursor
+    from trilith.ps.net.feed import Connect
+    from trilith.ps.net.feed_store import StoredBlocks
+    from trilith.ps.net.selection import Selection
+    from trilith.ps.routing_table import RoutingTable
+    from trilith.ps.shard_spec import ShardSpec
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.replica.shard_set import ShardSet
+
+logger = logging.getLogger(__name__)
+
+# Every sealed block wakes the follower; it also polls this often.
+_POLL_S = 1.0
+# A replaced leader is back within seconds; a longer delay would keep the replica stale.
+_DELAYS = RetryDelays(max_s=0.5)
+
+
+class LeaderReplication:
+    """Keeps a replica current from the leaders in the latest routing table.
+
+    If that has another number of shards, the new set is loaded beside the one that is served and
+    replaces it once it is complete; until then the replica follows those of the old leaders that
+    still run. specs: gives the specifications for any number of shards. store: bases are read from
+    here first; None: from the leaders only. checkpoints: what is served while publishing is held
+    comes from there; None: the replica then stays as it is.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        specs: Callable[[int], Sequence[ShardSpec]],
+        connect: Connect,
+        store: StoredBlocks | None,
+        checkpoints: StoredBlocks | None = None,
+        look_up: Callable[[], None] = lambda: None,
+        selection: Selection | None = None,
+    ) -> None:
+        """look_up: asks for a newer routing table; called where a leader says that it is none any more.
+        selection: the part of each block that leaders send; None: all of it.
+        """
+        self._selection = selection
+        self._look_up = look_up
+        self._replica = replica
+        self._specs = specs
+        self._connect = connect
+        self._store = store
+        self._checkpoints = checkpoints
+        # What it is to serve meanwhile, whether or not it does yet.
+        self._held_at: Cursor | None = None
+        self._changing = threading.RLock()
+        self._publishing = True
+        self._stopped = False
+        self._routing_table: RoutingTable | None = None
+        self._feed: LeaderFeed | None = None
+        self._follower: Follower | None = None
+        self._change: Changeover | None = None
+
+    @property
+    def follower(self) -> Follower | None:
+        """The follower that applies blocks now; None before the first routing table."""
+        return self._follower
+
+    @property
+    def fault(self) -> str | None:
+        """What is wrong with the source of blocks; None: nothing."""
+        change, feed = self._change, self._feed
+        if change is not None:
+            return change.fault  # those it still follows may have other shards by now
+        return None if feed is None else next(iter(feed.status().faults.values()), None)
+
+    def turn_to(
+        self, routing_table: RoutingTable, *, publishing: bool, checkpoint: Cursor | None = None
+    ) -> None:
+        """Follow the leaders in this routing table, unless a newer one is known. Returns at once.
+
+        publishing False: apply no block from now on; and serve the checkpoint, if there is one, whatever
+        was applied since.
+        """
+        with self._changing:
+            if self._stopped or not routing_table.shards:
+                return
+            # Before anything is followed anew: that would begin with what is not to be served.
+            self._publishing, self._replica.is_held = publishing, not publishing
+            if self._routing_table is None or routing_table.version > self._routing_table.version:
+                self._routing_table = routing_table
+                self._turn(routing_table)
+            self._stand_at(None if publishing else checkpoint)
+            for feed in (self._feed, None if self._change is None else self._change.feed):
+                if feed is not None and publishing:
+                    feed.resume()
+                elif feed is not None:
+                    feed.pause()
+
+    def stop(self) -> None:
+        """Stop for good. The replica can still be read."""
+        with self._changing:
+            self._stopped = True
+            change, feed, follower = self._change, self._feed, self._follower
+            self._change = None
+        if change is not None:
+            change.cancel()
+        if feed is not None:
+            feed.close()
+        if follower is not None:
+            follower.stop()
+
+    def _stand_at(self, checkpoint: Cursor | None) -> None:
+        """Serve a checkpoint, loaded beside what is served, until publishing goes on; None: it does."""
+        if checkpoint == self._held_at or self._checkpoints is None or self._routing_table is None:
+            return
+        before, self._held_at = self._held_at, checkpoint
+        if before is not None and self._change is not None:
+            self._change.cancel()  # it was not loaded in time
+            self._change = None
+            if self._feed is not None:
+                self._feed.turn_to(self._routing_table)
+        if checkpoint is None or self._change is not None:
+            return
+        stored, shards = self._checkpoints, self._routing_table.shards
+
+        def load(_: LeaderFeed) -> ShardSet:
+            return self._load(stored.bases_at(checkpoint, shards), shards)
+
+        self._change = Changeover(self._new_feed(self._routing_table), load, self._take_over)
+        self._change.start()
+
+    def _turn(self, routing_table: RoutingTable) -> None:
+        if (
+            self._change is not None
+            and self._change.feed.routing_table.shards == routing_table.shards
+        ):
+            self._change.feed.turn_to(routing_table)
+            return
+        if self._change is not None:
+            self._change.cancel()
+            self._change = None
+        if routing_table.shards != self._replica.shards:
+            self._change = Changeover(
+                self._new_feed(routing_table), self._load_from, self._take_over
+            )
+            self._change.start()
+        elif self._feed is None:
+            self._feed = self._new_feed(routing_table)
+            self._follower = self._follow(self._feed)
+        else:
+            self._feed.turn_to(routing_table)
+
+    def _new_feed(self, routing_table: RoutingTable) -> LeaderFeed:
+        feed = LeaderFeed(
+            routing_table,
+            self._connect,
+            store=self._store,
+            selection=self._selection,
+            paused=not self._publishing,
+        )
+        feed.when_moved(self._look_up)
+        return feed
+
+    def _follow(self, feed: LeaderFeed) -> Follower:
+        follower = Follower(
+            self._replica, feed, poll_s=_POLL_S, delays=_DELAYS, is_current=feed.is_current
+        )
+        feed.when_news(follower.wake)
+        follower.start()
+        return follower
+
+    def _load_from(self, feed: LeaderFeed) -> ShardSet:
+        shards = feed.routing_table.shards
+        return self._load(map(feed.base, range(shards)), shards)
+
+    def _load(self, bases: Iterable[Block], shards: int) -> ShardSet:
+        is_shared = bool(shared_stores(self._replica.stores))
+        tables = stores_of(self._specs(shards), shared=is_shared)
+        return self._replica.load(bases, owner_of(shards), tables=tables)
+
+    def _take_over(self, change: Changeover, shards: ShardSet) -> None:
+        """Serve another set of shards, and follow its leaders:
+
+        1. stop to follow the old leaders, so that none of their blocks reaches the new set
+        2. switch to the new set, in one step
+        3. follow the new leaders from the bases of the set
+        """
+        with self._changing:
+            if self._stopped or self._change is not change:
+                return
+            feed, follower = self._feed, self._follower
+            if feed is not None:
+                feed.close()  # 1
+            if follower is not None and not follower.stop():
+                raise TimeoutError("the replica is still applying a block of the old shards")
+            self._replica.switch(shards)  # 2
+            self._feed, self._change = change.feed, None
+            self._follower = self._follow(change.feed)  # 3
+        logger.info("now serving from %d shard(s)", self._replica.shards)

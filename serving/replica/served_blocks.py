@@ -1,0 +1,95 @@
+"""What is served of a job's blocks, and the replica that they are applied to: here is all that only some jobs need of it.
+
+Rows of other buckets are left out where others hold them, the evidence of rows is kept beside them, and a frozen model is
+there before anything that was learned over it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.model.tiers import TieredModel
+from trilith.ps.features import EVENTS, LIVE
+from trilith.ps.net.selection import Selection
+from trilith.ps.store.migration import padded
+from trilith.ps.store.rows import ALL_BUCKETS, in_buckets
+from trilith.serving.replica.evidence import with_evidence
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import stores_of
+from trilith.serving.replica.shard_set import owner_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.model.model import Model
+    from trilith.ps.block.block import Block
+    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.store.rows import BucketRange
+
+
+def replica_of(
+    specs: Sequence[ShardSpec],
+    clock: Clock,
+    *,
+    make_model: Callable[[], Model] | None = None,
+    shared: bool = False,
+    buckets: BucketRange | None = None,
+    awaits_news: bool = False,
+) -> Replica:
+    """An empty replica of these shards, one specification for each.
+
+    make_model: the model that predicts with it; None: nobody predicts here. shared: see stores_of. buckets: whose rows it
+    holds; None: all. awaits_news: see Replica.
+    """
+    return Replica(
+        specs[0].model,
+        stores_of(specs, shared=shared),
+        clock,
+        shards=len(specs),
+        owner=owner_of(len(specs)),
+        dense=[variable.name for spec in specs for variable in spec.dense],
+        prepare=served_blocks(specs, make_model=make_model, buckets=buckets),
+        awaits_news=awaits_news,
+    )
+
+
+def served_selection(specs: Sequence[ShardSpec], buckets: BucketRange | None = None) -> Selection:
+    """Return the part of a block that served_blocks() reads, which is all that a replica requests from a shard."""
+    columns = {
+        one.name: (one.optimizer.evidence_column(one.state_width),) if one.serves_evidence else ()
+        for spec in specs
+        for one in spec.tables
+        if one.name != EVENTS
+    }
+    return Selection(tuple(sorted(columns.items())), buckets or ALL_BUCKETS)
+
+
+def served_blocks(
+    specs: Sequence[ShardSpec],
+    *,
+    make_model: Callable[[], Model] | None = None,
+    buckets: BucketRange | None = None,
+) -> Callable[[Block], Block]:
+    """Makes of each block, whole or selected, what a replica is given. See replica_of()."""
+    model = None if make_model is None else make_model()
+    tiers = model if isinstance(model, TieredModel) else None
+    uncertain = {one.name: one for spec in specs for one in spec.tables if one.serves_evidence}
+    # A store that is followed may not have been migrated yet.
+    widths = {one.name: one.width for spec in specs for one in spec.tables if one.name in LIVE}
+
+    def served(block: Block) -> Block:
+        if tiers is not None:
+            tiers.prepare({name: delta.weights for name, delta in block.dense.items()})
+        # What was learned from is no business of those who predict.
+        tables = {
+            name: padded(rows, widths.get(name, 0))
+            for name, rows in block.tables.items()
+            if name != EVENTS
+        }
+        if buckets is not None:
+            tables = {name: in_buckets(rows, *buckets) for name, rows in tables.items()}
+        return replace(block, tables=with_evidence(tables, uncertain))
+
+    return served

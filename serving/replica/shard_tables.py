@@ -1,0 +1,98 @@
+"""Tables of one shard inside a replica: blocks go in while rows are read."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.errors import ForeignBlockError, ShapeError
+from trilith.serving.replica.evidence import is_evidence
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, U64
+    from trilith.ps.block.block import Block, TableDelta
+    from trilith.serving.replica.row_store import RowReader, RowStore, StoreFactory
+
+_MICROSECONDS = 1_000_000
+# Weights that are encoded at a time, so that a base takes little memory beside its own. After each chunk the thread waits
+# for the interpreter's lock. Benchmark: benchmarks.staleness, log_half_p50_s.
+_CHUNK_WEIGHTS = 1 << 20
+
+
+class TableReaders:
+    """The tables of one shard, for any number of threads to read."""
+
+    def __init__(self, readers: Mapping[str, RowReader | RowStore]) -> None:
+        self.readers = readers
+
+    def rows(self) -> int:
+        """Rows in all tables of the model."""
+        return sum(len(reader) for name, reader in self.readers.items() if not is_evidence(name))
+
+    def read(self, table: str, fids: U64) -> tuple[F32, int]:
+        """Rows of one table: fids uint64[n] -> (float32[n, width], how many were missing)."""
+        return self.readers[table].read(fids)
+
+
+class ShardTables(TableReaders):
+    """The tables of one shard. One thread applies blocks while any number of threads read."""
+
+    def __init__(self, tables: Mapping[str, StoreFactory]) -> None:
+        self._stores: dict[str, RowStore] = {name: make() for name, make in tables.items()}
+        super().__init__(self._stores)
+
+    def apply(self, block: Block) -> None:
+        """Check a block, then write its rows and set event time to its own.
+
+        Raises ForeignBlockError for a table that is not here, ShapeError for arrays that do not
+        fit; then nothing has changed.
+        """
+        self._check(block)
+        for table, delta in block.tables.items():
+            self.write(table, delta)
+        self.advance(block.event_ts_us)
+
+    def write(self, table: str, delta: TableDelta) -> None:
+        """Write one table's delta; a reader sees each row before or after, never between."""
+        store = self._stores[table]
+        removed = delta.removed
+        if len(removed) and len(delta.fids):
+            # A row that was removed and came back is overwritten in place: no reader misses it.
+            removed = removed[~np.isin(removed, delta.fids)]
+        store.remove(removed)
+        if len(store) == 0:
+            store.reserve_rows(len(delta.fids))
+        chunk_rows = max(1, _CHUNK_WEIGHTS // store.width)
+        for start in range(0, len(delta.fids), chunk_rows):
+            chunk = slice(start, start + chunk_rows)
+            store.upsert(delta.fids[chunk], delta.weights[chunk], delta.last_seen_s[chunk])
+
+    def advance(self, event_ts_us: int) -> None:
+        """Set event time to a block's, after its rows: rows that it saw again must not expire."""
+        for store in self._stores.values():
+            store.set_clock(event_ts_us // _MICROSECONDS)
+
+    def _check(self, block: Block) -> None:
+        for table, delta in block.tables.items():
+            store = self._stores.get(table)
+            if store is None:
+                known = ", ".join(sorted(self._stores)) or "none"
+                raise ForeignBlockError(
+                    f"shard {block.shard}, epoch {block.epoch}: table {table!r} is not one of this "
+                    f"replica's ({known}); serve the job that the shards train"
+                )
+            wanted = (len(delta.fids), store.width)
+            if delta.weights.shape != wanted or delta.weights.dtype != np.float32:
+                raise ShapeError(
+                    f"shard {block.shard}, epoch {block.epoch}, table {table!r}: weights are "
+                    f"{delta.weights.dtype}{list(delta.weights.shape)}, not float32{list(wanted)}"
+                )
+            if delta.last_seen_s.shape != wanted[:1] or delta.last_seen_s.dtype != np.uint32:
+                raise ShapeError(
+                    f"shard {block.shard}, epoch {block.epoch}, table {table!r}: last_seen_s are "
+                    f"{delta.last_seen_s.dtype}{list(delta.last_seen_s.shape)}, not "
+                    f"uint32[{len(delta.fids)}]"
+                )

@@ -1,0 +1,347 @@
+"""What one model answers, whoever carries request and answer: every error has a code, and every call is counted."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import uuid
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
+
+from trilith.base.rpc.undecodable import decoded
+from trilith.model.features.statistics import believed
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.config import RecommendSettings
+from trilith.serving.errors import (
+    BadRequestError,
+    ExplainBusyError,
+    IncidentError,
+    ServingError,
+    TooLateError,
+    WrongModelError,
+)
+from trilith.serving.exploration.messages import explore_of
+from trilith.serving.predict.direct import DirectReader, WireRequest
+from trilith.serving.predict.inputs import TYPES
+from trilith.serving.predict.query import QueryRules, read_query
+from trilith.serving.prediction import AnswerWriter, explain_response_of, version_message
+from trilith.serving.recommend.recommender import Recommender
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from prometheus_client import Counter
+
+    from trilith.base.clock import Clock
+    from trilith.serving.predict.inputs import InputField
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.predict.query import Query
+    from trilith.serving.prediction import Prediction
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.server.caller import Caller
+    from trilith.serving.server.impressions import ImpressionLog
+    from trilith.serving.server.metrics import ServingMetrics
+
+    Turns = threading.Lock | threading.BoundedSemaphore
+
+logger = logging.getLogger(__name__)
+
+_Answer = TypeVar("_Answer")
+_Given = TypeVarTuple("_Given")
+
+# A caller without a deadline waits at most this long for its turn.
+_LONGEST_WAIT_S = 60.0
+# And so long for a catalog that is being read; then it asks another server.
+_LOADING_S = 0.25
+_LONGEST_LOAD_S = 600.0
+
+# That are computed or wait: each has a thread.
+MOST_EXPLANATIONS = 64
+
+
+class ModelAnswers:
+    """Answers from a predictor. Thread-safe.
+
+    Raises ServingError for whatever is not answered: its `code` says of which kind it is, its text what to do.
+
+    never_waits: whether predictions only compute, one at a time: they ask no other server, and compute no column by a function.
+    """
+
+    def __init__(
+        self,
+        predictor: Predictor,
+        metrics: ServingMetrics,
+        clock: Clock,
+        max_candidates: int,
+        max_ids: int | None = None,
+        parallel_predictions: int = 1,
+        new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
+        impressions: ImpressionLog | None = None,
+        turns: Turns | None = None,
+        recommend: RecommendSettings | None = None,
+    ) -> None:
+        """new_id: makes the ids under which faults are logged. impressions: gets what was shown. turns: of another model of
+        the same server, which computes in turn with this one. recommend: how items are searched, if the model has any; None: by default.
+        """
+        self._predictor = predictor
+        self._metrics = metrics
+        self._clock = clock
+        also = frozenset(believed(predictor.spec.statistics))
+        self._rules = QueryRules(predictor.fields, max_candidates, max_ids, also)
+        self._direct = (
+            DirectReader(predictor.spec, max_candidates, max_ids)
+            if DirectReader.can_read(predictor.spec)
+            else None
+        )
+        self._write = AnswerWriter()
+        self._new_id = new_id
+        self._impressions = impressions
+        # Threads that compute at once pass the interpreter's lock back and forth at every kernel;
+        # one after the other, they answer sooner.
+        self.turns: Turns = turns or (
+            threading.Lock()
+            if parallel_predictions == 1
+            else threading.BoundedSemaphore(parallel_predictions)
+        )
+        self.never_waits = (
+            parallel_predictions == 1
+            and predictor.weights is predictor.replica
+            and not predictor.spec.computed
+        )
+        self._served = repr(predictor.name)
+        self._answers: Counter | None = None  # a single model answers everything
+        # An explanation takes as long as dozens of predictions, which do not wait for it.
+        self._explaining = threading.Lock()
+        self._explanations = threading.BoundedSemaphore(MOST_EXPLANATIONS)
+        self.recommender: Recommender | None = None
+        if (item := predictor.spec.recommended) is not None:
+            self.recommender = Recommender(
+                predictor, recommend or RecommendSettings(item), clock, max_candidates
+            )
+
+    def open(self, *, wait: bool = False) -> None:
+        """Begin what goes on beside requests. The replica must be ready. wait: until it can recommend; raises NotReadyError."""
+        if self.recommender is not None:
+            self.recommender.start()
+            if wait:
+                self.recommender.wait_loaded(_LONGEST_LOAD_S)
+
+    def close(self) -> None:
+        """End it."""
+        if self.recommender is not None:
+            self.recommender.close()
+
+    @property
+    def name(self) -> str:
+        return self._predictor.name
+
+    @property
+    def replica(self) -> Replica:
+        """That has its weights."""
+        return self._predictor.replica
+
+    @property
+    def fingerprint(self) -> str:
+        """The replica's name for the model, which changes with its features; requests may insist on that one."""
+        return self._predictor.replica.model
+
+    def stand_beside(self, models: Collection[ModelAnswers]) -> None:
+        """Say which models a server has, this one among them: it takes requests that carry their columns as well."""
+        columns = {name for one in models for name in (*one._rules.fields, *one._rules.also)}  # noqa: SLF001  # of this class
+        self._rules = replace(self._rules, also=frozenset(columns - self._rules.fields.keys()))
+        self._served = ", ".join(repr(one.name) for one in models)
+        self._answers = self._metrics.answers.labels(self.name) if len(models) > 1 else None
+
+    def rehearse(self, *, once: bool = False) -> None:
+        """Predict in each way, so that no user waits for the compiler. The replica must be ready.
+
+        once: in one way, where this process has the code of all (see serving.multiprocess.answering.rehearse), to see whether the model
+        can. Raises as Predictor.predict does.
+        """
+        if once and self._rehearse_directly(1):
+            return
+        self._predictor.rehearse()
+        self._rehearse_directly()
+        if self.recommender is not None:
+            self.recommender.rehearse()
+
+    def _rehearse_directly(self, most: int | None = None) -> bool:
+        """Predict the direct way; whether there is one."""
+        if self._direct is None:
+            return False
+        found = None
+        for body in self._direct.rehearsals()[:most]:
+            found = self._predict_directly(self._direct.decode(body))
+            if found is not None:
+                self._write(found, "")
+        return found is not None
+
+    def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
+        """The request of a call to Predict. Raises protobuf's DecodeError."""
+        if self._direct is None:
+            return decoded(pb.PredictRequest, body)
+        return self._direct.decode(body)
+
+    def predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
+        """The probability of each candidate: the bytes of a PredictResponse. request: of decode()."""
+        return self._counted("Predict", self._predict, request, caller)
+
+    def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
+        """What each feature adds to the logit of the only candidate."""
+        return self._counted("Explain", self._explain, request, caller)
+
+    def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
+        """The best of all items."""
+        return self._counted("Recommend", self._recommend, request, caller)
+
+    def describe(self, asked: str = "") -> pb.GetModelResponse:
+        """What is served. asked: the model that is meant; "": whichever this is."""
+        return self._counted("GetModel", self._describe, asked)
+
+    def _predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
+        request_id = request.request_id
+        self._take_turn(request.model, caller, self.turns)
+        try:
+            found = self._predict_directly(request)
+            if found is None:
+                query = self._query(request)
+                if isinstance(request, pb.PredictRequest) and request.HasField("explore"):
+                    # Chance goes by the id: whoever sends it again gets the same answer.
+                    request_id = request_id or self._new_id()
+                    explore = explore_of(request.explore)
+                    found = self._predictor.explore(query, explore, request_id)
+                else:
+                    found = self._predictor.predict(query)
+                if self._impressions is not None:
+                    request_id = self._impressions.offer(query, found, request_id, caller)
+        finally:
+            self.turns.release()
+        self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
+        if self._answers is not None:
+            self._answers.inc()
+        return self._write(found, request_id)
+
+    def _predict_directly(self, request: WireRequest | pb.PredictRequest) -> Prediction | None:
+        """The prediction, where there is a direct way to it."""
+        if self._direct is None or not isinstance(request, WireRequest):
+            return None
+        if self._impressions is not None:
+            return None  # they have the columns of the query
+        event_ts_us = request.event_ts_us
+        event_ts_us = self._clock.now_us() if event_ts_us is None else event_ts_us
+        features = self._direct.features(request, event_ts_us)
+        return None if features is None else self._predictor.predict_features(features)
+
+    def _query(self, request: WireRequest | pb.PredictRequest) -> Query:
+        message = request.message() if isinstance(request, WireRequest) else request
+        return read_query(message, self._rules, self._clock.now_us())
+
+    def _recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
+        self._check_model(request.model)
+        if self.recommender is None:
+            raise BadRequestError(
+                f"model {self.name!r} keeps no items; add serve: {{recommend: {{item: FEATURE}}}} to its job file, or send candidates "
+                "to Predict"
+            )
+        self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
+        asked = pb.PredictRequest(
+            context=request.context,
+            candidates=[pb.Candidate()],
+            event_ts_us=request.event_ts_us if request.HasField("event_ts_us") else None,
+            ignore_unknown_features=request.ignore_unknown_features,
+        )
+        self._take_turn("", caller, self.turns)
+        try:
+            best = self.recommender.recommend(request, self._query(asked))
+        finally:
+            self.turns.release()
+        request_id = request.request_id
+        if self._impressions is not None and best.items:
+            request_id = self._impressions.offer(best.query, best.prediction, request_id, caller)
+        if self._answers is not None:
+            self._answers.inc()
+        prediction = pb.PredictResponse.FromString(self._write(best.prediction, request_id))
+        return pb.RecommendResponse(items=best.items, prediction=prediction, among=best.among)
+
+    def _explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
+        if not self._explanations.acquire(blocking=False):
+            raise ExplainBusyError("this server explains as much as it can; try again in a moment")
+        try:
+            self._take_turn(request.model, caller, self._explaining)
+            try:
+                found = self._predictor.explain(self._query(request), request.label)
+            finally:
+                self._explaining.release()
+        finally:
+            self._explanations.release()
+        return explain_response_of(found, request.request_id)
+
+    def _take_turn(self, model: str, caller: Caller, turns: Turns) -> None:
+        """Wait for a turn to compute, which whoever asks for it then releases. model: as the request has it."""
+        _check_waits(caller)
+        self._check_model(model)
+        if turns.acquire(blocking=False):
+            return
+        if not turns.acquire(timeout=_time_left_s(caller)):
+            raise TooLateError
+        try:
+            _check_waits(caller)
+        except TooLateError:
+            turns.release()
+            raise
+
+    def _describe(self, asked: str) -> pb.GetModelResponse:
+        self._check_model(asked)
+        stats = self._predictor.replica.stats()
+        return pb.GetModelResponse(
+            name=self._predictor.name,
+            version=version_message(stats.version),
+            staleness_s=stats.staleness_s or 0.0,
+            newest_event_ts_us=stats.version.newest_event_ts_us,
+            ready=stats.ready,
+            rows=stats.rows,
+            max_candidates=self._rules.max_candidates,
+            features=[_feature_message(field) for field in self._rules.fields.values()],
+        )
+
+    def _check_model(self, asked: str) -> None:
+        if asked and asked not in (self.name, self.fingerprint):
+            raise WrongModelError(asked, self._served)
+
+    def _counted(self, method: str, work: Callable[[*_Given], _Answer], *given: *_Given) -> _Answer:
+        """Do the work, and count the call. What nobody has foreseen is in the log, and the caller gets its number."""
+        began, code = self._clock.monotonic_s(), "OK"
+        try:
+            return work(*given)
+        except Exception as error:
+            code = error.code if isinstance(error, ServingError) else ServingError.code
+            if code != ServingError.code:
+                raise
+            incident = self._new_id()
+            logger.exception("%s failed, incident %s", method, incident)
+            raise IncidentError(incident) from error
+        finally:
+            self._metrics.observe_call(method, code, self._clock.monotonic_s() - began)
+
+
+def _feature_message(field: InputField) -> pb.Feature:
+    return pb.Feature(
+        name=field.name,
+        kind=field.kind,
+        types=TYPES,
+        multi_valued=field.multi_valued,
+        required=field.required,
+        size=field.size or 0,
+    )
+
+
+def _check_waits(caller: Caller) -> None:
+    """Raise TooLateError where nobody waits for the answer."""
+    if not caller.is_active():
+        raise TooLateError
+
+
+def _time_left_s(caller: Caller) -> float:
+    """How long a call may wait for its turn to compute."""
+    left = caller.time_remaining()
+    return _LONGEST_WAIT_S if left is None else min(max(left, 0.0), _LONGEST_WAIT_S)

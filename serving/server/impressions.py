@@ -1,0 +1,298 @@
+"""Impressions: what was shown, with the features as the model used them, for whoever joins actions to them.
+
+Only the server that answered knows these features: a count or a price that is looked up again later has moved on.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import uuid
+from collections import defaultdict, deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.types as pt
+import xxhash
+
+from trilith.base.clock import SystemClock
+from trilith.base.stopwatch import Attention
+from trilith.model.arrow import take
+from trilith.model.assemble import concatenated, select
+from trilith.serving.errors import TooLateError
+from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, AwaitedReceipts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.serving.config import ImpressionSettings
+    from trilith.serving.predict.query import Query
+    from trilith.serving.prediction import Prediction
+    from trilith.serving.server.caller import Caller
+    from trilith.serving.server.metrics import ServingMetrics
+
+logger = logging.getLogger(__name__)
+
+# Columns of an impression that are no features. POSITION gives way to a feature of that name.
+REQUEST, ITEM, POSITION, SHOWN_AT = "request_id", "item", "position", "event_ts_us"
+SCORE, MODEL, VERSION, PROPENSITY = "score", "model_name", "model_version", "propensity"
+# Of requests that explore: the score by which an item got its place, whether it had the best prediction among those left
+# then, and that prediction.
+SAMPLED, GREEDY, GREEDY_SCORE = "sampled_score", "greedy", "greedy_score"
+RESERVED = frozenset(
+    {REQUEST, SHOWN_AT, SCORE, MODEL, VERSION, PROPENSITY, SAMPLED, GREEDY, GREEDY_SCORE}
+)
+# Requests that may wait to be written, and the bytes of their records: more are dropped, and counted. What candidates
+# share is written with each of them.
+_MOST_WAITING, _MOST_BYTES = 20_000, 256 << 20
+# Of one candidate with its context, which is written with each: whoever joins and learns holds thousands at once.
+_LONGEST_BYTES = 256 << 10
+# How many are written at once, and how long the first of them waits for others.
+_AT_ONCE, _GATHER_S = 2_000, 0.02
+# How long a stop waits for what is still to be written.
+_CLOSE_S = 5.0
+# How often responses that wait for a receipt are checked for their timeout.
+_POLL_S = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class ImpressionSink:
+    """Where impressions are written: append() has records written, and may take its time."""
+
+    settings: ImpressionSettings
+    append: Callable[[pa.RecordBatch], None]
+
+
+class _Answered(NamedTuple):
+    request_id: str
+    query: Query
+    prediction: Prediction
+    size: int  # bytes of its records, about
+
+
+class ImpressionLog:
+    """Writes impressions in a thread of its own; a request only leaves a reference. For any thread.
+
+    The impressions of a response that the client did not use are discarded (serving.receipts).
+    """
+
+    def __init__(
+        self,
+        sink: ImpressionSink,
+        metrics: ServingMetrics,
+        new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
+        clock: Clock | None = None,
+    ) -> None:
+        """sink: what it raises costs the records it was given. new_id: for requests without an id."""
+        self._settings = sink.settings
+        self._append = sink.append
+        self._metrics = metrics
+        self._new_id = new_id
+        self._waiting: deque[_Answered] = deque()
+        self._held = AwaitedReceipts[_Answered]()
+        # A process that was paused has not read the receipts that came meanwhile.
+        self._attention = Attention(clock or SystemClock())
+        self._counting = threading.Lock()
+        self._bytes = 0
+        self._there = threading.Event()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="impressions", daemon=True)
+        self._thread.start()
+
+    def offer(self, query: Query, prediction: Prediction, request_id: str, caller: Caller) -> str:
+        """Queue the shown candidates of a response, if it is in the sample, and return the request's ID.
+
+        Raises TooLateError if the caller has stopped waiting: it must not get a response without impressions.
+        """
+        request_id = request_id or self._new_id()
+        if not self._is_in_sample(request_id):
+            return request_id
+        shown = min(query.size, self._settings.top or query.size)
+        left_s = caller.time_remaining()
+        if not caller.is_active() or (left_s is not None and left_s <= 0):
+            self._metrics.impressions_unused.inc(self._shown(query, prediction))
+            raise TooLateError
+        receipt = _receipt_of(caller)
+        candidates = query.candidates.get_total_buffer_size()
+        if prediction.known is not None:
+            candidates += prediction.known.nbytes
+        context = query.context.get_total_buffer_size() + len(request_id)
+        size = candidates + context * shown
+        is_too_much = candidates // query.size + context > _LONGEST_BYTES
+        with self._counting:
+            is_too_much |= len(self._waiting) + len(self._held) >= _MOST_WAITING
+            is_too_much |= self._bytes + size > _MOST_BYTES
+            if not is_too_much:
+                self._bytes += size
+                answered = _Answered(request_id, query, prediction, size)
+                if receipt is None:
+                    self._waiting.append(answered)
+                else:
+                    self._discard(self._held.hold(receipt, answered, self._attention.look()))
+        if is_too_much:
+            self._metrics.impressions_dropped.inc(query.size)
+            return request_id
+        self._there.set()
+        return request_id
+
+    def take_receipts(self, used: Iterable[str], unused: Iterable[str]) -> None:
+        """Write the impressions of the responses that a client used, and discard the others."""
+        for receipt in used:
+            with self._counting:
+                self._waiting.extend(self._held.take(receipt, used=True))
+        for receipt in unused:
+            with self._counting:
+                self._discard(self._held.take(receipt, used=False))
+        self._there.set()
+
+    def close(self) -> None:
+        """Write what waits, within a few seconds, and end. Idempotent."""
+        self._closed.set()
+        self._there.set()
+        self._thread.join(_CLOSE_S)
+
+    def _is_in_sample(self, request_id: str) -> bool:
+        share = self._settings.sample
+        return share >= 1.0 or xxhash.xxh3_64_intdigest(request_id.encode()) < share * 2.0**64
+
+    def _shown(self, query: Query, prediction: Prediction) -> int:
+        """Count the impressions of a response."""
+        if prediction.slate is not None:
+            return len(prediction.slate.candidates)
+        return min(query.size, self._settings.top or query.size)
+
+    def _discard(self, unused: Iterable[_Answered]) -> None:
+        """Count unused responses, and free their capacity. The lock must be held."""
+        for one in unused:
+            self._bytes -= one.size
+            self._metrics.impressions_unused.inc(self._shown(one.query, one.prediction))
+
+    def _release_overdue(self) -> None:
+        """Queue the responses whose receipts are overdue, or that take too much memory. Most of them were used."""
+        with self._counting:
+            held, now_s = self._held, self._attention.look()
+            excess_bytes = self._bytes - _MOST_BYTES // 2
+            while held and (
+                held.is_overdue(now_s)
+                or len(held) > _MOST_WAITING // 2
+                or excess_bytes > 0
+                or self._closed.is_set()
+            ):
+                one = held.take_oldest()
+                excess_bytes -= one.size
+                self._waiting.append(one)
+                self._metrics.impressions_unconfirmed.inc(self._shown(one.query, one.prediction))
+
+    def _run(self) -> None:
+        while self._waiting or self._held or not self._closed.is_set():
+            self._there.wait(_POLL_S if self._held else None)
+            self._closed.wait(_GATHER_S)
+            self._there.clear()
+            self._release_overdue()
+            while self._waiting:
+                count = min(len(self._waiting), _AT_ONCE)
+                answered = [self._waiting.popleft() for _ in range(count)]
+                self._write_all(answered)
+                with self._counting:
+                    self._bytes -= sum(one.size for one in answered)
+
+    def _write_all(self, answered: Sequence[_Answered]) -> None:
+        try:
+            for records in impressions(answered, self._settings):
+                self._write(records)
+        except Exception:
+            # Whatever a request had in it: those after it are written.
+            logger.exception("impressions of %d requests are lost", len(answered))
+            self._metrics.impressions_dropped.inc(sum(one.query.size for one in answered))
+
+    def _write(self, records: pa.RecordBatch) -> None:
+        try:
+            self._append(records)
+        except Exception:
+            logger.exception("%d impressions are lost", records.num_rows)
+            self._metrics.impressions_dropped.inc(records.num_rows)
+        else:
+            self._metrics.impressions.inc(records.num_rows)
+
+
+def _receipt_of(caller: Caller) -> str | None:
+    """Return the receipt that a gRPC call announces, or None."""
+    metadata: Any = getattr(caller, "invocation_metadata", tuple)()
+    receipt: str = next((value for key, value in metadata if key == RECEIPT_KEY), "")
+    return receipt if 0 < len(receipt) <= LONGEST_RECEIPT else None
+
+
+def impressions(
+    answered: Sequence[_Answered], settings: ImpressionSettings
+) -> Iterator[pa.RecordBatch]:
+    """A record for each candidate that was shown, best first; requests with the same columns come together."""
+    alike: dict[tuple[object, ...], list[_Answered]] = defaultdict(list)
+    for one in answered:
+        explores, known = one.prediction.slate is not None, one.prediction.known
+        features = None if known is None else id(known.spec)
+        alike[one.query.context.schema, one.query.candidates.schema, explores, features].append(one)
+    for several in alike.values():
+        yield _batch(several, settings)
+
+
+def _batch(answered: Sequence[_Answered], settings: ImpressionSettings) -> pa.RecordBatch:
+    sizes = np.array([one.query.size for one in answered])
+    scores = np.concatenate([one.prediction.probabilities for one in answered])
+    firsts = np.cumsum(sizes) - sizes
+    slates = [one.prediction.slate for one in answered if one.prediction.slate is not None]
+    if slates:
+        of = np.repeat(np.arange(len(slates)), [len(slate.candidates) for slate in slates])
+        order = firsts[of] + np.concatenate([slate.candidates for slate in slates])
+        ranks = np.concatenate([np.arange(len(slate.candidates)) for slate in slates])
+    else:
+        # By request, the best score first; of equal ones the earlier candidate.
+        requests = np.repeat(np.arange(len(answered)), sizes)
+        order = np.lexsort((-scores, requests))
+        ranks = np.arange(len(order)) - firsts[requests]
+        if settings.top is not None:
+            order, ranks = order[ranks < settings.top], ranks[ranks < settings.top]
+        of = requests[order]
+    columns: dict[str, Any] = {}
+    for parts, rows in (
+        ([one.query.context for one in answered], of),
+        ([one.query.candidates for one in answered], order),
+    ):
+        whole = pa.Table.from_batches(parts)
+        for name in whole.column_names:
+            column = whole.column(name)
+            if not pt.is_null(column.type):
+                columns[name] = take(column.combine_chunks(), rows)
+    known = [one.prediction.known for one in answered if one.prediction.known is not None]
+    if known:
+        # As the model saw them: of all candidates, also where some were not shown.
+        shown = select(concatenated([one.batch for one in known]), order)
+        columns |= known[0]._replace(batch=shown).columns()
+    items = columns.get(settings.item) if settings.item is not None else order - firsts[of]
+    mine = {
+        REQUEST: take(pa.array([one.request_id for one in answered]), of),
+        ITEM: pa.nulls(len(of)) if items is None else items,
+        POSITION: ranks,
+        SHOWN_AT: np.array([one.query.event_ts_us for one in answered])[of],
+        SCORE: scores[order].astype(np.float64),
+        MODEL: take(pa.array([one.prediction.model for one in answered]), of),
+        VERSION: take(pa.array([_told(one.prediction) for one in answered]), of),
+        PROPENSITY: np.ones(len(of)),
+    }
+    if slates:
+        mine |= {
+            PROPENSITY: np.concatenate([slate.propensities for slate in slates]),
+            SAMPLED: np.concatenate([slate.scores for slate in slates]),
+            GREEDY: np.concatenate([slate.greedy for slate in slates]).astype(np.int8),
+            GREEDY_SCORE: np.concatenate([slate.greedy_scores for slate in slates]),
+        }
+    if POSITION in columns:
+        del mine[POSITION]
+    return pa.RecordBatch.from_pydict({**columns, **mine})
+
+
+def _told(prediction: Prediction) -> str:
+    """The version as people write it: the generation and epoch of each shard."""
+    return " ".join(f"{one.generation}.{one.epoch}" for one in prediction.version.shards)

@@ -1,0 +1,205 @@
+"""Metrics of a Predict server, for Prometheus, and the page that has them."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, make_wsgi_app
+
+from trilith.base.rpc.listening import why_unavailable
+from trilith.base.rpc.web_server import WebServer
+from trilith.serving.errors import ServerStartError
+from trilith.serving.server.request_counts import (
+    LATENCY,
+    LATENCY_BUCKETS_S,
+    REQUESTS,
+    UNUSED,
+    request_counts,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from grpc import StatusCode
+
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.server.request_counts import RequestCounts
+
+_CANDIDATE_BUCKETS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
+
+
+# Calls that are counted together: more would be felt by the call that does it.
+_AT_ONCE = 32
+
+
+class ServingMetrics:
+    """The metrics of one server, in their own registry.
+
+    live: the replica of the model that answers what is no other's share; whoever switches models sets it.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self.live = replica
+        self.registry = CollectorRegistry()
+        # Counted together: code that has just run takes a fifth of the time of code that has not.
+        self._calls: deque[tuple[str, str, float]] = deque()
+        self._predictions: deque[tuple[int, Mapping[str, int]]] = deque()
+        self.registry.register(self)  # first, so that it is asked before the others
+        self._requests = Counter(
+            REQUESTS,
+            "Calls answered, by method and gRPC status code.",
+            ("method", "code"),
+            registry=self.registry,
+        )
+        self._latency = Histogram(
+            LATENCY,
+            "Time from a call's start in a server thread to its answer.",
+            ("method",),
+            buckets=LATENCY_BUCKETS_S,
+            registry=self.registry,
+        )
+        # labels() takes as long as counting does.
+        self._by_outcome: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
+        self._refusals: dict[tuple[str, StatusCode], Counter] = {}
+        self._candidates = Histogram(
+            "trilith_serving_candidates",
+            "Candidates per request that was answered.",
+            buckets=_CANDIDATE_BUCKETS,
+            registry=self.registry,
+        )
+        self._unknown = Counter(
+            "trilith_serving_unknown_fids",
+            "Distinct fids of a request that have no row, by table.",
+            ("table",),
+            registry=self.registry,
+        )
+        self.answers = Counter(
+            "trilith_serving_answers",
+            "Predictions by the model that made them, while the server has several.",
+            ("model",),
+            registry=self.registry,
+        )
+        self.impressions = Counter(
+            "trilith_serving_impressions",
+            "Candidates shown that were written to the stream of impressions.",
+            registry=self.registry,
+        )
+        self.impressions_dropped = Counter(
+            "trilith_serving_impressions_dropped",
+            "Candidates shown that were not, since too many waited or the stream could not be written.",
+            registry=self.registry,
+        )
+        self.impressions_unused = Counter(
+            UNUSED,
+            "Impressions that were discarded because the client did not use the response.",
+            registry=self.registry,
+        )
+        self.impressions_unconfirmed = Counter(
+            "trilith_serving_impressions_unconfirmed",
+            "Impressions that were written although the receipt that the client announced did not arrive.",
+            registry=self.registry,
+        )
+        self._gauge(
+            "staleness_seconds", "Age of the weights of the live model; NaN until ready."
+        ).set_function(lambda: _or_nan(self.live.staleness_s()))
+        self._gauge(
+            "newest_event_timestamp_seconds",
+            "Event time of the newest event that the live model has learned, since the Unix epoch; NaN until ready.",
+        ).set_function(lambda: _newest_event_s(self.live))
+        self._gauge("ready", "1 once the replica has a whole model.").set_function(
+            lambda: float(replica.ready)
+        )
+        self._gauge(
+            "held",
+            "1 while publishing is held by the guard, or paused: the weights stay as they are.",
+        ).set_function(lambda: float(replica.is_held))
+        self._gauge("rows", "Rows of the live model.").set_function(
+            lambda: float(self.live.stats().rows)
+        )
+        self._gauge("blocks_applied", "Blocks the replica has applied.").set_function(
+            lambda: float(replica.stats().blocks_applied)
+        )
+
+    def observe_call(self, method: str, code: str, seconds: float) -> None:
+        """Count a finished call."""
+        self._calls.append((method, code, seconds))
+        if len(self._calls) >= _AT_ONCE:
+            self._count()
+
+    def observe_refusal(self, method: str, code: StatusCode) -> None:
+        """Count a call that was refused before it began."""
+        known = self._refusals.get((method, code))
+        if known is None:
+            known = self._refusals[method, code] = self._requests.labels(method, code.name)
+        known.inc()
+
+    def observe_prediction(self, candidates: int, unknown_fids: Mapping[str, int]) -> None:
+        """Count the candidates and unknown fids of a prediction."""
+        self._predictions.append((candidates, unknown_fids))
+
+    def requests(self) -> RequestCounts:
+        self._count()
+        counted = (self._requests, self._latency, self.impressions_unused)
+        families = (family for one in counted for family in one.collect())
+        return request_counts(sample[:3] for family in families for sample in family.samples)
+
+    def answers_by_model(self) -> dict[str, int]:
+        """How many predictions each model has made since the server has several."""
+        return {
+            sample.labels["model"]: int(sample.value)
+            for metric in self.answers.collect()
+            for sample in metric.samples
+            if sample.name.endswith("_total")
+        }
+
+    def collect(self) -> tuple[()]:
+        """Bring the metrics behind this one up to date; it has none itself. See prometheus_client.registry.Collector."""
+        self._count()
+        return ()
+
+    def _count(self) -> None:
+        """Count what was observed. Any number of threads may do so at once: each takes what is left."""
+        with suppress(IndexError):
+            while True:
+                method, code, seconds = self._calls.popleft()
+                known = self._by_outcome.get((method, code))
+                if known is None:
+                    known = self._requests.labels(method, code), self._latency.labels(method)
+                    self._by_outcome[method, code] = known
+                requests, latency = known
+                requests.inc()
+                latency.observe(seconds)
+        with suppress(IndexError):
+            while True:
+                candidates, unknown_fids = self._predictions.popleft()
+                self._candidates.observe(candidates)
+                for table, count in unknown_fids.items():
+                    if count:
+                        self._unknown.labels(table).inc(count)
+
+    def _gauge(self, name: str, text: str) -> Gauge:
+        return Gauge(f"trilith_replica_{name}", text, registry=self.registry)
+
+
+def _newest_event_s(replica: Replica) -> float:
+    return replica.version().newest_event_ts_us / 1e6 if replica.ready else float("nan")
+
+
+def _or_nan(value: float | None) -> float:
+    return float("nan") if value is None else value
+
+
+class MetricsPage(WebServer):
+    """Serves the metrics of a registry at every path, in threads of its own, until close()."""
+
+    def __init__(
+        self, host: str, port: int, registry: CollectorRegistry, *, shares_port: bool = False
+    ) -> None:
+        """port: 0: any that is free. Raises ServerStartError where the address cannot be had."""
+        try:
+            super().__init__(host, port, make_wsgi_app(registry), shares_port=shares_port)
+        except OSError as error:
+            why = why_unavailable(host, port, error)
+            raise ServerStartError(f"the address of metrics {why}") from error

@@ -1,0 +1,178 @@
+"""The models that a replica answers with: that of its own job, and those of other jobs, whose stores it follows."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import PsError
+from trilith.ps.net.feed_store import StoredBlocks
+from trilith.ps.store.opening import open_location
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.evidence import keeps_evidence
+from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.store_replication import StoreReplication
+from trilith.serving.server.served_models import ModelsReport, ModelStatus, ServedModels
+from trilith.serving.server.traffic_split import TrafficSplit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.clock import Clock
+    from trilith.serving.server.answers import ModelAnswers
+    from trilith.serving.server.served_models import FollowedModel
+    from trilith.serving.server.server import PredictServer
+
+logger = logging.getLogger(__name__)
+
+# After a start, the live model is waited for so long before the job's own one answers in its place.
+_LIVE_FIRST_S = 60.0
+
+
+@dataclass(slots=True)
+class _Followed:
+    """A model of another job. answers: None: it has not predicted yet."""
+
+    wanted: FollowedModel
+    predictor: Predictor
+    replication: StoreReplication | None = None
+    answers: ModelAnswers | None = None
+    fault: str | None = None
+
+
+class ModelSet:
+    """Turns a server to the models that are wanted, each as soon as it is ready. For any thread.
+
+    What is not ready has no share, and the job's own model stands in for the live one.
+    """
+
+    def __init__(
+        self, own: Predictor, server: PredictServer, clock: Clock, on_change: Callable[[], None]
+    ) -> None:
+        """on_change: called when report() says something new that matters."""
+        self._own = own
+        self._server = server
+        self._clock = clock
+        self._on_change = on_change
+        self._changing = threading.RLock()
+        self._wanted = ServedModels(0, own.name)
+        self._split = TrafficSplit(own.name)
+        self._followed: dict[str, _Followed] = {}
+        self._awaited_until_s: float | None = None
+
+    @property
+    def awaits_live(self) -> bool:
+        """Whether the live model is another job's and is still being read for the first time, without a fault."""
+        with self._changing:
+            live = self._followed.get(self._wanted.live)
+            if live is None or live.answers or self._awaited_until_s is None:
+                return False
+            is_faulty = live.fault or live.replication is None or live.replication.fault
+            return not is_faulty and self._clock.monotonic_s() < self._awaited_until_s
+
+    def turn_to(self, wanted: ServedModels) -> None:
+        """Answer with these; returns at once. Models are read in threads of their own, and switched to when they are ready."""
+        with self._changing:
+            if wanted.version == self._wanted.version:
+                return
+            if self._awaited_until_s is None:
+                self._awaited_until_s = self._clock.monotonic_s() + _LIVE_FIRST_S
+            self._wanted = wanted
+            added = {model.name: model.added for model in wanted.followed}
+            gone = [
+                self._followed.pop(name)
+                for name, one in list(self._followed.items())
+                if added.get(name) != one.wanted.added
+            ]
+            new = [model for model in wanted.followed if model.name not in self._followed]
+            self._followed.update((model.name, self._follow(model)) for model in new)
+            self._switch()
+        # No request is given to them any more; those under way still read their rows.
+        for one in gone:
+            if one.replication is not None:
+                threading.Thread(target=one.replication.stop, daemon=True).start()
+        self._on_change()
+
+    def report(self) -> ModelsReport:
+        with self._changing:
+            wanted, live, followed = self._wanted, self._split.live, [*self._followed.values()]
+        answers = self._server.metrics.answers_by_model()
+        statuses = [status_of(self._own, answers.get(self._own.name, 0))]
+        for one in followed:
+            fault = one.fault or (None if one.replication is None else one.replication.fault)
+            status = status_of(one.predictor, answers.get(one.predictor.name, 0))
+            # It has to have predicted first.
+            statuses.append(replace(status, ready=bool(one.answers), fault=fault))
+        return ModelsReport(wanted.version, live, tuple(statuses))
+
+    def stop(self) -> None:
+        """Follow no store any more. The models can still be read."""
+        with self._changing:
+            followed = [*self._followed.values()]
+        for one in followed:
+            if one.replication is not None:
+                one.replication.stop()
+
+    def _follow(self, model: FollowedModel) -> _Followed:
+        replica = replica_of(model.specs, self._clock, make_model=model.make_model)
+        predictor = Predictor(
+            model.features, model.make_model, replica, self._clock, name=model.name
+        )
+        followed = _Followed(model, predictor)
+        try:
+            location = open_location(model.store)
+        except PsError as error:
+            followed.fault = str(error)
+            return followed
+        stored = StoredBlocks(
+            location,
+            model=model.specs[0].model,
+            clock=self._clock,
+            with_state=keeps_evidence(model.specs),
+        )
+        followed.replication = StoreReplication(replica, stored)
+        replica.when_ready(partial(self._prepare, followed))
+        followed.replication.start()
+        return followed
+
+    def _prepare(self, one: _Followed) -> None:
+        """Called by the thread that follows a model, once that is whole: have it answer."""
+        answers = None
+        try:
+            answers = self._server.prepare(one.predictor)
+        except Exception as error:
+            logger.exception("model %s cannot predict; it gets no requests", one.wanted.name)
+            one.fault = f"it cannot predict: {error}"
+        with self._changing:
+            one.answers = answers
+            self._switch()
+        self._on_change()
+
+    def _switch(self) -> None:
+        """Have the server answer with what is wanted and ready."""
+        wanted = self._wanted
+        ready = [one.answers for one in self._followed.values() if one.answers is not None]
+        names = {self._own.name, *(model.name for model in ready)}
+        live = wanted.live if wanted.live in names else self._own.name
+        shares = {
+            name: share
+            for name, share in wanted.shares.items()
+            if share > 0.0 and name in names and name != live
+        }
+        self._split = TrafficSplit(live, shares)
+        self._server.serve(ready, self._split)
+
+
+def status_of(predictor: Predictor, answers: int) -> ModelStatus:
+    stats = predictor.replica.stats()
+    return ModelStatus(
+        name=predictor.name,
+        ready=stats.ready,
+        staleness_s=stats.staleness_s,
+        newest_event_ts_us=stats.version.newest_event_ts_us if stats.ready else 0,
+        rows=stats.rows,
+        answers=answers,
+    )

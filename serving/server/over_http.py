@@ -1,0 +1,207 @@
+"""The Predict service over HTTP: JSON becomes the messages of gRPC, and goes their way from there."""
+
+from __future__ import annotations
+
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from trilith.base.rpc.http_calls import Endpoint, HttpError, HttpService, decoded_json
+from trilith.model.loss import LOGISTIC
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.errors import BadRequestError, ServingError
+from trilith.serving.predict.query import check_columns, checked_size
+from trilith.serving.recommend.messages import recommend_request, set_bounds, texts_of
+from trilith.serving.requests import named_request, scalar_column
+from trilith.serving.server import json_messages as plain
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.rpc.http_calls import HttpCall
+    from trilith.base.rpc.intake import Refused
+    from trilith.base.rpc.tokens import Tokens
+    from trilith.serving.config import ServingConfig
+    from trilith.serving.server.router import ModelRouter
+
+_PREDICT = msgspec.json.Decoder(plain.PredictRequest)
+_RECOMMEND = msgspec.json.Decoder(plain.RecommendRequest)
+
+
+def predict_over_http(
+    router: ModelRouter, config: ServingConfig, tokens: Tokens | None, refused: Refused
+) -> HttpService:
+    """tokens: those of the gRPC server, so that calls of both count together. refused: see Intake."""
+
+    def predict(call: HttpCall) -> plain.PredictResponse:
+        request = _predict_message(decoded_json(_PREDICT, call.body), config.max_candidates)
+        model, read = router.decode(request.SerializeToString(deterministic=True))
+        answer = pb.PredictResponse.FromString(model.predict(read, call))
+        return plain.PredictResponse(**_prediction(answer))
+
+    def recommend(call: HttpCall) -> plain.RecommendResponse:
+        answer = router.recommend(_recommend_message(decoded_json(_RECOMMEND, call.body)), call)
+        found = _prediction(answer.prediction)
+        return plain.RecommendResponse(**found, items=list(answer.items), among=answer.among)
+
+    def describe(call: HttpCall) -> plain.ModelResponse:
+        return _model(router.describe(call.parameters.get("model", "")))
+
+    endpoints = (
+        Endpoint(
+            "POST",
+            "/v1/predict",
+            "Predict",
+            "Score candidates for one context.",
+            _with_codes(predict),
+            plain.PredictResponse,
+            plain.PredictRequest,
+        ),
+        Endpoint(
+            "POST",
+            "/v1/recommend",
+            "Recommend",
+            "The best of all items, where the job has serve.recommend.",
+            _with_codes(recommend),
+            plain.RecommendResponse,
+            plain.RecommendRequest,
+        ),
+        Endpoint(
+            "GET",
+            "/v1/model",
+            "GetModel",
+            "The features that a request may carry, and how fresh the weights are.",
+            _with_codes(describe),
+            plain.ModelResponse,
+            query={"model": "A name, or live or candidate. Left out: the live one."},
+        ),
+    )
+    limits = config.threads, config.max_concurrent_requests, config.max_message_bytes
+    return HttpService(
+        "predict", endpoints, *limits, tokens, refused, idle_s=config.http_idle_timeout_s
+    )
+
+
+def _with_codes(work: Callable[[HttpCall], object]) -> Callable[[HttpCall], object]:
+    def answer(call: HttpCall) -> object:
+        try:
+            return work(call)
+        except ServingError as error:
+            raise HttpError(error.code, str(error)) from error
+
+    return answer
+
+
+def _predict_message(asked: plain.PredictRequest, max_candidates: int) -> pb.PredictRequest:
+    """Raises BadRequestError."""
+    context, candidates = _mapping(asked.context), asked.candidates
+    # Before the message is made, which would take seconds for what is refused anyway.
+    checked_size(len(candidates), max_candidates)
+    check_columns(len(context) + max(map(len, candidates)))
+    request = _packed(context, candidates) or named_request(context, [*map(_mapping, candidates)])
+    if asked.explore is not None:
+        given = msgspec.to_builtins(asked.explore)
+        explore = {name: value for name, value in given.items() if value is not None}
+        if len(explore) > 2:
+            raise BadRequestError("explore has several policies; send one")
+        request.explore.CopyFrom(pb.Explore(**explore))
+    _set_shared(request, asked)
+    return request
+
+
+def _mapping(given: dict[str, Any] | list[None]) -> dict[str, Any]:
+    return given if isinstance(given, dict) else {}
+
+
+def _packed(context: dict[str, Any], candidates: Sequence[Any]) -> pb.PredictRequest | None:
+    """The request in columns, where all candidates have the same features, and each feature single values of one type; else None.
+
+    For the requests of benchmarks.predict (http_vs_grpc) that takes 0.17 ms, and a request by name 2.5.
+    """
+    first = candidates[0]
+    if not first or set(map(len, candidates)) != {len(first)}:
+        return None
+    request = pb.PredictRequest()
+    for name, value in context.items():
+        if value is not None and not scalar_column(request.packed.context.add(name=name), [value]):
+            return None
+    try:
+        for name in first:
+            values = list(map(itemgetter(name), candidates))
+            if not scalar_column(request.packed.candidates.add(name=name), values):
+                return None
+    except KeyError:
+        return None
+    return request
+
+
+def _recommend_message(asked: plain.RecommendRequest) -> pb.RecommendRequest:
+    """Raises BadRequestError."""
+    context, where = _mapping(asked.context), _mapping(asked.where)
+    check_columns(len(context) + len(where))
+    request = recommend_request(context, asked.k, {}, asked.exclude)
+    for name, wanted in where.items():
+        one = wanted if isinstance(wanted, plain.Filter) else plain.Filter(any_of=wanted)
+        message = request.where.add(
+            feature=name,
+            any_of=texts_of(name, one.any_of),
+            none_of=texts_of(name, one.none_of),
+        )
+        set_bounds(message, one.at_least, one.at_most)
+    request.include_had = asked.include_had
+    _set_shared(request, asked)
+    return request
+
+
+def _set_shared(
+    request: pb.PredictRequest | pb.RecommendRequest,
+    asked: plain.PredictRequest | plain.RecommendRequest,
+) -> None:
+    request.model = asked.model
+    request.request_id = str(asked.request_id)
+    request.ignore_unknown_features = asked.ignore_unknown_features
+    if asked.event_ts_us:  # Go, Java and .NET write 0 for a number that is not set
+        request.event_ts_us = asked.event_ts_us
+
+
+def _prediction(answer: pb.PredictResponse) -> dict[str, Any]:
+    """The fields of a plain.PredictResponse."""
+    return {
+        "probabilities": answer.probabilities[:],
+        "request_id": answer.request_id,
+        "model": answer.model,
+        "loss": answer.loss or LOGISTIC.name,
+        "staleness_s": answer.staleness_s,
+        "newest_event_ts_us": answer.newest_event_ts_us,
+        "version": _version(answer.version),
+        "unknown_fids": dict(answer.unknown_fids),
+        "heads": {head.name: head.scores[:] for head in answer.heads},
+        "choices": [plain.Choice(c.candidate, c.score, c.propensity) for c in answer.choices],
+        "deviations": answer.deviations[:],
+    }
+
+
+def _version(version: pb.ModelVersion) -> plain.ModelVersion:
+    shards = [
+        plain.ShardVersion(one.shard, one.generation, one.epoch, one.event_ts_us)
+        for one in version.shards
+    ]
+    return plain.ModelVersion(version.model, shards)
+
+
+def _model(answer: pb.GetModelResponse) -> plain.ModelResponse:
+    return plain.ModelResponse(
+        answer.name,
+        answer.ready,
+        answer.rows,
+        answer.staleness_s,
+        answer.newest_event_ts_us,
+        _version(answer.version),
+        answer.max_candidates,
+        [
+            plain.Feature(one.name, one.kind, one.multi_valued, one.required, one.size)
+            for one in answer.features
+        ],
+        [plain.Arm(one.name, one.label, one.share) for one in answer.models],
+    )

@@ -1,0 +1,98 @@
+"""Ports that the replicas of one job share while one run or process takes over from another, and that nobody else gets.
+
+Linux lets any two processes listen on a port that both say so, and two jobs would then answer each other's callers. So whoever
+shares a port holds two names of this machine, which go with its process: one says that the port is shared, one by whom.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import socket
+import sys
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.listening import HeldPort, PortUnavailableError
+
+if TYPE_CHECKING:
+    from trilith.serving.config import ServingConfig
+
+logger = logging.getLogger(__name__)
+
+_MOST_SHARING = 64
+
+
+def shared_within(job: str, config: ServingConfig, held: ExitStack) -> ServingConfig:
+    """The settings of a server that shares its ports with the others of a job; any free ports where anybody else has one of them.
+
+    job: what no other job on this machine is called. held: keeps the claims, until it is closed.
+    """
+    fixed = {key: address for key, address in config.ports.items() if address[1]}
+    if not fixed or sys.platform != "linux":
+        return config
+    with ExitStack() as claims:
+        try:
+            for key, (host, port) in fixed.items():
+                claim(job, key, (host, port), claims)
+        except PortUnavailableError as error:
+            logger.warning("%s; taking any free port instead", error)
+            return config.on_any_ports
+        held.enter_context(claims.pop_all())
+    return replace(config, shares_port=True)
+
+
+def claim_first(host: str, port: int, claims: ExitStack) -> None:
+    """Say of a port that nobody has claimed that it is shared. Raises PortUnavailableError."""
+    anybody = _name("any", host, port)
+    # Of two that come at once, one gets the first number.
+    if _is_held(anybody) or not _take(anybody, 1, claims):
+        raise _taken(host, port)
+
+
+def claim(
+    job: str, key: str, address: tuple[str, int], claims: ExitStack, *, has_it: bool = False
+) -> None:
+    """Share a port with those of a job that have it for the same key. has_it: this process listens there already.
+
+    Raises PortUnavailableError where anybody else has it.
+    """
+    host, port = address
+    own = _name("own", job, key, port)
+    if not _is_held(own):
+        claim_first(host, port, claims)
+        if not has_it:
+            HeldPort(host, port).release()
+    elif not _take(_name("any", host, port), _MOST_SHARING, claims):
+        raise _taken(host, port)
+    if not _take(own, _MOST_SHARING, claims):
+        raise _taken(host, port)
+
+
+def _taken(host: str, port: int) -> PortUnavailableError:
+    return PortUnavailableError(
+        f"{joined(host, port)} cannot be listened on: another replica answers there"
+    )
+
+
+def _name(*parts: object) -> str:
+    return f"\0trilith-port/{hashlib.blake2b(repr(parts).encode(), digest_size=12).hexdigest()}"
+
+
+def _take(name: str, numbers: int, claims: ExitStack) -> bool:
+    """Hold a name with the first free one of so many numbers; False: none is free."""
+    holder = claims.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+    for number in range(numbers):
+        try:
+            holder.bind(f"{name}/{number}")
+        except OSError:
+            continue
+        return True
+    return False
+
+
+def _is_held(name: str) -> bool:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asking:
+        return any(asking.connect_ex(f"{name}/{number}") == 0 for number in range(_MOST_SHARING))

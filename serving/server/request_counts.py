@@ -1,0 +1,110 @@
+"""What a server has answered so far, as its replica reports it: calls by outcome and by how long they took."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass, field
+from itertools import accumulate
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+# Six in a power of ten, from a tenth of a millisecond to ten seconds: a percentile read off them is a few percent off.
+LATENCY_BUCKETS_S = (
+    *(digit * 10.0**power for power in range(-4, 1) for digit in (1.0, 1.5, 2.0, 3.0, 5.0, 7.0)),
+    10.0,
+)
+OK = "OK"
+
+REQUESTS, LATENCY = "trilith_serving_requests", "trilith_serving_latency_seconds"
+UNUSED = "trilith_serving_impressions_unused"
+
+
+@dataclass(frozen=True, slots=True)
+class RequestCounts:
+    """Calls to Predict since the server started.
+
+    by_code: by gRPC status. by_latency: int[len(LATENCY_BUCKETS_S) + 1], how many took longer than the bucket before,
+    and at most as long as this one; empty: none was measured. total_s: of all of them.
+    unused_impressions: discarded because the client did not use the response, including those of Recommend.
+    """
+
+    by_code: Mapping[str, int] = field(default_factory=dict)
+    by_latency: tuple[int, ...] = ()
+    total_s: float = 0.0
+    unused_impressions: int = 0
+
+    @property
+    def answered(self) -> int:
+        """Calls that got an answer."""
+        return self.by_code.get(OK, 0)
+
+    @property
+    def calls(self) -> int:
+        return sum(self.by_code.values())
+
+    def since(self, before: RequestCounts) -> RequestCounts:
+        """What came after an earlier state of the same server; all of it, if that was another server's."""
+        by_code = {code: n - before.by_code.get(code, 0) for code, n in self.by_code.items()}
+        earlier = before.by_latency or (0,) * len(self.by_latency)
+        by_latency = tuple(n - m for n, m in zip(self.by_latency, earlier, strict=False))
+        if min((*by_code.values(), *by_latency), default=0) < 0:
+            return self
+        unused = self.unused_impressions - before.unused_impressions
+        return RequestCounts(by_code, by_latency, self.total_s - before.total_s, unused)
+
+    def percentile_s(self, percent: float) -> float | None:
+        """How long so many percent of the calls took at most, read off the buckets; None of no calls."""
+        upto = list(accumulate(self.by_latency))
+        if not upto or not upto[-1]:
+            return None
+        wanted = upto[-1] * percent / 100
+        place = bisect_left(upto, wanted)
+        if place >= len(LATENCY_BUCKETS_S):
+            return LATENCY_BUCKETS_S[-1]
+        low = LATENCY_BUCKETS_S[place - 1] if place else 0.0
+        below = upto[place - 1] if place else 0
+        share = (wanted - below) / self.by_latency[place] if self.by_latency[place] else 1.0
+        return low + share * (LATENCY_BUCKETS_S[place] - low)
+
+
+def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> RequestCounts:
+    """Of the names, labels and values that a server has for Prometheus (serving.server.metrics)."""
+    by_code: dict[str, int] = {}
+    upto: dict[float, int] = {}
+    total_s, unused = 0.0, 0
+    for name, labels, value in samples:
+        if name == f"{UNUSED}_total":
+            unused += int(value)
+        if labels.get("method") != "Predict":
+            continue
+        if name == f"{REQUESTS}_total":
+            by_code[labels["code"]] = by_code.get(labels["code"], 0) + int(value)
+        elif name == f"{LATENCY}_bucket":
+            bound = float(labels["le"])
+            upto[bound] = upto.get(bound, 0) + int(value)
+        elif name == f"{LATENCY}_sum":
+            total_s += value
+    counts = [upto[bound] for bound in sorted(upto)]
+    return RequestCounts(
+        by_code,
+        tuple(here - below for here, below in zip(counts, [0, *counts], strict=False)),
+        total_s,
+        unused,
+    )
+
+
+def together(counts: Iterable[RequestCounts]) -> RequestCounts:
+    """Of several servers."""
+    by_code: dict[str, int] = {}
+    by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)
+    total_s, unused = 0.0, 0
+    for one in counts:
+        unused += one.unused_impressions
+        for code, n in one.by_code.items():
+            by_code[code] = by_code.get(code, 0) + n
+        for place, n in enumerate(one.by_latency):
+            by_latency[place] += n
+        total_s += one.total_s
+    return RequestCounts(by_code, tuple(by_latency), total_s, unused)

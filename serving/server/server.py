@@ -1,0 +1,210 @@
+"""The server of the Predict service, over gRPC and HTTP, with health, reflection, metrics and a graceful stop."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
+from trilith.base.rpc.listening import PortUnavailableError
+from trilith.serving.config import ServingConfig
+from trilith.serving.errors import PartAwayError, PartBusyError, ServerStartError
+from trilith.serving.server.answers import ModelAnswers
+from trilith.serving.server.impressions import ImpressionLog
+from trilith.serving.server.metrics import MetricsPage, ServingMetrics
+from trilith.serving.server.model_server import ModelServer
+from trilith.serving.server.router import ModelRouter
+from trilith.serving.server.service import SERVICE, PredictService, ReceiptsService
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    import grpc
+
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.http_server import HttpServer
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.server.answers import Turns
+    from trilith.serving.server.impressions import ImpressionSink
+    from trilith.serving.server.request_counts import RequestCounts
+    from trilith.serving.server.traffic_split import TrafficSplit
+
+logger = logging.getLogger(__name__)
+
+
+class PredictServer(ModelServer):
+    """A Predict server in this process; healthy once its replica is ready.
+
+    router: answers the same without gRPC. Starting and stopping the server is one thread's business.
+    """
+
+    def __init__(
+        self,
+        predictor: Predictor,
+        clock: Clock,
+        config: ServingConfig | None = None,
+        impressions: ImpressionSink | None = None,
+        *,
+        is_rehearsed: bool = False,
+    ) -> None:
+        """impressions: where what was shown is written; None: nowhere. is_rehearsed: whether this process has predicted in
+        each way before, as one that was forked from a process that did.
+        """
+        super().__init__(config or ServingConfig())
+        self.metrics = ServingMetrics(predictor.replica)
+        self._predictor = predictor
+        self._is_rehearsed = is_rehearsed
+        self._page: MetricsPage | None = None
+        self._impressions = (
+            None if impressions is None else ImpressionLog(impressions, self.metrics, clock=clock)
+        )
+        self._clock = clock
+        self._own = self._answers_of(predictor)
+        router = self.router = ModelRouter(self._own)
+        self._server = GrpcServer(
+            SERVICE,
+            GrpcSettings(
+                self.config.host,
+                self.config.port,
+                self.config.threads,
+                self.config.max_concurrent_requests,
+                self.config.max_message_bytes,
+                self.config.tls,
+                self.config.tokens,
+                bounds_wait=True,
+                shares_port=self.config.shares_port,
+            ),
+            self._register,
+            refused=self.metrics.observe_refusal,
+            never_waits=lambda method: method == "Predict" and router.never_waits,
+        )
+        self._http = None if self.config.http_port is None else self._http_server()
+
+    @property
+    def http_port(self) -> int | None:
+        """None where there is none, and before start."""
+        return None if self._http is None else self._http.port
+
+    @property
+    def metrics_port(self) -> int | None:
+        """The port of the metrics page, None where there is none."""
+        return None if self._page is None else self._page.port
+
+    def requests(self) -> RequestCounts:
+        return self.metrics.requests()
+
+    def start(self) -> None:
+        """Listen. Raises ServerStartError where the address or the certificate cannot be had."""
+        config, shares_port = self.config, self.config.shares_port
+        if config.metrics_port is not None:
+            self._page = MetricsPage(
+                config.metrics_host,
+                config.metrics_port,
+                self.metrics.registry,
+                shares_port=shares_port,
+            )
+        super().start()
+        if self._http is not None:
+            try:
+                self._http.start(config.http_host, config.http_port or 0, shares_port=shares_port)
+            except PortUnavailableError as error:
+                raise ServerStartError(f"the address of HTTP {error}") from error
+        self._predictor.weights.when_ready(self._open)
+
+    def announce(self) -> None:
+        super().announce()
+        if self._http is not None:
+            self._http.announce()
+
+    def withdraw(self) -> None:
+        super().withdraw()
+        if self._http is not None:
+            self._http.withdraw()
+
+    def get_ready(self) -> None:
+        """Before start(), so that the first caller is answered at once, whatever it asks. Raises as prepare() does."""
+        self._own.rehearse()
+        self._own.open(wait=True)
+        self._is_rehearsed = True
+
+    def prepare(self, predictor: Predictor) -> ModelAnswers:
+        """Try another model out, so that no user waits for the compiler, and make what serve() takes.
+
+        Its replica must be ready. Raises as Predictor.predict does.
+        """
+        answers = self._answers_of(predictor, self._own.turns)
+        answers.rehearse()
+        answers.open(wait=True)
+        return answers
+
+    def serve(self, others: Iterable[ModelAnswers], split: TrafficSplit) -> None:
+        """Answer with these as well from the next request on, besides the server's own model; the rest is forgotten.
+
+        A request is answered by one model, whatever is switched meanwhile. One thread at a time.
+        """
+        others = list(others)
+        self.router.serve(others, split)
+        replicas = {one.name: one.replica for one in (self._own, *others)}
+        self.metrics.live = replicas[split.live]
+
+    def stop(self, grace_s: float | None = None) -> bool:
+        grace_s = self.config.grace_s if grace_s is None else grace_s
+        if self._http is not None:
+            self._http.begin_stop(grace_s)
+        finished = super().stop(grace_s)
+        if self._http is not None:
+            finished &= self._http.stop(grace_s)
+        self.router.close()
+        if self._impressions is not None:
+            self._impressions.close()
+        if self._page is not None:
+            self._page.close()
+            self._page = None
+        return finished
+
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Wait until the server has stopped; False where the time ran out first."""
+        return self._server.wait(timeout_s)
+
+    def _register(self, server: grpc.Server) -> None:
+        PredictService(self.router).register(server)
+        ReceiptsService(self._impressions, self.config.tokens).register(server)
+
+    def _http_server(self) -> HttpServer:
+        # Not before it is wanted: aiohttp takes a tenth of a second to load.
+        from trilith.base.rpc.http_server import HttpServer
+        from trilith.serving.server.over_http import predict_over_http
+
+        config, refused = self.config, self.metrics.observe_refusal
+        services = [predict_over_http(self.router, config, self._server.tokens, refused)]
+        if config.beside_http is not None:
+            services.append(config.beside_http(config))
+        return HttpServer(services, SystemClock(), config.tls)
+
+    def _answers_of(self, predictor: Predictor, turns: Turns | None = None) -> ModelAnswers:
+        return ModelAnswers(
+            predictor,
+            self.metrics,
+            self._clock,
+            self.config.max_candidates,
+            self.config.max_ids,
+            self.config.parallel_predictions,
+            impressions=self._impressions,
+            turns=turns,
+            recommend=self.config.recommend,
+        )
+
+    def _open(self) -> None:
+        """Called when the replica is ready: try the model out, then let the world know."""
+        if self._stopping:
+            return
+        try:
+            self._own.rehearse(once=self._is_rehearsed)
+        except (PartAwayError, PartBusyError):
+            raise  # it has gone just now: this is called again (serving.replica.weights.WeightSource)
+        except Exception:
+            logger.exception("the model of %s cannot predict; not serving", self.target)
+            return
+        self._own.open()
+        self.announce()

@@ -1,0 +1,121 @@
+"""The Predict service over gRPC: hands requests to whoever answers them, and turns errors into statuses."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import grpc
+
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.call_threads import aside
+from trilith.base.rpc.metadata import said_token, shortened
+from trilith.base.rpc.tokens import Tokens
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.errors import ServingError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.rpc.tokens import TokenSource
+    from trilith.serving.server.impressions import ImpressionLog
+    from trilith.serving.server.router import ModelRouter, Routed
+
+SERVICE = pb.DESCRIPTOR.services_by_name["Predict"].full_name
+
+
+class PredictService:
+    """What gRPC calls. Thread-safe."""
+
+    def __init__(self, router: ModelRouter) -> None:
+        self._router = router
+
+    def register(self, server: grpc.Server) -> None:
+        """Add the service to a server, before it starts. Predict takes and returns bytes that we read and write."""
+        explain, describe = pb.PredictRequest, pb.GetModelRequest
+        handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            "Predict": grpc.unary_unary_rpc_method_handler(self.Predict, self._router.decode),
+            "Explain": grpc.unary_unary_rpc_method_handler(
+                self.Explain, explain.FromString, pb.ExplainResponse.SerializeToString
+            ),
+            "Recommend": grpc.unary_unary_rpc_method_handler(
+                self.Recommend,
+                pb.RecommendRequest.FromString,
+                pb.RecommendResponse.SerializeToString,
+            ),
+            "GetModel": grpc.unary_unary_rpc_method_handler(
+                self.GetModel, describe.FromString, pb.GetModelResponse.SerializeToString
+            ),
+        }
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
+
+    def Predict(self, routed: Routed, context: grpc.ServicerContext) -> bytes:  # noqa: N802  # gRPC calls this name
+        model, request = routed
+        try:
+            return model.predict(request, context)
+        except ServingError as error:
+            _abort(context, error)
+
+    @aside
+    def Explain(  # noqa: N802  # gRPC calls this name
+        self, request: pb.PredictRequest, context: grpc.ServicerContext
+    ) -> pb.ExplainResponse:
+        try:
+            return self._router.explain(request, context)
+        except ServingError as error:
+            _abort(context, error)
+
+    def Recommend(  # noqa: N802  # gRPC calls this name
+        self, request: pb.RecommendRequest, context: grpc.ServicerContext
+    ) -> pb.RecommendResponse:
+        try:
+            return self._router.recommend(request, context)
+        except ServingError as error:
+            _abort(context, error)
+
+    def GetModel(  # noqa: N802  # gRPC calls this name
+        self, request: pb.GetModelRequest, context: grpc.ServicerContext
+    ) -> pb.GetModelResponse:
+        try:
+            return self._router.describe(request.model)
+        except ServingError as error:
+            _abort(context, error)
+
+
+class ReceiptsService:
+    """Takes the receipts of clients (serving.receipts). Thread-safe.
+
+    It is a service of its own so that an overloaded server, which has the most unused responses, does not shed its calls.
+    """
+
+    def __init__(self, impressions: ImpressionLog | None, tokens: Sequence[TokenSource]) -> None:
+        """Take the tokens of Predict, without their rate limits. Raises SpecError for an unusable token file."""
+        self._impressions = impressions
+        unlimited = [replace(one, calls_per_s=None) for one in tokens]
+        self._tokens = Tokens(unlimited, SystemClock()) if tokens else None
+
+    def register(self, server: grpc.Server) -> None:
+        """Add the service to a server, before it starts."""
+        handler: grpc.RpcMethodHandler[Any, Any] = grpc.unary_unary_rpc_method_handler(
+            self.Report, pb.ReportRequest.FromString, pb.ReportResponse.SerializeToString
+        )
+        name = pb.DESCRIPTOR.services_by_name["Receipts"].full_name
+        server.add_generic_rpc_handlers(
+            (grpc.method_handlers_generic_handler(name, {"Report": handler}),)
+        )
+
+    def Report(  # noqa: N802  # gRPC calls this name
+        self, request: pb.ReportRequest, context: grpc.ServicerContext
+    ) -> pb.ReportResponse:
+        if self._tokens is not None:
+            refusal = self._tokens.refusal(said_token(context.invocation_metadata()))
+            if refusal is not None:
+                context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal.why)
+        if self._impressions is not None:
+            self._impressions.take_receipts(request.used, request.unused)
+        return pb.ReportResponse(writes_impressions=self._impressions is not None)
+
+
+def _abort(context: grpc.ServicerContext, error: ServingError) -> NoReturn:
+    context.abort(grpc.StatusCode[error.code], shortened(str(error)))
+    raise AssertionError("abort raises")

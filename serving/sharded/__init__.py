@@ -1,0 +1,1 @@
+"""Serve a model that is split across machines."""

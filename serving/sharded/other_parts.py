@@ -1,0 +1,192 @@
+"""The parts of a model that a replica does not hold: their rows are read from other servers, from all at once."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.ps.buckets import even_shard_map
+from trilith.ps.kernels.routing import group_by_shard
+from trilith.serving.errors import (
+    BusyError,
+    PartAwayError,
+    PartBusyError,
+    PredictError,
+    ServingError,
+)
+from trilith.serving.replica.weights import ModelWeights
+from trilith.serving.sharded.version_rules import oldest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.serving.replica.freshness import ModelVersion
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.sharded.part_client import PartClient
+    from trilith.serving.sharded.version_rules import VersionRule
+
+logger = logging.getLogger(__name__)
+
+# Between two tries to reach parts that are not there yet.
+_AGAIN_S = 0.2
+# Replicas of a job start together, and find each other within a second or two.
+_SILENT_TRIES = 25
+
+
+class _Route(NamedTuple):
+    """fids by the part that holds them: those of part p are fids[starts[p]:starts[p + 1]], and order has their places."""
+
+    fids: U64
+    order: I64
+    starts: list[int]
+
+    def of(self, part: int) -> slice:
+        """Those of a part, from 0 on."""
+        return slice(self.starts[part], self.starts[part + 1])
+
+
+class OtherParts:
+    """A replica, `held`, with the rows that it lacks: a serving.replica.weights.WeightSource. Any number of threads may read.
+
+    Each row is as it was before a block or after it, as at a replica that holds all rows. The version of an answer is that
+    of the part which is furthest behind.
+    """
+
+    def __init__(
+        self, held: Replica, parts: Sequence[PartClient | None], rule: VersionRule
+    ) -> None:
+        """held: has the dense variables, and the rows of a part or none. parts: in order; None: its own. rule: which
+        versions go together.
+        """
+        self.held = held
+        self._parts = tuple(parts)
+        self._own = next((at for at, one in enumerate(self._parts) if one is None), None)
+        self._map = even_shard_map(len(self._parts))
+        self._rule = rule
+        self._last: tuple[tuple[ModelVersion, ...], ModelVersion] | None = None
+        self._closed = threading.Event()
+
+    def read(self, fids: Mapping[str, U64]) -> ModelWeights:
+        """Raises PartAwayError where no server of a part answers, PartBusyError where all are full."""
+        routes = {table: self._route(wanted) for table, wanted in fids.items()}
+        asked = []
+        for part, client in enumerate(self._parts):
+            if client is not None:
+                there = {name: one.fids[one.of(part)] for name, one in routes.items()}
+                there = {name: wanted for name, wanted in there.items() if wanted.size}
+                if there:
+                    asked.append((part, client, there, client.begin(there)))
+        nothing = slice(0, 0)
+        here = {
+            name: route.fids[nothing if self._own is None else route.of(self._own)]
+            for name, route in routes.items()
+        }
+        held = self.held.read(here)
+        self._check(held.version)
+        rows: dict[str, F32] = {}
+        unknown = dict(held.unknown)
+        for name, route in routes.items():
+            found = held.rows[name]
+            rows[name] = np.empty((len(route.fids), found.shape[1]), np.float32)
+            if self._own is not None:
+                rows[name][route.order[route.of(self._own)]] = found
+        versions = [held.version]
+        for part, client, there, begun in asked:
+            try:
+                answer = client.finish(begun)
+            except PredictError as error:
+                raise _away(client, error) from error
+            versions.append(answer.version)
+            for name, weights, missing in zip(there, answer.weights, answer.unknown, strict=True):
+                route, into = routes[name], rows[name]
+                if len(weights) != there[name].size * into.shape[1] * into.itemsize:
+                    raise ServingError(
+                        f"part {client.part} has rows of table {name!r} with another width"
+                    )
+                read = np.frombuffer(weights, "<f4").reshape(-1, into.shape[1])
+                into[route.order[route.of(part)]] = read
+                unknown[name] += missing
+        return ModelWeights(rows, held.dense, unknown, self._oldest(tuple(versions)))
+
+    def when_ready(self, callback: Callable[[], None]) -> None:
+        """Once the replica is ready, and so are the others."""
+        self.held.when_ready(partial(self._when_reached, callback))
+
+    def wait_reached(
+        self,
+        stop: threading.Event,
+        say: Callable[[str], None],
+        then: Callable[[], object],
+        silent_tries: int = 0,
+    ) -> bool:
+        """Wait until each part is there, and do something with them; False: stop was set first.
+
+        then: done again where a part goes meanwhile. say: told what is waited for, after so many tries.
+        """
+        told, tries = "", 0
+        while not stop.is_set():
+            try:
+                self.reach()
+                then()
+            except (PartAwayError, PartBusyError) as error:
+                if str(error) != told and tries >= silent_tries:
+                    told = str(error)
+                    say(f"not serving yet: {told}")
+                tries += 1
+                stop.wait(_AGAIN_S)
+            else:
+                return True
+        return False
+
+    def reach(self) -> None:
+        """Return if each part is there. Raises PartAwayError or PartBusyError for the first that is not."""
+        for client in self._parts:
+            if client is not None:
+                try:
+                    client.finish(client.begin({}))
+                except PredictError as error:
+                    raise _away(client, error) from error
+
+    def close(self) -> None:
+        self._closed.set()
+        for client in self._parts:
+            if client is not None:
+                client.close()
+
+    def _when_reached(self, callback: Callable[[], None]) -> None:
+        arguments = (self._closed, logger.warning, callback, _SILENT_TRIES)
+        threading.Thread(
+            target=self.wait_reached, args=arguments, name="parts", daemon=True
+        ).start()
+
+    def _route(self, fids: U64) -> _Route:
+        order = np.empty(len(fids), dtype=np.int64)
+        grouped = np.empty(len(fids), dtype=np.uint64)
+        starts = np.zeros(len(self._parts) + 2, dtype=np.int64)
+        group_by_shard(np.ascontiguousarray(fids), self._map, order, grouped, starts)
+        return _Route(grouped, order, starts.tolist())
+
+    def _check(self, version: ModelVersion) -> None:
+        """Raise PartAwayError where this replica itself is left behind."""
+        why = self._rule.refusal(version)
+        if why is not None:
+            raise PartAwayError(f"this server cannot answer for the others' rows: {why}")
+
+    def _oldest(self, versions: tuple[ModelVersion, ...]) -> ModelVersion:
+        """One object for the same versions, by which answers are written faster."""
+        last = self._last
+        if last is not None and last[0] == versions:
+            return last[1]
+        found = oldest(versions)
+        self._last = versions, found
+        return found
+
+
+def _away(client: PartClient, error: PredictError) -> ServingError:
+    kind = PartBusyError if isinstance(error, BusyError) else PartAwayError
+    return kind(f"part {client.part} of the model cannot be read: {error}")

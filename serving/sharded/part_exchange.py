@@ -1,0 +1,103 @@
+"""What a replica that holds one part of the rows has with the others of its job: it hands out its rows, and reads theirs."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.tokens import OwnToken, TokenSource
+from trilith.serving.config import ServingConfig
+from trilith.serving.sharded.other_parts import OtherParts
+from trilith.serving.sharded.part import Part
+from trilith.serving.sharded.part_client import TIMEOUT_S, PartClient
+from trilith.serving.sharded.rows_service import RowsServer
+from trilith.serving.sharded.version_rules import SpreadingVersions
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.ps.net.access import DataAccess
+    from trilith.serving.replica.replica import Replica
+
+
+class PartExchange:
+    """One for each replica. weights: its own, and those of the others. Where they are, the coordinator says: see turn_to()."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        part: Part,
+        access: DataAccess,
+        config: ServingConfig,
+        clock: Clock,
+        host: str | None,
+    ) -> None:
+        """access: what all of them show each other. config: limits, as of the Predict server. host: where others reach
+        this one; None: they are on this machine.
+        """
+        self.part = part
+        self._host = host or "127.0.0.1"
+        self._addresses: Mapping[int, Sequence[str]] = {}
+        self._server = RowsServer(
+            replica,
+            part,
+            ServingConfig(
+                host=self._host,
+                threads=config.threads,
+                max_ids=config.max_ids,
+                max_concurrent_requests=config.max_concurrent_requests,
+                grace_s=config.grace_s,
+                tls=access.tls,
+                tokens=(TokenSource(access.token),),
+            ),
+        )
+        self._rule = rule = SpreadingVersions(replica.model, clock)
+        token = OwnToken(access.token)
+        self.weights = OtherParts(
+            replica,
+            [
+                None
+                if number == part.number
+                else PartClient(
+                    Part(number, part.of),
+                    partial(self._targets, number),
+                    rule,
+                    token=token,
+                    tls=access.tls,
+                    clock=clock,
+                    timeout_s=TIMEOUT_S,
+                )
+                for number in range(1, part.of + 1)
+            ],
+            rule,
+        )
+
+    @property
+    def address(self) -> str:
+        """host:port at which others read rows. Raises ServerStartError before start."""
+        return joined(self._host, self._server.port)
+
+    def start(self) -> None:
+        """Listen, on any free port. Raises ServerStartError."""
+        self._server.start()
+
+    def turn_to(self, rows_at: Mapping[int, Sequence[str]], *, publishing: bool) -> None:
+        """Read from there from now on: by the number of a part, the replicas that hold it. publishing: whether they get
+        what is learned.
+        """
+        self._addresses = rows_at
+        self._rule.pause(paused=not publishing)
+
+    def withdraw(self) -> None:
+        """Have others turn to copies, and go on answering."""
+        self._server.withdraw()
+
+    def stop(self) -> None:
+        """Finish the reads under way, and end all connections."""
+        self._server.stop()
+        self.weights.close()
+
+    def _targets(self, number: int) -> Sequence[str]:
+        return self._addresses.get(number, ())

@@ -1,0 +1,147 @@
+"""The Rows service: what one part of a model says to the Predict servers that do not hold it."""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from typing import TYPE_CHECKING, NoReturn
+
+import grpc
+import numpy as np
+
+from trilith.base.errors import UnknownTableError
+from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
+from trilith.base.rpc.metadata import shortened
+from trilith.serving import rows_pb2 as pb
+from trilith.serving import rows_pb2_grpc as pb_grpc
+from trilith.serving.errors import NotReadyError
+from trilith.serving.server.model_server import ModelServer
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import U64
+    from trilith.serving.config import ServingConfig
+    from trilith.serving.replica.freshness import ModelVersion
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.sharded.part import Part
+
+logger = logging.getLogger(__name__)
+
+SERVICE = pb.DESCRIPTOR.services_by_name["Rows"].full_name
+FID_BYTES = 8
+# Of a request, beside its ids.
+_HEAD_BYTES = 64 << 10
+
+
+class RowsService(pb_grpc.RowsServicer):
+    """Reads rows that a replica holds. Thread-safe."""
+
+    def __init__(self, replica: Replica, part: Part) -> None:
+        self._replica = replica
+        self._part = part
+        self._last: tuple[ModelVersion | None, pb.HeldVersion] = None, pb.HeldVersion()
+
+    def Read(  # noqa: N802  # gRPC calls this name
+        self, request: pb.ReadRowsRequest, context: grpc.ServicerContext
+    ) -> pb.ReadRowsResponse:
+        if (request.part, request.parts) != (self._part.number, self._part.of):
+            _abort(
+                context,
+                grpc.StatusCode.FAILED_PRECONDITION,
+                f"this server holds part {self._part}, not {request.part}/{request.parts}; correct the addresses of "
+                "the parts",
+            )
+        try:
+            return self._read(request)
+        except NotReadyError as error:
+            _abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
+        except (UnknownTableError, ValueError) as error:
+            _abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
+        except Exception:
+            incident = uuid.uuid4().hex
+            logger.exception("rows cannot be read, incident %s", incident)
+            why = f"the server failed; its log has the details under {incident}"
+            _abort(context, grpc.StatusCode.INTERNAL, why)
+
+    def rehearse(self) -> None:
+        """Read a row of each table, so that nobody waits for the compiler. The replica must be ready."""
+        self._replica.read({table: np.zeros(1, np.uint64) for table in self._replica.stores})
+
+    def _read(self, request: pb.ReadRowsRequest) -> pb.ReadRowsResponse:
+        fids: dict[str, U64] = {}
+        for wanted in request.tables:
+            if wanted.table in fids:
+                raise ValueError(f"table {wanted.table!r} is there twice")
+            if len(wanted.fids) % FID_BYTES:
+                raise ValueError(f"{len(wanted.fids)} bytes are no whole ids")
+            fids[wanted.table] = np.frombuffer(wanted.fids, "<u8")
+        found = self._replica.read(fids)
+        return pb.ReadRowsResponse(
+            version=self._version(found.version),
+            tables=[
+                pb.HeldRows(
+                    weights=rows.astype("<f4", copy=False).tobytes(), unknown=found.unknown[table]
+                )
+                for table, rows in found.rows.items()
+            ],
+        )
+
+    def _version(self, version: ModelVersion) -> pb.HeldVersion:
+        """The version as a message, made once for each."""
+        known, message = self._last
+        if known is not version:
+            message = pb.HeldVersion(
+                model=version.model,
+                shards=[
+                    pb.HeldShard(
+                        generation=shard.generation,
+                        epoch=shard.epoch,
+                        event_ts_us=shard.event_ts_us,
+                        sealed_us=shard.sealed_us,
+                    )
+                    for shard in version.shards
+                ],
+            )
+            self._last = version, message
+        return message
+
+
+class RowsServer(ModelServer):
+    """A server of the Rows service in this process; healthy once its replica is ready.
+
+    Starting and stopping it is one thread's business.
+    """
+
+    def __init__(self, replica: Replica, part: Part, config: ServingConfig) -> None:
+        """config: address, limits and access; the largest request is one of config.max_ids ids."""
+        super().__init__(config)
+        self._replica = replica
+        self._service = RowsService(replica, part)
+        self._server = GrpcServer(
+            SERVICE,
+            GrpcSettings(
+                config.host,
+                config.port,
+                config.threads,
+                config.max_concurrent_requests,
+                config.max_ids * FID_BYTES + _HEAD_BYTES,
+                config.tls,
+                config.tokens,
+                bounds_wait=True,
+            ),
+            lambda server: pb_grpc.add_RowsServicer_to_server(self._service, server),
+        )
+
+    def start(self) -> None:
+        """Listen. Raises ServerStartError where the address or the certificate cannot be had."""
+        super().start()
+        self._replica.when_ready(self._open)
+
+    def _open(self) -> None:
+        if not self._stopping:
+            self._service.rehearse()
+            self.announce()
+
+
+def _abort(context: grpc.ServicerContext, code: grpc.StatusCode, why: str) -> NoReturn:
+    context.abort(code, shortened(why))
+    raise AssertionError("abort raises")

@@ -1,0 +1,125 @@
+"""Compiled kernels: where no usual folder can be written, they run all the same."""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, NoReturn
+
+import numpy as np
+import pytest
+from numba.core.dispatcher import Dispatcher
+
+from trilith.base.jit.decorators import kernel
+
+ROOT = Path(__file__).parents[3]
+_SUM = """
+import sys
+import numpy as np
+from tests.base.jit.test_kernel_cache import double
+x = np.arange(3.0)
+double(x)
+print(x.sum(), 'numba.np.linalg' in sys.modules)
+"""
+
+
+def _double(x: np.ndarray[Any, np.dtype[np.float64]]) -> None:
+    for i in range(x.size):
+        x[i] *= 2
+
+
+double = kernel(_double)
+
+
+@pytest.mark.system
+def test_kernels_are_cached_in_a_temporary_folder_where_no_other_can_be_written(
+    tmp_path: Path,
+) -> None:
+    # numba then knows the folder of NUMBA_CACHE_DIR alone, which is not set.
+    environment = {
+        **os.environ,
+        "NUMBA_CACHE_LOCATOR_CLASSES": "UserProvidedCacheLocator",
+        "TMPDIR": str(tmp_path),
+    }
+    environment.pop("NUMBA_CACHE_DIR", None)
+    for needs_compiler in (True, False):  # which takes half a second to load
+        ended = subprocess.run(
+            [sys.executable, "-c", _SUM],
+            cwd=ROOT,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=True,
+        )
+        assert ended.stdout == f"6.0 {needs_compiler}\n"
+        assert ended.stderr.count("\n") == 1
+        assert "set NUMBA_CACHE_DIR" in ended.stderr
+        assert list(tmp_path.rglob("*.nbc"))
+
+
+_COUNT = """
+import numpy as np
+from numba.core import compiler
+from tests.base.jit.test_kernel_cache import double
+compile_extra, calls = compiler.compile_extra, []
+compiler.compile_extra = lambda *args, **options: calls.append(1) or compile_extra(*args, **options)
+input()
+x = np.arange(3.0)
+double(x)
+print(x.sum(), len(calls))
+"""
+
+
+@pytest.mark.system
+def test_of_processes_that_want_the_same_kernel_one_compiles_it(tmp_path: Path) -> None:
+    started = [
+        subprocess.Popen(
+            [sys.executable, "-c", _COUNT],
+            cwd=ROOT,
+            env={**os.environ, "NUMBA_CACHE_DIR": str(tmp_path)},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        for _ in range(2)
+    ]
+    for process in started:
+        assert process.stdin is not None
+        process.stdin.write("\n")
+        process.stdin.flush()
+    assert sorted(process.communicate()[0] for process in started) == [
+        "6.0 0\n",
+        "6.0 1\n",
+    ]
+    assert not list(tmp_path.rglob("*.lock"))
+
+
+def test_a_full_disk_behind_the_cache_costs_the_cache_alone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    fresh: Any = kernel(_double)
+
+    def fail(*_: object) -> NoReturn:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(fresh._cache._cache_file, "load", lambda _: None)
+    monkeypatch.setattr(fresh._cache._cache_file, "save", fail)
+    x = np.arange(3.0)
+    fresh(x)
+    assert x.tolist() == [0.0, 2.0, 4.0]
+
+
+def test_kernels_run_uncached_though_numba_has_changed(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    # As if it kept its cache under another name.
+    monkeypatch.setattr(Dispatcher, "enable_caching", lambda _: None)
+    for _ in range(2):
+        fresh = kernel(_double)
+        x = np.arange(3.0)
+        fresh(x)
+        assert x.tolist() == [0.0, 2.0, 4.0]
+    assert [record.getMessage()[:6] for record in caplog.records] == ["numba "]

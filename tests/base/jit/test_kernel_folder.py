@@ -1,0 +1,151 @@
+"""A folder of kernels: what cannot be used is never run, the log says so once, and the process goes on."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pytest
+from numba.core.compiler import CompileResult
+from numba.core.dispatcher import Dispatcher
+
+from trilith.base.jit import decorators as jit
+from trilith.base.jit import kernel_folder
+from trilith.base.jit.kernel_folder import VARIABLE, Filling, KernelFolderError, folder_in_use
+from trilith.base.jit.kernel_target import Target, native_target, portable_target
+from trilith.model.kernels.fids import cross_fids
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+FIDS = np.arange(3, dtype=np.uint64)
+
+
+def crossed(kernel) -> list[int]:
+    out = np.zeros_like(FIDS)
+    kernel(FIDS, FIDS, np.uint64(0), out)
+    return out.tolist()
+
+
+def imported_anew():
+    """The kernel, as a process has it that starts now; it is right."""
+    kernel = jit.kernel(cross_fids.py_func)
+    assert crossed(kernel) == crossed(cross_fids)
+    return kernel
+
+
+@pytest.fixture(autouse=True)
+def _as_at_the_start(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(jit, "KERNELS", {})
+    monkeypatch.setattr(kernel_folder, "_filling", [])
+    folder_in_use.cache_clear()
+    yield
+    folder_in_use.cache_clear()
+    jit._tell_of_other_numba.cache_clear()
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """With that kernel, and named by the environment; made by somebody who keeps all files private."""
+    usual = os.umask(0o077)
+    try:
+        filling = Filling(tmp_path / "kernels", native_target())
+        kernel_folder.fill(filling)
+        imported_anew()
+        filling.save()
+    finally:
+        os.umask(usual)
+    kernel_folder._filling.clear()
+    folder_in_use.cache_clear()
+    monkeypatch.setenv(VARIABLE, str(filling.path))
+    return filling.path
+
+
+def kernel_file(folder: Path) -> Path:
+    [file] = folder.glob("*.kernel")
+    return file
+
+
+def rewrite(folder: Path, part: str, name: str, value: object) -> None:
+    contents = json.loads((folder / "kernels.json").read_text())
+    contents[part][name] = value
+    (folder / "kernels.json").write_text(json.dumps(contents))
+
+
+def test_a_kernel_of_the_folder_needs_no_other_cache(folder, caplog) -> None:
+    assert imported_anew().stats.cache_path is None
+    assert not caplog.records
+
+
+def test_everybody_can_read_the_folder(folder) -> None:
+    assert stat.S_IMODE(folder.stat().st_mode) == 0o755
+    assert {stat.S_IMODE(one.stat().st_mode) for one in folder.iterdir()} == {0o644}
+
+
+SPOILT = {
+    "kernels.json cannot be read": lambda folder: folder.rename(folder.with_name("gone")),
+    "kernels.json is damaged": lambda folder: (folder / "kernels.json").write_text("[]"),
+    "numba 0.1,": lambda folder: rewrite(folder, "made_with", "numba", "0.1"),
+    "Python 2.7,": lambda folder: rewrite(folder, "made_with", "Python", "2.7"),
+    "kernels 00,": lambda folder: rewrite(folder, "made_with", "Trilith's kernels", "00"),
+    "lacks avx9000": lambda folder: rewrite(folder, "target", "needs", ["avx9000"]),
+    "cross_fids is missing": lambda folder: kernel_file(folder).unlink(),
+    "cross_fids is damaged": lambda folder: os.truncate(kernel_file(folder), 1_000),
+}
+
+
+@pytest.mark.parametrize("told", SPOILT)
+def test_what_cannot_be_used_is_told_once_and_comes_from_elsewhere(folder, caplog, told) -> None:
+    SPOILT[told](folder)
+    assert imported_anew().stats.cache_path is not None
+    imported_anew()
+    [record] = caplog.records
+    assert told in record.getMessage()
+    assert f"trilith warm-up JOB.yaml --out {folder}" in record.getMessage()
+
+
+def test_kernels_of_another_version_are_not_run_though_they_lie_there(folder, caplog) -> None:
+    """As after one folder was copied over another."""
+    rewrite(folder, "target", "cpu", "another")
+    imported_anew()
+    assert "is missing" in caplog.text
+
+
+def test_a_change_to_any_source_of_kernels_is_another_version(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(kernel_folder, "PACKAGE_ROOT", tmp_path)
+    seen = set()
+    for package in ("ps", "model", "serving", "a_new_package"):
+        (tmp_path / package / "kernels").mkdir(parents=True)
+        for text in ("ONE = 1", "ONE = 2"):
+            (tmp_path / package / "kernels" / "inlined.py").write_text(text)
+            seen.add(kernel_folder._made_with.__wrapped__()["Trilith's kernels"])
+    assert len(seen) == 8
+
+
+def test_filling_again_keeps_what_fits_and_what_is_not_ours(folder) -> None:
+    (folder / "own.kernel").write_text("somebody's")
+    assert len(Filling(folder, native_target()).files()) == 1
+    assert not Filling(folder, Target("another")).files()
+    assert {one.name for one in folder.iterdir()} == {"kernels.json", "own.kernel"}
+
+
+def test_code_for_this_processor_is_never_passed_off_as_portable(tmp_path) -> None:
+    filling = Filling(tmp_path, portable_target())
+    kernel_folder.fill(filling)
+    imported_anew()
+    with pytest.raises(KernelFolderError, match="did not hand over"):
+        filling.save()
+    assert not filling.files()
+
+
+def test_kernels_run_though_numba_loads_and_caches_in_another_way(
+    folder, monkeypatch, caplog
+) -> None:
+    monkeypatch.delattr(CompileResult, "_rebuild")
+    monkeypatch.setattr(Dispatcher, "enable_caching", lambda _: None)
+    imported_anew()
+    assert "does not load with this numba" in caplog.text
+    assert "has other private parts" in caplog.text

@@ -1,0 +1,53 @@
+"""Why nobody answers at an address, in words of a person."""
+
+from __future__ import annotations
+
+import pytest
+
+from trilith.base.rpc.addresses import why_unreached
+
+
+@pytest.mark.parametrize(
+    ("details", "why"),
+    [
+        (
+            (
+                "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:1: Failed to connect to "
+                "remote host: Connection refused"
+            ),
+            "Connection refused",
+        ),
+        (
+            (
+                "failed to connect to all addresses; last error: UNAVAILABLE: ipv6:[::1]:9: recvmsg:Connection "
+                "reset by peer (104)"
+            ),
+            "recvmsg:Connection reset by peer (104)",
+        ),
+        (
+            (
+                "errors resolving nohost: [field:hostname lookup error:address lookup failed for nohost: Domain name "
+                "not found]"
+            ),
+            "no machine is known as nohost",
+        ),
+        (
+            (
+                "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:8500: Tls handshake failed "
+                "(TSI_PROTOCOL_FAILURE): SSL_ERROR_SSL: error:1000007d:SSL routines:OPENSSL_internal:"
+                "CERTIFICATE_VERIFY_FAILED: certificate has expired: OK"
+            ),
+            "its certificate has expired",
+        ),
+        (
+            (
+                "failed to connect to all addresses; last error: UNAVAILABLE: ipv4:127.0.0.1:8600: connection attempt "
+                "timed out before receiving SETTINGS frame"
+            ),
+            "it takes connections and says nothing: its process hangs or is stopped; look at that process",
+        ),
+        ("the replica has no model yet", None),
+    ],
+)
+def test_what_grpc_says_of_a_connection_is_cut_to_the_cause(details: str, why: str | None) -> None:
+    assert why_unreached(details) == why

@@ -1,0 +1,118 @@
+"""The thread that takes calls in answers those that have proven brief; all others, and any queue, are left to threads."""
+
+from __future__ import annotations
+
+import threading
+from queue import SimpleQueue
+from typing import TYPE_CHECKING
+
+import grpc
+import pytest
+
+from tests.conditions import until
+from trilith.base.clock import ManualClock
+from trilith.base.rpc.brief_calls import BRIEF_S, MOST_BYTES, MOST_WAITING, PROVEN, BriefCalls
+from trilith.base.rpc.call_threads import CallThreads
+from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+pytestmark = pytest.mark.system
+
+
+class Calls:
+    """This thread takes them in."""
+
+    def __init__(self) -> None:
+        self.clock, self.threads = ManualClock(), CallThreads(1, 1, "pool")
+        self.brief = BriefCalls(self.threads, self.clock, lambda method: method == "Predict")
+        self._ran_in = SimpleQueue[str]()
+
+    def begin(
+        self, method: str = "Predict", size: int = 1, work: Callable[[], object] = lambda: None
+    ) -> None:
+        def run() -> None:
+            work()
+            self._ran_in.put(threading.current_thread().name)
+
+        self.brief.begin(self.threads.new_job(run), method, size)
+
+    def are_here(self, count: int = 1) -> list[bool]:
+        """Of the next so many calls, whether this thread answers them."""
+        while len(self.brief):
+            self.brief.answer_one()
+        found = [self._ran_in.get(timeout=30) != "pool" for _ in range(count)]
+        until(lambda: self.threads.are_idle, "idle threads")
+        return found
+
+    def prove(self) -> None:
+        for _ in range(PROVEN):
+            self.begin()
+        assert self.are_here(PROVEN) == [False] * PROVEN
+
+
+@pytest.fixture
+def calls() -> Iterator[Calls]:
+    found = Calls()
+    found.prove()
+    yield found
+    found.threads.shutdown()
+
+
+def test_calls_that_have_proven_brief_need_no_thread(calls: Calls) -> None:
+    calls.begin()
+    calls.begin(size=MOST_BYTES)
+    assert calls.are_here(2) == [True, True]
+
+
+@pytest.mark.parametrize(("method", "size"), [("Explain", 1), ("Predict", MOST_BYTES + 1)])
+def test_a_call_that_may_take_long_has_a_thread(calls: Calls, method: str, size: int) -> None:
+    calls.begin(method, size)
+    assert calls.are_here() == [False]
+
+
+def test_after_a_slow_call_they_must_prove_it_again(calls: Calls) -> None:
+    calls.begin(work=lambda: calls.clock.advance_s(2 * BRIEF_S))
+    assert calls.are_here() == [True]
+    calls.prove()
+    calls.begin()
+    assert calls.are_here() == [True]
+
+
+def test_a_queue_is_left_to_threads(calls: Calls) -> None:
+    for _ in range(MOST_WAITING + 1):
+        calls.begin()
+    assert not any(calls.are_here(MOST_WAITING + 1))
+
+
+def test_no_call_is_answered_here_while_a_thread_may_have_its_turn(calls: Calls) -> None:
+    gate = threading.Event()
+    calls.begin("Recommend", work=gate.wait)
+    calls.begin()
+    calls.brief.answer_one()
+    gate.set()
+    assert calls.are_here(2) == [False, False]
+
+
+def test_a_server_answers_in_its_own_thread_and_counts_no_call_for_ever() -> None:
+    def name(_request: bytes, _context: object) -> bytes:
+        return threading.current_thread().name.encode()
+
+    handlers = {"Name": grpc.unary_unary_rpc_method_handler(name)}
+    generic = grpc.method_handlers_generic_handler("a.Pool", handlers)
+    server = GrpcServer(
+        "a.Pool",
+        GrpcSettings("127.0.0.1", 0, threads=2, max_calls=8, max_message_bytes=1_000),
+        lambda inner: inner.add_generic_rpc_handlers([generic]),
+        never_waits=lambda _method: True,
+    )
+    server.start()
+    try:
+        with grpc.insecure_channel(server.address) as channel:
+            call = channel.unary_unary("/a.Pool/Name")
+            found = [call(b"", timeout=30) for _ in range(300)]
+    finally:
+        assert server.stop(10.0)
+    assert found[0] == b"pool"
+    assert found.count(b"calls") > 2 * 8

@@ -1,0 +1,99 @@
+"""The threads of a server: few calls at once, more where calls wait for their clients."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+from trilith.base.rpc.call_threads import CallThreads
+
+pytestmark = pytest.mark.system
+
+DEADLINE_S = 60.0
+
+
+def await_end(job: Any) -> None:
+    """Wait until gRPC would count a call no longer."""
+    over = threading.Event()
+    job.add_done_callback(lambda _: over.set())
+    assert over.wait(DEADLINE_S)
+
+
+class Calls:
+    """Calls that run until `over`."""
+
+    def __init__(self, threads: CallThreads) -> None:
+        self.threads = threads
+        self.over = threading.Event()
+        self.began = threading.Semaphore(0)
+        self.jobs: list[Any] = []
+
+    def __call__(self) -> None:
+        self.jobs.append(self.threads.current)
+        self.began.release()
+        assert self.over.wait(DEADLINE_S)
+
+
+def test_no_more_calls_run_at_once_than_there_are_threads() -> None:
+    threads = CallThreads(2, 100, "test")
+    calls = Calls(threads)
+    done = [threads.submit(calls) for _ in range(5)]
+    for _ in range(2):
+        assert calls.began.acquire(timeout=DEADLINE_S)
+    assert threads.pressed.is_set()
+    assert len(calls.jobs) == 2
+    calls.over.set()
+    for one in done:
+        await_end(one)
+    assert len(calls.jobs) == 5
+    assert not threads.pressed.is_set()
+    threads.shutdown()
+
+
+def test_a_detached_call_counts_no_longer_and_others_begin() -> None:
+    threads = CallThreads(1, 3, "test")
+    calls = Calls(threads)
+    done = [threads.submit(calls) for _ in range(5)]
+    assert calls.began.acquire(timeout=DEADLINE_S)
+    threads.detach(calls.jobs[0])
+    threads.detach(calls.jobs[0])
+    await_end(done[0])
+    # One in its stead, and one more; that makes the three threads that there may be.
+    for _ in range(2):
+        assert calls.began.acquire(timeout=DEADLINE_S)
+    threads.detach(calls.jobs[1])
+    assert not calls.began.acquire(blocking=False)
+    calls.over.set()
+    for one in done:
+        await_end(one)
+    threads.shutdown()
+
+
+def test_the_thread_used_last_is_used_next() -> None:
+    threads = CallThreads(4, 4, "test")
+    used = []
+    for _ in range(20):
+        ran = threading.Event()
+
+        def call(ran: threading.Event = ran) -> None:
+            used.append(threading.get_ident())
+            ran.set()
+
+        await_end(threads.submit(call))
+        assert ran.is_set()
+    assert len(set(used)) == 1
+    threads.shutdown()
+
+
+def test_a_call_that_fails_costs_no_thread(caplog: pytest.LogCaptureFixture) -> None:
+    threads = CallThreads(1, 1, "test")
+
+    def fail() -> None:
+        raise ValueError("of a call")
+
+    await_end(threads.submit(fail))
+    await_end(threads.submit(lambda: None))
+    assert "of a call" in caplog.text
+    threads.shutdown()

@@ -1,0 +1,109 @@
+"""TLS of a server of ours and its clients: who trusts whom, and certificates that are replaced while it runs."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from tests.certificates import Authority
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
+from trilith.base.rpc.certificates import make_shared, to_own_server
+from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
+from trilith.base.rpc.tls import Tls, open_channel, server_credentials
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+pytestmark = pytest.mark.system
+
+DEADLINE_S = 60.0
+
+
+@contextmanager
+def serving(tls: Tls) -> Iterator[str]:
+    """A server with nothing but health."""
+    server = GrpcServer(
+        "trilith.test.Nothing", GrpcSettings("127.0.0.1", 0, 2, 8, 1_000, tls), lambda _: None
+    )
+    server.start()
+    try:
+        yield server.address
+    finally:
+        server.stop(0.0)
+
+
+def answers(address: str, tls: Tls | None) -> bool:
+    with open_channel(address, tls) as channel:
+        stub: Any = health_pb2_grpc.HealthStub(channel)
+        try:
+            stub.Check(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S)
+        except grpc.RpcError as error:
+            call: Any = error
+            assert call.code() is grpc.StatusCode.UNAVAILABLE, call.details()
+            return False
+        return True
+
+
+def test_clients_trust_their_authority_and_servers_theirs(tmp_path: Path) -> None:
+    ours, others = Authority(tmp_path, "ours"), Authority(tmp_path, "others")
+    server, client, stranger = ours.sign("server"), ours.sign("client"), others.sign("stranger")
+    with serving(Tls(*server)) as address:
+        assert answers(address, Tls(ca=ours.cert))
+        assert not answers(address, Tls(ca=others.cert))
+        assert not answers(address, None)
+    with serving(Tls(*server, ca=ours.cert)) as address:
+        assert answers(address, Tls(*client, ca=ours.cert))
+        assert not answers(address, Tls(*stranger, ca=ours.cert))
+        assert not answers(address, Tls(ca=ours.cert))
+
+
+def test_certificates_that_were_replaced_are_used_once_they_belong_together(tmp_path: Path) -> None:
+    old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
+    cert, key = old.sign("server")
+    with serving(Tls(cert, key)) as address:
+        renewed_cert, renewed_key = new.sign("renewed")
+        renewed_cert.replace(cert)
+        assert answers(address, Tls(ca=old.cert))  # the new certificate with the old key
+        renewed_key.replace(key)
+        assert answers(address, Tls(ca=new.cert))
+        assert not answers(address, Tls(ca=old.cert))
+        cert.unlink()
+        assert answers(address, Tls(ca=new.cert))
+
+
+def test_a_job_reaches_its_own_servers_whatever_their_name(tmp_path: Path) -> None:
+    server = Authority(tmp_path).sign("server", host="*.ranker.example")
+    for tls in (Tls(*server), Tls(*server, ca=server[0])):
+        with serving(tls) as address:
+            assert answers(address, to_own_server(tls))
+    assert to_own_server(None) is None
+
+
+def test_processes_of_one_job_trust_each_other_and_nobody_else(tmp_path: Path) -> None:
+    ours, others = (make_shared(SystemClock().now_us()) for _ in range(2))
+    with serving(ours) as address:
+        assert answers(address, ours)
+        assert not answers(address, others)
+        assert not answers(address, Tls(ca=ours.ca, server_name=ours.server_name))
+
+
+def test_half_a_certificate_and_absent_files_are_errors(tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match="give both"):
+        Tls(cert=tmp_path / "cert.pem")
+    with pytest.raises(SpecError, match="give both"):
+        server_credentials(Tls(ca=tmp_path / "ca.pem"))
+    absent = tmp_path / "absent.pem"
+    for use in (
+        lambda: server_credentials(Tls(absent, absent)),
+        lambda: to_own_server(Tls(absent, absent)),
+    ):
+        with pytest.raises(SpecError, match=r"absent\.pem cannot be read"):
+            use()
+    with pytest.raises(SpecError, match=r"absent\.pem cannot be read"):
+        open_channel("127.0.0.1:1", Tls(ca=absent))

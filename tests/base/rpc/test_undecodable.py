@@ -1,0 +1,59 @@
+"""Which field of a request is blamed where its bytes are no message: one that protobuf refuses, and never one it takes."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from google.protobuf.message import DecodeError
+
+from tests.faults.mutations import bytes_changed
+from tests.seeds import seed_of
+from trilith.base.rpc.undecodable import broken_field
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.requests import packed_request
+
+KIND = pb.PredictRequest.DESCRIPTOR
+REQUEST = packed_request({"user": 1, "country": "SE"}, {"item": [1, 2], "price": [0.5, 1.0]})
+
+
+@pytest.mark.parametrize(
+    ("data", "said"),
+    [
+        (b"\x0a\x01\xff", "model: no UTF-8 text"),
+        (b"\x0a\x05ab", "model: 5 bytes long, and 2 are left"),
+        (b"\x3a\x04\x0a\x02\x0a\x09", "packed.context[0].name: 9 bytes long, and 0 are left"),
+        (b"\x3a\x05\x12\x03\x32\x01\x80", "packed.candidates[0].lengths[0]: holds a number that"),
+        (b"\xff", "its first field: the request ends in the middle of it"),
+        (b"\x00", "field 0: a number that no field has"),
+        (b"\x0f", "model: wire type 7, which no field has"),
+    ],
+)
+def test_the_first_wrong_field_is_named(data: bytes, said: str) -> None:
+    with pytest.raises(DecodeError):
+        pb.PredictRequest.FromString(data)
+    assert (broken_field(data, KIND) or "").startswith(said)
+
+
+def test_no_field_of_a_message_that_can_be_decoded_is_blamed() -> None:
+    seed = seed_of()
+    print(f"seed {seed}")
+    rng = random.Random(seed)  # noqa: S311
+    whole = REQUEST.SerializeToString()
+    named = refused = 0
+    for _ in range(2_000):
+        data = bytes_changed(whole, rng)
+        where = broken_field(data, KIND)
+        try:
+            pb.PredictRequest.FromString(data)
+        except DecodeError:
+            refused += 1
+            named += where is not None
+        else:
+            assert where is None or "a group" in where, data
+    assert named > 0.98 * refused
+
+
+def test_a_long_request_is_read_up_to_a_bound() -> None:
+    assert broken_field(b"\x0a\x00" * 500 + b"\xff", KIND) is None
+    assert broken_field(b"\x0a\x00" * 499 + b"\xff", KIND) is not None

@@ -1,0 +1,37 @@
+"""Paths as people write them: homes are found, and what can be no path is refused in one line."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from trilith.base.errors import SpecError
+from trilith.base.local_path import local_path
+from trilith.ps.store.opening import open_location
+
+NOWHERE = {
+    "~no-such-user/store": "no home folder ~no-such-user; write the whole path",
+    "~no-such-user": "no home folder ~no-such-user",
+    "": "an empty path names nothing",
+    "a\0b": "has a zero byte",
+    "x" * 5_000: "has 5,000 bytes",
+    "caf\udce9/store": "has bytes that are not UTF-8",
+}
+
+
+@pytest.mark.parametrize(("text", "why"), NOWHERE.items(), ids=lambda text: repr(text)[:20])
+def test_a_text_that_is_no_path_is_refused_in_one_line(text: str, why: str) -> None:
+    for use in (local_path, open_location):
+        with pytest.raises(SpecError, match=why) as refused:
+            use(text)
+        assert len(str(refused.value)) < 200
+        assert "\n" not in str(refused.value)
+
+
+def test_a_home_folder_is_found_and_a_relative_path_starts_from_its_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert local_path("~/store") == local_path("~/store", Path("/jobs")) == tmp_path / "store"
+    assert local_path("runs/store", Path("/jobs")) == Path("/jobs/runs/store")

@@ -1,0 +1,197 @@
+"""What ps-admin changes in a running job: what cannot simply be undone is shown first, and confirmed."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.cli.admin.commands import run
+from tests.cluster.admin.job import POSITIONS, RecordingJob
+
+if TYPE_CHECKING:
+    from trilith.cluster.admin.server import AdminServer
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture
+def attended(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Standard input is a terminal."""
+    monkeypatch.setattr("trilith.cli.admin.confirmation.is_attended", lambda: True)
+
+
+def test_snapshot_create(server: AdminServer, job: RecordingJob) -> None:
+    result = run("snapshot", "create", "before-launch", "-t", server.address)
+    assert result.exit_code == 0, result.output
+    assert result.stdout == "snapshot before-launch: epoch 1200, 140 rows on 2 shards\n"
+    found = json.loads(run("snapshot", "create", "-t", server.address, "--json").stdout)
+    assert found["epoch"] == 1200
+    assert found["pinned_by"].startswith("at-20")
+    assert run("snapshot", "create", "../x", "-t", server.address).exit_code == 2
+    assert [call[0] for call in job.calls] == ["create_snapshot"] * 2
+
+
+ROLLBACK = ["rollback", 1100, "--skip", "clicks/0:7000-9000"]
+SKIPS = {"clicks/0": ((7000, 9000),)}
+# Command, the calls of a dry run and of the change, a part of its text, keys of its JSON.
+CHANGES: list[tuple[list[object], tuple[Any, ...], tuple[Any, ...], str, dict[str, Any]]] = [
+    (
+        ROLLBACK,
+        ("rollback", 1100, SKIPS, True),
+        ("rollback", 1100, SKIPS, False),
+        "back from epoch 1207 to 1100",
+        {"to_epoch": 1100, "rows_changed": 77, "skips": {"clicks/0": [[7000, 9000]]}},
+    ),
+    (
+        ["restore", 1100],
+        ("rollback", 1100, {}, True),
+        ("rollback", 1100, {}, False),
+        "skipped: nothing\n  no longer skipped: clicks/0:100-200, clicks/0:300-400",
+        {"to_epoch": 1100, "skips": {}, "positions": POSITIONS},
+    ),
+    (
+        ["reshard", "--shards", 3],
+        ("reshard", 3, True),
+        ("reshard", 3, False),
+        "from 2 to 3 shards with 141 rows",
+        {"shards_before": 2, "shards_after": 3, "rows": 141},
+    ),
+    (
+        ["snapshot", "prune"],
+        ("prune", True),
+        ("prune", False),
+        "2 checkpoints (epochs 1000 to 1001) and 44 files",
+        {"checkpoints": [1000, 1001], "files": 44, "bytes": 55_000},
+    ),
+    (["prune"], ("prune", True), ("prune", False), "44 files", {"files": 44}),
+]
+CHANGE_NAMES = [
+    f"{change[0][0]} {change[0][1]}" if len(change[0]) > 1 else "prune" for change in CHANGES
+]
+
+
+@pytest.mark.parametrize("change", CHANGES, ids=CHANGE_NAMES)
+class TestConfirmedChanges:
+    """Changes that cannot simply be undone have a dry run, and ask."""
+
+    def test_a_dry_run_changes_nothing(
+        self, server: AdminServer, job: RecordingJob, change: Any
+    ) -> None:
+        command, dry, _, words, keys = change
+        result = run(*command, "--dry-run", "-t", server.address)
+        assert result.exit_code == 0, result.output
+        assert words in result.output
+        assert "would" in result.output
+        found = json.loads(run(*command, "--dry-run", "--json", "-t", server.address).stdout)
+        assert found["dry_run"] is True
+        assert {key: found[key] for key in keys} == keys
+        assert job.calls == [dry, dry]
+
+    def test_without_a_terminal_is_exit_code_4(
+        self, server: AdminServer, job: RecordingJob, change: Any
+    ) -> None:
+        result = run(*change[0], "--json", "-t", server.address)
+        assert result.exit_code == 4
+        assert "nothing was done" in result.stderr
+        assert json.loads(result.stdout)["error"] == "NotConfirmedError"
+        assert job.calls == []
+
+    @pytest.mark.usefixtures("attended")
+    def test_no_is_exit_code_4(self, server: AdminServer, job: RecordingJob, change: Any) -> None:
+        command, dry, _, words, _ = change
+        for says in ("n\n", "\n", ""):
+            result = run(*command, "-t", server.address, says=says)
+            assert result.exit_code == 4
+            assert words in result.stderr
+            assert "nothing was done" in result.stderr
+        assert job.calls == [dry] * 3
+
+    @pytest.mark.usefixtures("attended")
+    def test_yes_does_it(self, server: AdminServer, job: RecordingJob, change: Any) -> None:
+        command, dry, real, words, _ = change
+        result = run(*command, "-t", server.address, says="y\n")
+        assert result.exit_code == 0, result.output
+        assert words in result.stdout
+        assert job.calls == [dry, real]
+
+    def test_the_option_yes_does_it_unasked(
+        self, server: AdminServer, job: RecordingJob, change: Any
+    ) -> None:
+        command, _, real, _, keys = change
+        result = run(*command, "--yes", "--json", "-t", server.address)
+        assert result.exit_code == 0, result.output
+        found = json.loads(result.stdout)
+        assert found["dry_run"] is False
+        assert {key: found[key] for key in keys} == keys
+        assert job.calls == [real]
+
+
+@pytest.mark.parametrize("command", [["rollback", "--skip", "clicks/0:7000-9000"], ["restore"]])
+def test_a_job_goes_back_to_a_snapshot_by_its_name(
+    server: AdminServer, job: RecordingJob, command: list[str]
+) -> None:
+    result = run(*command, "v1", "--yes", "-t", server.address)
+    assert result.exit_code == 0, result.output
+    assert [call[:2] for call in job.calls] == [("checkpoints",), ("rollback", 1100)]
+    result = run(*command, "v2", "--yes", "-t", server.address)
+    assert result.exit_code == 2
+    assert "there is no snapshot 'v2'; give an epoch, or one of: v1" in result.stderr
+
+
+def test_skips_are_sorted_and_joined(server: AdminServer, job: RecordingJob) -> None:
+    skips = ["a:b-c:5-9", "x:7-9", "x:1-3", "x:2-5", "x:5-6"]
+    result = run(
+        "rollback", 5, *(part for skip in skips for part in ("--skip", skip)),
+        "--yes", "-t", server.address,
+    )  # fmt: skip
+    assert result.exit_code == 0, result.output
+    wanted = {"a:b-c": ((5, 9),), "x": ((1, 6), (7, 9))}
+    assert job.calls == [("rollback", 5, wanted, False)]
+
+
+@pytest.mark.parametrize("skip", ["x", "x:1", "x:1-", ":1-2", "x:5-5", "x:9-5", "x:-1-5"])
+def test_a_wrong_skip_is_exit_code_2(server: AdminServer, job: RecordingJob, skip: str) -> None:
+    result = run("rollback", 5, "--skip", skip, "--yes", "-t", server.address)
+    assert result.exit_code == 2
+    assert f"--skip {skip!r}" in result.stderr
+    assert job.calls == []
+
+
+def test_a_rollback_needs_a_skip(server: AdminServer) -> None:
+    assert run("rollback", 1100, "--yes", "-t", server.address).exit_code == 2
+
+
+def test_a_running_job_prunes_by_its_own_limits(server: AdminServer, job: RecordingJob) -> None:
+    result = run("prune", "--keep-checkpoints", 3, "--yes", "-t", server.address)
+    assert result.exit_code == 2
+    assert "a running job keeps what its job file says" in result.stderr
+    assert job.calls == []
+
+
+def test_failover_pause_resume_and_expire(server: AdminServer, job: RecordingJob) -> None:
+    result = run("failover", 1, "-t", server.address)
+    assert result.exit_code == 0, result.output
+    assert "shard 1 was replaced by its standby, at epoch 1206" in result.stdout
+    assert json.loads(run("failover", 1, "-t", server.address, "--json").stdout) == {
+        "shard": 1,
+        "source": "standby",
+        "generation": 4,
+        "epoch": 1206,
+        "positions": POSITIONS,
+        "seconds": 0.25,
+    }
+    assert "training is paused" in run("pause", "training", "-t", server.address).stdout
+    found = json.loads(run("pause", "publishing", "-t", server.address, "--json").stdout)
+    assert found == {"paused": "publishing"}
+    assert run("resume", "training", "-t", server.address).stdout == "training goes on\n"
+    assert run("pause", "serving", "-t", server.address).exit_code == 2
+    assert "12 of users" in run("expire", "-t", server.address).stdout
+    found = json.loads(run("expire", "-t", server.address, "--json").stdout)
+    assert found == {"rows_expired": {"users": 12, "items": 0}}
+    assert [call for call in job.calls if call[0] in ("pause", "resume")] == [
+        ("pause", "training"),
+        ("pause", "publishing"),
+        ("resume", "training"),
+    ]

@@ -1,0 +1,163 @@
+"""A store as the target of ps-admin: the job that holds its lease is asked."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.cli.admin.commands import heavy_imports, run
+from tests.cluster.admin.stores import SmallJob, make_store
+from tests.ports import refusing
+from trilith.base.clock import ManualClock
+from trilith.cluster.admin.offline import OfflineStore
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tests.cluster.admin.job import RecordingJob
+    from trilith.cluster.admin.server import AdminServer
+
+pytestmark = pytest.mark.system
+
+
+def test_the_job_that_holds_the_lease_is_asked(
+    server: AdminServer, job: RecordingJob, tmp_path: Path
+) -> None:
+    writer = SmallJob(tmp_path, admin=server.address)
+    result = run("status", "-t", tmp_path)
+    assert result.exit_code == 0, result.output
+    assert "clicks  training" in result.output
+    assert run("snapshot", "list", "-t", tmp_path).exit_code == 0
+    assert run("inspect", "fid", "1:5", "-t", tmp_path).exit_code == 0
+    assert run("reshard", "--shards", 3, "--yes", "-t", f"file://{tmp_path}").exit_code == 0
+    assert [call[0] for call in job.calls] == ["status", "checkpoints", "inspect_fid", "reshard"]
+    writer.close()
+    result = run("status", "-t", tmp_path)
+    assert result.exit_code == 3
+    assert f"no job runs on store {tmp_path}; clicks (process" in result.stderr
+    assert "ago. To start a job from it, run trilith train JOB.yaml" in result.stderr
+    assert len(job.calls) == 4
+
+
+def test_a_job_that_cannot_be_reached_is_exit_code_3(server: AdminServer, tmp_path: Path) -> None:
+    writer = SmallJob(tmp_path, admin=server.address)
+    server.stop()
+    result = run("status", "-t", tmp_path, "--timeout", 5)
+    assert result.exit_code == 3
+    assert f"{server.address}: no job answers" in result.stderr
+    writer.close()
+
+
+def test_a_job_without_an_admin_service_is_named(tmp_path: Path) -> None:
+    writer = SmallJob(tmp_path)
+    result = run("pause", "training", "-t", tmp_path, "--json")
+    assert result.exit_code == 3
+    assert "holds the lease of store" in result.stderr
+    assert "has no admin service; add admin: ... to its job file" in result.stderr
+    assert json.loads(result.stdout)["error"] == "NoRunningJobError"
+    writer.close()
+
+
+def test_an_admin_service_on_the_loopback_of_another_machine_is_not_called(
+    server: AdminServer, job: RecordingJob, tmp_path: Path
+) -> None:
+    writer = SmallJob(tmp_path, admin=server.address, elsewhere=True)
+    result = run("status", "-t", tmp_path)
+    assert result.exit_code == 3
+    assert "can be reached on that machine only: run ps-admin there" in result.stderr
+    assert job.calls == []
+    writer.close()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["status"],
+        ["top"],
+        ["tables"],
+        ["rollback", "1", "--skip", "p:1-2", "--yes"],
+        ["restore", "1", "--yes"],
+        ["failover", "0"],
+        ["pause", "training"],
+        ["resume", "training"],
+        ["expire"],
+    ],
+    ids=" ".join,
+)
+def test_a_command_that_needs_a_running_job_says_so(tmp_path: Path, command: list[str]) -> None:
+    make_store(tmp_path, epochs=1)
+    before = sorted(tmp_path.rglob("*"))
+    result = run(*command, "-t", tmp_path)
+    assert result.exit_code == 3
+    assert f"no job runs on store {tmp_path}" in result.stderr
+    assert ("JOB.yaml --from 1 to start it" in result.stderr) == (command[0] == "restore")
+    assert "trilith train JOB.yaml" in result.stderr
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+def test_the_next_coordinator_is_waited_for(
+    server: AdminServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    SmallJob(tmp_path, admin=refusing(), dead=True, on_cluster=True)
+    look, seen, successors = OfflineStore.succession, list[str | None](), list[SmallJob]()
+
+    def look_and_take_over(store: OfflineStore) -> str | None:
+        seen.append(look(store))
+        if len(seen) == 1:
+            successors.append(SmallJob(tmp_path, on_cluster=True))
+        elif len(seen) == 2:
+            successors[0].lease.renew(admin=server.address)
+        return seen[-1]
+
+    monkeypatch.setattr(OfflineStore, "succession", look_and_take_over)
+    result = run("status", "-t", tmp_path)
+    assert result.exit_code == 0, result.output
+    assert "clicks  training" in result.output
+    died, starts, last = seen
+    assert "the coordinator of clicks has died" in str(died)
+    assert "the coordinator of clicks is starting" in str(starts)
+    assert last is None
+
+
+def test_a_coordinator_that_nobody_replaces_is_waited_for_no_longer_than_asked(
+    tmp_path: Path,
+) -> None:
+    SmallJob(tmp_path, admin=refusing(), dead=True, on_cluster=True)
+    result = run("status", "-t", tmp_path, "--timeout", 0.01)
+    assert result.exit_code == 3
+    assert "is being replaced; try again, or run the command that started the job" in result.stderr
+
+
+def test_where_nobody_takes_over_nobody_is_waited_for(tmp_path: Path) -> None:
+    """A job of one process that died, one of a cluster that ended in order, and one that has been dead for long."""
+    store = OfflineStore.at(str(tmp_path))
+    assert store.succession() is None
+    SmallJob(tmp_path, admin=refusing(), dead=True)
+    assert store.succession() is None
+    ended = SmallJob(tmp_path, admin=refusing(), on_cluster=True)
+    assert store.succession() is None  # it runs
+    ended.close()
+    assert store.succession() is None
+    SmallJob(tmp_path, admin=refusing(), dead=True, on_cluster=True)
+    assert store.succession() is not None
+    later = ManualClock(store.clock.now_us() + 61_000_000)
+    assert replace(store, clock=later).succession() is None
+
+
+def test_a_folder_that_is_not_a_store_is_named(tmp_path: Path) -> None:
+    result = run("status", "-t", tmp_path / "clicsk")
+    assert result.exit_code == 3
+    assert "which is not a store: nothing was ever written there" in result.stderr
+    assert not (tmp_path / "clicsk").exists()
+    assert run("status", "-t", "nosuch://x").exit_code == 2
+
+
+def test_finding_the_job_of_a_store_imports_nothing_heavy(
+    server: AdminServer, tmp_path: Path
+) -> None:
+    writer = SmallJob(tmp_path, admin=server.address)
+    assert heavy_imports("status", "-t", str(tmp_path)) == []
+    writer.close()

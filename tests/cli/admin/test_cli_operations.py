@@ -1,0 +1,197 @@
+"""ps-admin while an operation takes its time: it says what that waits for, and Ctrl-C asks whether to cancel it."""
+
+from __future__ import annotations
+
+import json
+import signal
+import threading
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.cli.admin.commands import run
+from tests.cluster.admin.job import DEADLINE_S, OPERATION, STATUS, RecordingJob
+from tests.conditions import until
+from trilith.base.errors import JobBusyError, OperationCancelledError
+from trilith.cli.admin.operating import operate
+from trilith.cluster.admin.client import AdminClient
+from trilith.cluster.admin.server import AdminServer
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.cluster.coordinator.reports import Operation, ReshardReport
+
+pytestmark = pytest.mark.system
+
+
+class WaitingJob(RecordingJob):
+    """A job whose resharding waits until somebody cancels it."""
+
+    def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
+        self.calls.append(("reshard", shards, dry_run))
+        self.waiting.set()
+        assert self.gate is not None
+        assert self.gate.wait(DEADLINE_S)
+        raise OperationCancelledError("reshard to 3 was cancelled; nothing was changed")
+
+    def cancel(self, name: str | None = None) -> Operation:
+        assert self.gate is not None
+        self.gate.set()
+        return super().cancel(name)
+
+
+@pytest.fixture
+def waiting() -> Iterator[tuple[WaitingJob, AdminServer]]:
+    job = WaitingJob(gate=threading.Event())
+    with AdminServer(job) as server:
+        yield job, server
+        assert job.gate is not None
+        job.gate.set()
+
+
+@contextmanager
+def interrupted(job: RecordingJob) -> Iterator[None]:
+    """Somebody presses Ctrl-C once the operation is under way."""
+    main = threading.get_ident()
+
+    def press() -> None:
+        assert job.waiting.wait(DEADLINE_S)
+        signal.pthread_kill(main, signal.SIGINT)
+
+    thread = threading.Thread(target=press)
+    # Who spreads tests over processes has those ignore it.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        thread.start()
+        yield
+        thread.join(DEADLINE_S)
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+RESHARD = ("reshard", "--shards", 3, "--yes", "-t")
+
+
+def test_without_a_terminal_ctrl_c_leaves_an_operation_going(
+    waiting: tuple[WaitingJob, AdminServer],
+) -> None:
+    job, server = waiting
+    with interrupted(job):
+        result = run(*RESHARD, server.address)
+    assert result.exit_code == 130
+    assert "reshard to 3 goes on in the job" in result.stderr
+    assert "run ps-admin cancel 'reshard to 3'" in result.stderr
+    assert ("cancel", "reshard to 3") not in job.calls
+
+
+@pytest.mark.parametrize("says", ["y\n", "n\n"])
+def test_in_a_terminal_ctrl_c_asks_whether_to_cancel_it(
+    waiting: tuple[WaitingJob, AdminServer], monkeypatch: pytest.MonkeyPatch, says: str
+) -> None:
+    monkeypatch.setattr("trilith.cli.admin.operating.is_attended", lambda: True)
+    job, server = waiting
+    with interrupted(job):
+        result = run(*RESHARD, server.address, says=says)
+    assert "Cancel reshard to 3?" in result.stderr
+    is_cancelled = says == "y\n"
+    assert (("cancel", "reshard to 3") in job.calls) == is_cancelled
+    assert ("nothing was changed" in result.stderr) == is_cancelled
+    assert result.exit_code == (1 if is_cancelled else 130)
+
+
+def test_it_says_what_the_operation_waits_for(
+    server: AdminServer, job: RecordingJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job.state = replace(STATUS, operations=(OPERATION,))
+    told: list[str] = []
+    monkeypatch.setattr(
+        "trilith.cli.admin.progress.Step.__call__", lambda _, what: told.append(what)
+    )
+
+    def do() -> None:
+        until(lambda: told, "it is told")
+
+    with AdminClient(server.address, timeout_s=DEADLINE_S) as client:
+        operate(client, "reshard to 3", "resharding to 3 shards", do)
+    assert told[0] == f"resharding to 3 shards: waits for {OPERATION.waits_for}"
+
+
+def test_it_says_that_the_job_does_not_answer(
+    server: AdminServer, job: RecordingJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told: list[str] = []
+    monkeypatch.setattr(
+        "trilith.cli.admin.progress.Step.__call__", lambda _, what: told.append(what)
+    )
+    monkeypatch.setattr("trilith.cli.admin.operating._LOOK_S", 0.01)
+    monkeypatch.setattr("trilith.cli.admin.operating._ANSWER_S", 0.01)
+    hangs = threading.Event()
+    monkeypatch.setattr(job, "status", lambda: hangs.wait(DEADLINE_S))
+
+    def do() -> None:
+        until(lambda: told, "it is told")
+
+    try:
+        with AdminClient(server.address) as client:
+            operate(client, "failover of shard 1", "replacing shard 1", do)
+    finally:
+        hangs.set()
+    assert told[0] == "replacing shard 1: the job does not answer"
+
+
+@pytest.mark.parametrize("name", ["prune", "expire"])
+def test_whatever_waits_says_how_to_cancel_it(
+    server: AdminServer, job: RecordingJob, name: str
+) -> None:
+    job.gate = threading.Event()
+    try:
+        with interrupted(job):
+            result = run(name, "--yes", "-t", server.address)
+    finally:
+        job.gate.set()
+    assert result.exit_code == 130
+    assert f"run ps-admin cancel {name}" in result.stderr
+
+
+def test_cancel(server: AdminServer, job: RecordingJob) -> None:
+    result = run("cancel", "-t", server.address)
+    assert result.exit_code == 0, result.output
+    assert result.stdout == "reshard to 3 is cancelled; nothing was changed\n"
+    found = json.loads(run("cancel", "reshard to 3", "-t", server.address, "--json").stdout)
+    assert found == {"cancelled": "reshard to 3"}
+    assert job.calls == [("cancel", None), ("cancel", "reshard to 3")]
+    job.fails = JobBusyError("reshard to 3 changes the job already")
+    result = run("cancel", "-t", server.address)
+    assert (result.exit_code, "changes the job already" in result.stderr) == (1, True)
+
+
+def test_expire_can_be_tried_first(
+    server: AdminServer, job: RecordingJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    result = run("expire", "--dry-run", "-t", server.address)
+    assert result.stdout == "rows that would be freed: 0 of items, 12 of users\n"
+    found = json.loads(run("expire", "--dry-run", "--json", "-t", server.address).stdout)
+    assert found == {"dry_run": True, "rows_expired": {"items": 0, "users": 12}}
+    assert job.calls == [("expire", "dry")] * 2
+    monkeypatch.setattr("trilith.cli.admin.operations.is_attended", lambda: True)
+    monkeypatch.setattr("trilith.cli.admin.confirmation.is_attended", lambda: True)
+    job.calls.clear()
+    assert run("expire", "-t", server.address, says="n\n").exit_code == 4
+    assert run("expire", "-t", server.address, says="y\n").exit_code == 0
+    assert run("expire", "--yes", "-t", server.address).stdout.startswith("rows freed: ")
+    assert job.calls == [("expire", "dry"), ("expire", "dry"), ("expire",), ("expire",)]
+
+
+def test_a_slot_is_found_by_its_number_or_by_a_feature(
+    server: AdminServer, job: RecordingJob
+) -> None:
+    for slot in ("3", "user", "65536", "-1"):
+        result = run("inspect", "slot", "-t", server.address, "--", slot)
+        assert result.exit_code == (2 if slot in ("65536", "-1") else 0), result.output
+    assert [call[1] for call in job.calls] == [3, "user"]
+    job.calls.clear()
+    assert run("inspect", "fid", "user:42", "-t", server.address).exit_code == 0
+    assert job.calls == [("inspect_fid", 65_535 << 48 | 42, None, "user")]

@@ -1,0 +1,164 @@
+"""What ps-admin shows of a running job."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import subprocess
+import sys
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.cli.admin.commands import as_json, run
+from tests.cluster.admin.job import BARE, CHECKPOINTS, DEADLINE_S, FID, STATUS, TABLES, RecordingJob
+from trilith.cli.admin.inspection import fid_of
+from trilith.model.fids import fid
+
+if TYPE_CHECKING:
+    from trilith.cluster.admin.server import AdminServer
+
+pytestmark = pytest.mark.system
+
+
+def test_status_for_people(server: AdminServer) -> None:
+    result = run("status", "-t", server.address)
+    assert result.exit_code == 0, result.output
+    for part in (
+        "clicks  training (publishing paused)",
+        "pid 4711 on ranker-1, up 1 h 00 min",
+        "examples 123,456,789",
+        "auc 0.7500",
+        "clicks/0 at 5,000, clicks/1 at 6,000",
+        "not ready: no base yet",
+        "9.50 s",
+        "other (candidate)",
+        "1 of 2",
+        "other, pid 4712 on ml-2: has died, no sign of life for 13.5 s",
+        "failing, newest checkpoint epoch 1,200, 10.0 s ago, 40 checkpoints in 4.7 GiB",
+        "under way: reshard to 3, for 10 min",
+        "waits for room for shard 2: 1 × 1 CPU; free: nothing",
+        "to cancel it, run ps-admin cancel",
+        "under way: prune, for 10 min",
+        "guard: publishing is held, for 10 min",
+        "replicas serve the checkpoint of epoch 1,100",
+        "positive labels: 93.0%, usually 5.1%",
+        "skipped after rollbacks: clicks/0:100-200, clicks/0:300-400",
+        "quarantined: 15 (12 × not a number; 3 × no label)",
+    ):
+        assert part in result.output
+
+
+def test_status_names_what_is_paused_once(server: AdminServer, job: RecordingJob) -> None:
+    job.state = replace(STATUS, state="paused", paused=("training",))
+    assert "clicks  paused (training)  model" in run("status", "-t", server.address).output
+
+
+def test_status_of_a_job_without_any_figures(server: AdminServer, job: RecordingJob) -> None:
+    job.state = replace(BARE, state="[red]odd", metrics={"auc": float("nan")})
+    result = run("status", "-t", server.address)
+    assert result.exit_code == 0, result.output
+    assert "[red]odd" in result.output
+    assert "store: none" in result.output
+    assert json.loads(run("status", "-t", server.address, "--json").stdout)["metrics"] == {
+        "auc": None
+    }
+
+
+def test_json_of_status_has_every_field(server: AdminServer) -> None:
+    result = run("status", "--json", TRILITH_TARGET=server.address)
+    assert result.exit_code == 0, result.output
+    assert json.loads(result.stdout) == as_json(asdict(STATUS))
+
+
+def test_top_prints_once_without_a_terminal(server: AdminServer, job: RecordingJob) -> None:
+    for arguments in (("--once",), ()):
+        result = run("top", "-t", server.address, *arguments)
+        assert result.exit_code == 0, result.output
+        assert "clicks  training" in result.output
+    assert json.loads(run("top", "-t", server.address, "--json").stdout)["epoch"] == 1207
+    assert job.calls == [("status",)] * 3
+
+
+def test_top_repaints_until_q_is_pressed(server: AdminServer, job: RecordingJob) -> None:
+    terminal, inside = pty.openpty()
+    command = [sys.executable, "-c", "from trilith.cli.admin import main; main()"]
+    with subprocess.Popen(
+        [*command, "top", "-t", server.address, "--interval", "0.1"],
+        stdin=inside,
+        stdout=inside,
+        stderr=inside,
+        env={**os.environ, "TERM": "xterm", "COLUMNS": "150", "LINES": "40"},
+    ) as process:
+        os.close(inside)
+        painted = b""
+        while b"q ends" not in painted or len(job.calls) < 3:
+            painted += os.read(terminal, 65_536)
+        os.write(terminal, b"q")
+        assert process.wait(DEADLINE_S) == 0
+    os.close(terminal)
+    assert "training" in painted.decode(errors="replace")
+
+
+def test_tables(server: AdminServer) -> None:
+    result = run("tables", "-t", server.address)
+    assert result.exit_code == 0, result.output
+    assert "16 weights + 16 floats of state, 192 bytes a row; adagrad" in result.output
+    assert "141 rows of at most 1,000 (by shard: 70, 71)" in result.output
+    assert "seen 3 times" in result.output
+    found = json.loads(run("tables", "-t", server.address, "--json").stdout)
+    assert found == {"tables": as_json([asdict(table) for table in TABLES])}
+
+
+@pytest.mark.parametrize("text", ["3:42", str(FID)])
+def test_inspect_fid(server: AdminServer, job: RecordingJob, text: str) -> None:
+    result = run("inspect", "fid", text, "-t", server.address)
+    assert result.exit_code == 0, result.output
+    assert "3:42" in result.output
+    assert "no row" in result.output
+    assert "0.5 -1.25" in result.output
+    result = run("inspect", "fid", text, "--table", "users", "-t", server.address, "--json")
+    rows = json.loads(result.stdout)["rows"]
+    assert [(row["fid"], row["slot"], row["identity"]) for row in rows] == [
+        (FID, 3, 42),
+        (FID + 1, 3, 43),
+    ]
+    assert job.calls == [("inspect_fid", FID, None), ("inspect_fid", FID, "users")]
+
+
+@pytest.mark.parametrize("text", ["", "x", ":1", "65536:1", str(1 << 64), "9" * 5_000, "-1", "٣:٤"])
+def test_a_wrong_fid_is_exit_code_2(server: AdminServer, text: str) -> None:
+    result = run("inspect", "fid", "-t", server.address, "--", text)
+    assert result.exit_code == 2
+    assert "is not a fid: give an integer of 64 bits, or SLOT:VALUE" in result.stderr
+
+
+@pytest.mark.parametrize("value", ["0", "-1", "012", "Drama", "é:1", "", str(1 << 48), "9" * 5_000])
+def test_a_value_has_the_fid_that_training_gives_it(value: str) -> None:
+    assert fid_of(f"3:{value}") == fid(3, value)
+
+
+def test_inspect_slot(server: AdminServer, job: RecordingJob) -> None:
+    result = run("inspect", "slot", 3, "--rows", 7, "-t", server.address)
+    assert result.exit_code == 0, result.output
+    assert "slot 3 of users  ttl 7 d; 141 rows" in result.output
+    found = json.loads(run("inspect", "slot", 3, "-t", server.address, "--json").stdout)
+    assert [slot["rows"] for slot in found["slots"]] == [141, 0]
+    assert found["slots"][0]["examples"][0]["identity"] == 42
+    assert job.calls == [
+        ("inspect_slot", 3, None, 7, "seen"),
+        ("inspect_slot", 3, None, 10, "seen"),
+    ]
+    assert run("inspect", "slot", 65_536, "-t", server.address).exit_code == 2
+
+
+def test_snapshot_list_and_its_shorter_name(server: AdminServer) -> None:
+    for command in (["snapshot", "list"], ["list"]):
+        result = run(*command, "-t", server.address)
+        assert result.exit_code == 0, result.output
+        assert "2023-11-14 22:15:00" in result.output
+        assert "v1" in result.output
+        found = json.loads(run(*command, "-t", server.address, "--json").stdout)
+        assert found == {"checkpoints": as_json([asdict(checkpoint) for checkpoint in CHECKPOINTS])}

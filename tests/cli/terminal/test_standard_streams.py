@@ -1,0 +1,179 @@
+"""Whatever is behind standard output and error, a command goes on and ends in order."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import re
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, cast
+
+import pytest
+
+from tests.e2e.jobs import write_job
+from tests.e2e.processes import ROOT, begin, begin_over
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from multiprocessing.process import BaseProcess
+    from types import ModuleType
+
+pytestmark = pytest.mark.system
+
+RECORDS = 20_000
+TRILITH, ADMIN = "trilith.cli", "trilith.cli.admin"
+_DEADLINE_S = 120.0
+
+
+def train(folder: Path, out: int | None, err: int | None) -> int:
+    """Train a job over these descriptors; its exit code. The outcome is in outcome.json."""
+    job = write_job(folder, source={"format": "synthetic", "records": RECORDS})
+    process = begin_over((0, out, err), TRILITH, "train", job, "--json", folder / "outcome.json")
+    return ended(process)
+
+
+def ended(process: BaseProcess) -> int:
+    """The exit code of a command."""
+    process.join(_DEADLINE_S)
+    process.kill()
+    assert process.exitcode is not None
+    return process.exitcode
+
+
+def learned(folder: Path) -> int:
+    found: int = json.loads((folder / "outcome.json").read_text())["examples"]
+    return found
+
+
+def text_in(file: IO[str]) -> str:
+    file.seek(0)
+    return file.read()
+
+
+@pytest.fixture
+def said(tmp_path: Path) -> Iterator[IO[str]]:
+    """A file for what a command says."""
+    with (tmp_path / "said.txt").open("w+", encoding="utf-8") as file:
+        yield file
+
+
+def test_a_full_disk_behind_the_output_costs_the_output_alone(
+    tmp_path: Path, said: IO[str]
+) -> None:
+    with Path("/dev/full").open("w") as full:
+        assert train(tmp_path, full.fileno(), said.fileno()) == 1
+    errors = text_in(said)
+    assert errors.endswith("standard output could not be written: No space left on device\n")
+    assert "Traceback" not in errors
+    assert learned(tmp_path) == RECORDS
+
+
+def test_figures_that_cannot_be_written_are_one_line_after_all_was_learned(
+    tmp_path: Path, said: IO[str]
+) -> None:
+    (tmp_path / "outcome.json").symlink_to("/dev/full")
+    with (tmp_path / "printed.txt").open("w+", encoding="utf-8") as printed:
+        assert train(tmp_path, printed.fileno(), said.fileno()) == 1
+        assert f"{RECORDS:,}" in text_in(printed)
+    assert text_in(said).endswith("outcome.json could not be written: No space left on device\n")
+
+
+@pytest.mark.parametrize("closed", ["output", "error"])
+def test_a_closed_descriptor_costs_the_output_alone(
+    tmp_path: Path, said: IO[str], closed: str
+) -> None:
+    out, err = (None if closed == each else said.fileno() for each in ("output", "error"))
+    assert (train(tmp_path, out, err), learned(tmp_path)) == (0, RECORDS), text_in(said)
+
+
+def test_a_command_begun_without_any_descriptor_learns_all(tmp_path: Path) -> None:
+    """Begun anew, as a shell does it: Python itself finds none."""
+    job = write_job(tmp_path, source={"format": "synthetic", "records": RECORDS})
+    command = ["train", job, "--json", tmp_path / "outcome.json"]
+    shell = 'exec "$0" -m trilith "$@" >&- 2>&- <&-'
+    done = subprocess.run(
+        ["sh", "-c", shell, sys.executable, *command], cwd=ROOT, check=False, timeout=_DEADLINE_S
+    )
+    assert (done.returncode, learned(tmp_path)) == (0, RECORDS)
+
+
+def test_a_reader_that_goes_away_does_not_end_training(tmp_path: Path) -> None:
+    job = write_job(tmp_path, source={"format": "synthetic", "records": RECORDS})
+    reader, writer = os.pipe()
+    process = begin_over(
+        (0, writer, writer), TRILITH, "train", job, "--json", tmp_path / "outcome.json"
+    )
+    os.close(writer)
+    with os.fdopen(reader) as text:
+        text.readline()
+    assert ended(process) == 0
+    assert learned(tmp_path) == RECORDS
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        [TRILITH, "train", "JOB", "--store", "STORE"],
+        [TRILITH, "job", "validate", "JOB"],
+        [ADMIN, "list", "-t", "STORE"],
+        [ADMIN, "verify", "-t", "STORE"],
+        [ADMIN, "inspect", "slot", "1", "-t", "STORE"],
+        [ADMIN, "inspect", "fid", "1:é", "-t", "STORE"],
+    ],
+    ids=lambda command: " ".join(command[1:3]),
+)
+@pytest.mark.parametrize("on_terminal", [False, True], ids=["pipe", "terminal"])
+def test_an_ascii_terminal_gets_ascii_signs(
+    trained: Path, command: Sequence[str], on_terminal: bool
+) -> None:
+    places = {"JOB": str(trained / "job.yaml"), "STORE": str(trained / "store")}
+    module, *arguments = (places.get(word, word) for word in command)
+    reader, writer = pty.openpty() if on_terminal else os.pipe()
+    terminal = {"PYTHONIOENCODING": "ascii", "TERM": "vt100", "COLUMNS": "200"}
+    process = begin_over((0, writer, writer), module, *arguments, **terminal)
+    os.close(writer)
+    output = b""
+    while piece := _read(reader):
+        output += piece
+    os.close(reader)
+    assert ended(process) == 0, output.decode(errors="replace")
+    text = output.decode("ascii")
+    assert "Traceback" not in text
+    assert not re.search(r"\\[xu](?!e9)", text), text  # only names of the stream are escaped
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with job.yaml and the store of its run."""
+    folder: Path = tmp_path_factory.mktemp("ascii")
+    job = write_job(folder, source={"format": "synthetic", "records": 2_000})
+    assert ended(begin(folder / "said", "train", job, "--store", folder / "store")) == 0
+    return folder
+
+
+def _read(descriptor: int) -> bytes:
+    try:
+        return os.read(descriptor, 1 << 16)
+    except OSError:  # a terminal whose other end is closed
+        return b""
+
+
+class Interrupted:
+    """A module during whose import somebody pressed Ctrl-C."""
+
+    def __getattr__(self, name: str) -> object:
+        raise KeyboardInterrupt
+
+
+@pytest.mark.parametrize("command", ["trilith.cli", "trilith.cli.admin"])
+def test_an_interrupt_while_a_command_loads_ends_it_like_any_other(
+    command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, f"{command}.app", cast("ModuleType", Interrupted()))
+    with pytest.raises(SystemExit) as ended:
+        import_module(command).main()
+    assert ended.value.code == 130

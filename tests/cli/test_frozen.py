@@ -1,0 +1,129 @@
+"""trilith serve --frozen: checkpoints served by processes that only read."""
+
+from __future__ import annotations
+
+import signal
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.cluster.recipes import run
+from tests.conditions import until
+from tests.e2e.jobs import write_job
+from tests.e2e.processes import Process, start
+from trilith.base.clock import SystemClock
+from trilith.cluster.admin.offline.store import OfflineStore
+from trilith.job import load_job, resolve
+from trilith.job.open_source import NoSource
+from trilith.ps.store.lease_record import read_leases
+from trilith.ps.store.names import MANIFESTS
+from trilith.serving.client import PredictClient
+from trilith.serving.predict.query import QueryRules, read_query
+from trilith.serving.requests import named_request
+from trilith.serving.sharded.part import NO_BUCKETS, Part
+from trilith.tools.stored_model import load_stored_model
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.ps.store.rows import BucketRange
+
+pytestmark = pytest.mark.system
+
+__all__ = ["start"]
+
+SERVING = r"serving small on (\S+:\d+), frozen at epoch (\d+)"
+
+
+def test_several_serve_beside_a_running_trainer(start: type[Process], tmp_path: Path) -> None:
+    """Only the trainer takes leases, it is not disturbed, and answers stay those of one epoch."""
+    job = write_job(
+        tmp_path,
+        source={"format": "synthetic", "records": None},
+        store={"url": "store", "checkpoint_every": "50ms"},
+    )
+    trainer = start("serve", job, "--plain")
+    trainer.wait_for("serving small on")
+    store = OfflineStore.at(str(tmp_path / "store"))
+    until(lambda: store.location.list(MANIFESTS), "a checkpoint")
+    frozen = [start("serve", job, "--frozen", "--plain") for _ in range(2)]
+    found = [process.wait_for(SERVING) for process in frozen]
+    for one in found:
+        with PredictClient(one[1], timeout_s=60.0) as client:
+            first, last = (client.predict({"user_id": 1}, [{"item_id": 2}]) for _ in range(2))
+        assert first.version.shards[0].epoch == last.version.shards[0].epoch == int(one[2])
+        assert 0 < first.staleness_s < last.staleness_s
+        assert first.probabilities == last.probabilities
+    # The trainer itself draws tokens whenever it deals its partitions out, which a checkpoint may precede.
+    assert {lease.holder.pid for lease in read_leases(store.location)} == {trainer.pid}
+    for process in frozen:
+        code, _, err = process.end(signal.SIGTERM)
+        assert code == 0
+        assert "Traceback" not in err
+    code, _, err = trainer.end(signal.SIGTERM)
+    assert (code, "Traceback" in err) == (0, False)
+
+
+def test_an_epoch_or_a_snapshot_is_chosen(start: type[Process], tmp_path: Path) -> None:
+    """Without a trainer, and without the data that it learned from."""
+    job = write_job(tmp_path, store={"url": "store"})
+    assert run("train", job, "--quiet").exit_code == 0
+    # The first may have been made before anything was learned.
+    found = OfflineStore.at(str(tmp_path / "store")).checkpoints()
+    epoch = next(one.epoch for one in found if one.rows)
+    served = start("serve", job, "--frozen", "--epoch", epoch, "--plain").wait_for(SERVING)
+    assert int(served[2]) == epoch
+
+
+def test_parts_are_served_apart(start: type[Process], tmp_path: Path) -> None:
+    """A server that holds rows, and one that answers from them."""
+    job = write_job(tmp_path, store={"url": "store"})
+    assert run("train", job, "--quiet").exit_code == 0
+    held = start("serve", job, "--frozen", "--part", "1/1", "--plain")
+    at = held.wait_for(r"holding part 1/1 of small, [\d,]+ rows, on (\S+:\d+)")[1]
+    front = start("serve", job, "--frozen", "--parts", at, "--plain").wait_for(SERVING)
+    with PredictClient(front[1], timeout_s=60.0) as client:
+        found = client.predict({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
+        assert client.get_model().rows == 0
+    plan = resolve(load_job(job), source=NoSource())
+    whole = load_stored_model(plan, None, SystemClock(), print).predictor(SystemClock())
+    request = named_request({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
+    query = read_query(request, QueryRules(whole.fields, 10), 0)
+    assert found.probabilities.tolist() == whole.predict(query).probabilities.tolist()
+
+
+def test_a_part_is_read_from_the_store_alone(tmp_path: Path) -> None:
+    """Each row is in one of them, also where blocks follow the full snapshot."""
+    job = write_job(tmp_path, store={"url": "store", "compact_after": {"blocks": 2}})
+    assert run("train", job, "--quiet").exit_code == 0
+    plan = resolve(load_job(job), source=NoSource())
+
+    def rows(buckets: BucketRange | None) -> int:
+        model = load_stored_model(plan, None, SystemClock(), print, buckets=buckets)
+        return model.replica.stats().rows
+
+    parts = [rows(Part(number, 3).buckets) for number in (1, 2, 3)]
+    assert sum(parts) == rows(None)
+    assert max(parts) < 0.5 * sum(parts)
+    assert rows(NO_BUCKETS) == 0
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "said"),
+    [
+        (("--frozen",), 2, "needs a block store"),
+        (("--frozen", "--store", "{folder}"), 2, "is not a store"),
+        (("--frozen", "--from", "3"), 2, "--from is for a job that learns"),
+        (("--epoch", "3"), 2, "go with --frozen"),
+        (("--part", "1/2"), 2, "go with --frozen"),
+        (("--frozen", "--part", "3/2"), 2, "there is no part 3/2"),
+        (("--frozen", "--parts", "here"), 2, "'here' is not HOST:PORT"),
+    ],
+)
+def test_what_cannot_be_is_refused(
+    tmp_path: Path, arguments: tuple[str, ...], code: int, said: str
+) -> None:
+    given = [argument.format(folder=tmp_path) for argument in arguments]
+    result = run("serve", write_job(tmp_path), *given)
+    assert result.exit_code == code
+    assert said in " ".join(result.output.replace("│", " ").split())

@@ -1,0 +1,112 @@
+"""Progress of a run on lines."""
+
+from __future__ import annotations
+
+import io
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+from rich.console import Console
+from rich.live import Live
+
+from tests.cluster.run_progress import progress_at
+from trilith.base.units import Routine
+from trilith.cli.reporter import LineReporter, PanelReporter, QuietReporter
+
+if TYPE_CHECKING:
+    from trilith.cluster.progress import RunProgress
+
+
+def test_lines_go_on_if_elapsed_time_goes_back() -> None:
+    out = io.StringIO()
+    reporter = LineReporter(Console(file=out, width=200))
+    for elapsed_s in (0.0, 1.0, 100.0, 104.0, 0.5, 2.0, 6.0):  # 0.5: a coordinator that took over
+        reporter.progress(progress_at(elapsed_s))
+    told = [float(line.split()[0]) for line in out.getvalue().splitlines()]
+    assert told == [0.0, 100.0, 0.5, 6.0]
+
+
+def test_a_change_of_state_is_a_line_and_standing_still_is_none() -> None:
+    out = io.StringIO()
+    reporter = LineReporter(Console(file=out, width=200))
+    states = {0.0: "training", 1.0: "paused", 20.0: "paused", 21.0: "training", 22.0: "finished"}
+    for elapsed_s, state in {**states, 60.0: "finished"}.items():
+        reporter.progress(replace(progress_at(elapsed_s), state=state))
+    lines = out.getvalue().splitlines()
+    assert [float(line.split()[0]) for line in lines] == [0.0, 1.0, 21.0, 22.0]
+    assert lines[1].endswith("  paused")
+    assert lines[3].endswith("  end of stream")
+
+
+def test_a_stall_is_on_each_line_and_on_the_panel() -> None:
+    out, stall = io.StringIO(), "Nothing has been learned for 30 s, though the stream has more"
+    progress = replace(progress_at(0.0), stall=stall)
+    LineReporter(Console(file=out, width=300)).progress(progress)
+    assert out.getvalue().endswith(f"  {stall}\n")
+    assert any(stall in line for line in on_screen(80, progress=progress))
+
+
+def test_a_quiet_command_tells_what_is_wrong_alone() -> None:
+    out = io.StringIO()
+    reporter = QuietReporter(Console(file=out, width=200))
+    reporter.step("compiling")
+    reporter.say(Routine("resumed at epoch 8"))
+    reporter.progress(progress_at(1.0))
+    reporter.say("the store cannot be written")
+    assert out.getvalue() == "the store cannot be written\n"
+
+
+def on_screen(width: int, *said: str, progress: RunProgress) -> list[str]:
+    """What a terminal shows, lines that scrolled away included."""
+    out = io.StringIO()
+    console = Console(
+        file=out, width=width, force_terminal=True, markup=False, highlight=False, no_color=True
+    )
+    with Live(console=console, auto_refresh=False) as live:
+        reporter = PanelReporter("clicks", live)
+        reporter.progress(progress)
+        for message in said:
+            reporter.say(message)
+        live.refresh()
+    return re.sub(r"\x1b\[[\d;?]*[a-zA-Z]", "", out.getvalue()).splitlines()
+
+
+@pytest.mark.parametrize("width", [80, 160])
+@pytest.mark.parametrize(
+    ("state", "shown"),
+    [("training", "training"), ("paused", "paused"), ("finished", "end of stream")],
+)
+def test_the_panel_shows_the_state_in_80_columns(width: int, state: str, shown: str) -> None:
+    lines = on_screen(width, "operator: [dim]x[/]", progress=replace(LARGE, state=state))
+    assert any(f"clicks · {shown} ─" in line for line in lines)
+    assert "operator: [dim]x[/]" in lines
+    panel = [line for line in lines if line.startswith("│")]
+    assert "".join(panel).count("[") == 0
+    # Ctrl-C is echoed behind the panel, and must not begin a new line.
+    assert {len(line) for line in panel} == {len(panel[0])}
+    assert len(panel[0]) <= 80 - len("^C")
+    assert "1,234,567,890" in panel[0]
+
+
+LARGE = replace(
+    progress_at(86_400.0 * 40),
+    examples=1_234_567_890,
+    examples_per_s=1_234_567.0,
+    event_ts_us=1_700_000_000_000_000,
+    auc=0.75123,
+    log_loss=0.41234,
+    calibration=1.0123,
+    window_auc=0.75,
+    rows=123_456_789,
+    rows_admitted=123_456_789,
+    rows_expired=123_456_789,
+    epoch=3_456_789,
+    staleness_p50_s=0.61,
+    staleness_p99_s=1.05,
+    store="failing",
+    saved_epoch=3_456_780,
+    ranking={"gauc": 0.7, "ndcg@10": 0.7, "mrr": 0.7},
+    late=12,
+)

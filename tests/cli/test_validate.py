@@ -1,0 +1,133 @@
+"""trilith job validate sees what training will meet, wherever in the data it is."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from typer.testing import CliRunner, Result
+
+from tests.e2e.jobs import write_job
+from trilith.cli.app import app
+from trilith.job.data_facts import SAMPLE_RECORDS, partitions_to_look_at, sample_spans
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+FEATURES: list[dict[str, Any]] = [
+    {"name": "user", "kind": "categorical"},
+    {"name": "price", "kind": "numeric", "missing": 0},
+]
+BEGIN_S = 1_700_000_000
+
+
+def run(*arguments: object) -> Result:
+    return CliRunner().invoke(app, [str(argument) for argument in arguments])
+
+
+def write_log(file: Path, first: int, clicks: list[str]) -> None:
+    """A record a second; every tenth has no price."""
+    rows = [
+        f"{BEGIN_S + first + i},u{i % 7},{'' if i % 10 == 0 else i % 50},{click}"
+        for i, click in enumerate(clicks)
+    ]
+    file.write_text("\n".join(["ts,user,price,click", *rows]) + "\n")
+
+
+def job_on(folder: Path, **changes: Any) -> Path:
+    settings: dict[str, Any] = {
+        "source": {"format": "csv", "path": "logs"},
+        "event_time": {"column": "ts", "unit": "s"},
+        "label": {"column": "click"},
+        "features": FEATURES,
+        "admin": "off",
+        **changes,
+    }
+    return write_job(folder, **settings)
+
+
+@pytest.mark.system
+def test_the_data_is_described_from_its_first_record_to_its_last(tmp_path: Path) -> None:
+    (tmp_path / "logs").mkdir()
+    for day in range(5):
+        write_log(tmp_path / "logs" / f"day-{day}.csv", day * 86_400, ["1", "0", "0", "0"] * 50)
+    result = run("job", "validate", job_on(tmp_path), "--json")
+    assert result.exit_code == 0, result.output
+    found = json.loads(result.stdout)["data"]
+    assert (found["partitions"], found["looked_at"], found["records"]) == (5, 3, 600)
+    assert (found["examples"], found["positives"]) == (600, 150)
+    assert found["first_us"] == BEGIN_S * 1_000_000
+    assert found["last_us"] == (BEGIN_S + 4 * 86_400 + 199) * 1_000_000
+    user, price = found["columns"]
+    assert (user["missing"], user["distinct"]) == (0, 7)
+    assert (price["missing"], price["least"], price["most"]) == (0.1, 1, 49)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("place", [0, 1, 2])
+def test_what_training_refuses_is_refused_wherever_it_is(tmp_path: Path, place: int) -> None:
+    (tmp_path / "logs").mkdir()
+    parts = [["1", "0"] * 1_000 for _ in range(3)]
+    parts[place] = ["buy", "view"] * 1_000
+    write_log(tmp_path / "logs" / "one.csv", 0, [click for part in parts for click in part])
+    job = job_on(tmp_path)
+    told = [run("job", "validate", job), run("train", job, "--plain")]
+    for result in told:
+        assert result.exit_code == 5
+        assert "2,000 of 6,000 records cannot be used" in result.output
+    assert "quarantined: 2,000 × label 'click' is not 0 and 1" in told[0].output
+    assert run("job", "validate", job, "--json").exit_code == 5
+
+
+@pytest.mark.system
+def test_another_kind_of_file_is_looked_at_too(tmp_path: Path) -> None:
+    (tmp_path / "logs").mkdir()
+    for day in range(9):
+        write_log(tmp_path / "logs" / f"web-{day}.csv", day, ["1", "0"] * 50)
+    write_log(tmp_path / "logs" / "app.csv", 0, ["?"] * 20)
+    result = run("job", "validate", job_on(tmp_path))
+    assert "quarantined: 20 × label 'click' is not 0 and 1" in result.output
+
+
+def test_metrics_by_a_column_of_lists_are_refused_by_all(tmp_path: Path) -> None:
+    columns = {"ts": [BEGIN_S] * 9, "user": ["a"] * 9, "price": [1] * 9, "click": [0] * 9}
+    pq.write_table(pa.table({**columns, "tags": [["x"]] * 9}), tmp_path / "log.parquet")
+    source = {"format": "parquet", "path": "log.parquet"}
+    job = job_on(tmp_path, source=source, train={"metrics": {"group_by": ["tags"]}})
+    for command in (["job", "validate"], ["train"]):
+        result = run(*command, job)
+        assert result.exit_code == 2
+        assert "train.metrics.group_by: found tags, which holds lists" in result.output
+
+
+@given(length=st.integers(0, 100_000), count=st.integers(3, 12))
+def test_samples_reach_from_end_to_end_and_do_not_overlap(length: int, count: int) -> None:
+    spans = sample_spans(length, count)
+    covered = [offset for begin, end in spans for offset in (begin, end)]
+    assert covered == sorted(covered)
+    assert all(0 < end - begin <= SAMPLE_RECORDS for begin, end in spans)
+    assert sum(end - begin for begin, end in spans) == min(length, count * SAMPLE_RECORDS)
+    assert not length or (covered[0], covered[-1]) == (0, length)
+
+
+def test_of_every_kind_the_first_the_middle_and_the_last_partition_are_looked_at() -> None:
+    names = [*(f"web/{day}.csv@0123456789ab" for day in range(30)), "app.csv", "old.csv"]
+    chosen = partitions_to_look_at(names)
+    assert chosen == [names[0], names[14], names[29], "app.csv", "old.csv"]
+
+
+@pytest.mark.parametrize(("idle", "is_told"), [("2s", True), ("10s", False), ("1m", False)])
+def test_a_joiner_that_a_short_pause_of_senders_misleads_is_told(
+    tmp_path: Path, idle: str, *, is_told: bool
+) -> None:
+    join = {"labels": {"click": {"window": "1m"}}, "idle": idle, "lateness": "2s"}
+    source = {"format": "log", "path": "events/examples"}
+    job = job_on(tmp_path, source=source, event_time={"column": "event_ts_us"}, join=join)
+    result = run("job", "validate", job)
+    assert result.exit_code == 0, result.output
+    assert ("join.idle is 2 s" in result.output) == is_told

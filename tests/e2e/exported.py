@@ -1,0 +1,63 @@
+"""An export to ONNX, held against Predict."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from typer.testing import CliRunner
+
+from tests.e2e.shop import FIRST_S, described, query, records, stored, train
+from trilith.base.clock import SystemClock
+from trilith.cli.admin.app import app
+
+STRANGERS = [
+    {"user": "nobody", **described(9_999), "tags": "z| a", "age": 1e6},
+    {"user": -7, "item": "12.0", "age": -1e6},
+    {"user": None, "item": "N/A"},
+    {"user": 3.0, "item": "i7", "age": 0.5},
+]
+
+
+def export(job, *more):
+    given = (
+        "export",
+        stored(job).manifest.at.epoch,
+        job.with_name("out"),
+        "-t",
+        job.with_name("store"),
+        *more,
+    )
+    return CliRunner().invoke(app, [*map(str, given)])
+
+
+def exported_predict(job):
+    """Return the function predict() of a job's export."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(job.with_name("out"))
+        predict = runpy.run_path(str(job.with_name("out") / "score.py"))["predict"]
+        del sys.modules["features"]
+    return predict
+
+
+def check_export(job) -> None:
+    """Train a job of the shop. ONNX Runtime answers as Predict does, also of ids that are new and values that are missing."""
+    train(job)
+    result = export(job, "--format", "onnx", "--job", job)
+    assert result.exit_code == 0, result.output
+    predictor, examples = stored(job).predictor(SystemClock()), [*records(40), *STRANGERS]
+    answer = predictor.predict(query(predictor, {}, examples))
+    known = {} if answer.known is None else answer.known.columns()
+    filled_in = pa.table(
+        {**known, "event_ts_us": [FIRST_S * 1_000_000] * len(examples)}
+    ).to_pylist()
+    predict = exported_predict(job)
+    examples = [one | more for one, more in zip(examples, filled_in, strict=True)]
+    expected = np.stack([*answer.heads.values()] or [answer.probabilities], axis=1)
+    print(f"largest difference {np.abs(predict(examples) - expected).max():.1e}")
+    assert expected.std(axis=0).min() > 0.005
+    np.testing.assert_allclose(predict(examples), expected, rtol=0, atol=1e-5)
+    np.testing.assert_allclose(predict(examples[-2:-1]), expected[-2:-1], rtol=0, atol=1e-5)

@@ -1,0 +1,64 @@
+"""A job of this process that serves and learns, for as long as a test asks it."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import traceback
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from tests.conditions import until
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.tokens import first_of
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job.warmup import warm_up
+from trilith.serving.client import PredictClient
+from trilith.serving.predict.predictor import Predictor
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    import pytest
+
+    from trilith.job.plan import Plan
+    from trilith.model.batch import Batch
+    from trilith.serving.prediction import Prediction
+
+
+@contextmanager
+def serving(plan: Plan, **options: Any) -> Iterator[LocalRun]:
+    """Kernels are compiled, and it answers. options: of LocalRun."""
+    warm_up(plan)
+    stop = threading.Event()
+    with LocalRun(plan, clock=SystemClock(), serve=True, **options) as run:
+        run.start_servers()
+        training = threading.Thread(target=run.run, args=(stop,), kwargs={"hold": True})
+        training.start()
+        try:
+            with PredictClient(
+                run.addresses, timeout_s=60.0, token=first_of(plan.serve.tokens)
+            ) as client:
+                until(lambda: client.get_model().ready, "the model is complete")
+            yield run
+        finally:
+            stop.set()
+            training.join()
+
+
+def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
+    """What models are given from now on to answer with, which grows."""
+    answered: list[Batch] = []
+    predict_batch = Predictor.predict_batch
+
+    def watch(self: Predictor, batch: Batch) -> Prediction:
+        # A server tries its model out while it answers the first requests.
+        if all(
+            frame.f_code.co_name != "rehearse"
+            for frame, _ in traceback.walk_stack(inspect.currentframe())
+        ):
+            answered.append(batch)
+        return predict_batch(self, batch)
+
+    patch.setattr(Predictor, "predict_batch", watch)
+    return answered

@@ -1,0 +1,84 @@
+"""A small shop whose log has a column for each kind of feature, and what is learned from it."""
+
+from __future__ import annotations
+
+import json
+
+import numpy as np
+
+from tests.e2e.jobs import write_job
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import load_job, resolve
+from trilith.serving.predict.query import QueryRules, read_query
+from trilith.serving.requests import named_request
+from trilith.tools.stored_model import load_stored_model
+
+FIRST_S, ITEMS = 1_700_000_000, 150
+USER, ITEM = ({"name": name, "kind": "categorical"} for name in ("user", "item"))
+BRAND = {"name": "brand", "kind": "categorical", "attribute_of": "item"}
+PRICE = {"name": "price", "kind": "numeric", "transform": "log1p", "attribute_of": "item"}
+LOOK = {"name": "look", "kind": "vector", "size": 3, "attribute_of": "item"}
+BEFORE = {"name": "before", "kind": "history", "of": "item", "by": "user", "last": 4}
+FEATURES = [USER, ITEM, BRAND, PRICE, LOOK, BEFORE]
+
+
+def described(item: int) -> dict:
+    look = np.random.default_rng(item).normal(size=3).round(3).tolist()
+    return {"item": f"i{item}", "brand": f"b{item % 5}", "price": 1 + item % 40 / 4, "look": look}
+
+
+def records(count: int = 1_500, items: int = ITEMS) -> list[dict]:
+    """Half of the users like what looks one way, the others the other."""
+    rng, found = np.random.default_rng(1), []
+    for at in range(count):
+        user, item = int(rng.integers(12)), described(at * 7 % items)
+        click = int(rng.random() < (0.8 if (item["look"][0] > 0) == user % 2 else 0.1))
+        more = {
+            "tags": "|".join(rng.choice([*"abcd"], rng.integers(3))),
+            "age": int(rng.integers(-2, 9)),
+        }
+        found.append(
+            {
+                "ts": FIRST_S + 2 * at,
+                "user": user,
+                **item,
+                **more,
+                "click": click,
+                "spent": click * user,
+            }
+        )
+    return found
+
+
+def shop_job(folder, shown=None, **changes):
+    lines = (json.dumps(one) + "\n" for one in (records() if shown is None else shown))
+    (folder / "log.jsonl").write_text("".join(lines), encoding="utf-8")
+    settings = {
+        "source": {"format": "jsonl", "path": "log.jsonl"},
+        "event_time": {"column": "ts", "unit": "s"},
+        "label": {"column": "click"},
+        "features": FEATURES,
+        "train": {"batch_size": 50},
+        "store": {"url": "store"},
+        "admin": None,
+    }
+    return write_job(folder, **(settings | changes))
+
+
+def train(job, **options):
+    """The digest of what was learned, and how it went."""
+    with LocalRun(resolve(load_job(job)), clock=ManualClock(), serve=False, **options) as run:
+        progress = run.run()
+        return run.digest(), progress
+
+
+def stored(job):
+    """What a job's store has."""
+    return load_stored_model(resolve(load_job(job)), None, SystemClock(), print)
+
+
+def query(predictor, context, candidates):
+    request = named_request(context, candidates)
+    request.ignore_unknown_features = True
+    return read_query(request, QueryRules(predictor.fields, 10_000, 1 << 22), FIRST_S * 1_000_000)

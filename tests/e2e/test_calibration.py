@@ -1,0 +1,87 @@
+"""A job whose predictions are put right by segment: learned where the weights are, and there wherever they are read."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pytest
+
+from tests.e2e.jobs import job_text
+from trilith.base.clock import SystemClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.job import parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.model.platt import SCALING
+from trilith.serving.predict.query import Query
+from trilith.tools.stored_model import load_stored_model
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+FEATURES = [
+    {"name": name, "kind": "categorical", "column": column}
+    for name, column in (("user", "user_id"), ("item", "item_id"), ("device", "device"))
+]
+BY_DEVICE = {"by": "device", "values": [0, 1, 2]}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("grain", ["example", "batch"])
+def test_a_scaling_is_learned_with_the_weights_and_served_with_them(
+    tmp_path: Path, grain: str
+) -> None:
+    """Also where the job was stopped in the middle: all that was learned is the same, to the bit."""
+
+    def learn(store: str, *records: int) -> str:
+        for most in records:
+            text = job_text(
+                source={"format": "synthetic", "records": 20_000},
+                features=FEATURES,
+                calibration=BY_DEVICE,
+                negatives={"keep": 0.5},
+                store={"url": str(tmp_path / store)},
+                train={"grain": grain, "batch_size": 500, "max_examples": most},
+            )
+            with LocalRun(resolve(parse_job(text)), clock=SystemClock(), serve=False) as run:
+                run.run(threading.Event())
+                digest = run.digest()
+        return digest
+
+    assert learn("whole", 20_000) == learn("stopped", 8_000, 20_000)
+    text = job_text(
+        features=FEATURES,
+        calibration=BY_DEVICE,
+        negatives={"keep": 0.5},
+        store={"url": str(tmp_path / "whole")},
+    )
+    model = load_stored_model(resolve(parse_job(text)), None, SystemClock(), print)
+    known = model.replica.read({}).dense[SCALING]
+    assert known.shape == (4, 5)
+    assert (known[1:, 0] > 50).all()  # some hundred positives each
+    source = SyntheticClicks(ClickStreamSpec(30_000))
+    chunks = [chunk.columns for chunk in source.read("synthetic-0", 20_000)]
+    [later] = pa.Table.from_batches(chunks).combine_chunks().to_batches()
+    nothing = pa.RecordBatch.from_arrays([pa.nulls(1)], ["\0"])
+    query = Query(later.select(["user_id", "item_id", "device"]), nothing, 0)
+    found = model.predictor(SystemClock()).predict(query).probabilities.sum()
+    assert found == pytest.approx(later["true_probability"].to_numpy().sum(), rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"calibration": {"by": "devce", "values": [1]}}, "did you mean device"),
+        ({"calibration": {"by": "device"}}, "both by and values"),
+        ({"calibration": {"by": "device", "values": [1, "1.0"]}}, "has a value twice"),
+        (
+            {"calibration": {}, "label": {"column": "item_price", "loss": "squared"}},
+            "with logistic loss",
+        ),
+    ],
+)
+def test_a_calibration_that_cannot_be_is_refused(changes: dict[str, Any], said: str) -> None:
+    with pytest.raises(JobFileError, match=said):
+        resolve(parse_job(job_text(features=FEATURES, **changes)))

@@ -1,0 +1,223 @@
+"""The closed loop with statistics: requests name ids alone, or what they know, and what was served is learned from."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+
+from tests.conditions import until
+from tests.e2e.counted import counted
+from tests.e2e.jobs import TORCH, write_job
+from tests.e2e.serving import answered_batches, serving
+from tests.e2e.test_closed_loop import LOOP, looping
+from tests.more import more
+from tests.seeds import seed_of
+from trilith.api.client import Client
+from trilith.base.clock import SystemClock
+from trilith.ingest.events_service.client import EventsClient
+from trilith.ingest.sources.log_source import LogSource
+from trilith.job import load_job, resolve
+from trilith.model.assemble import select
+from trilith.model.fids import fid
+from trilith.serving.client import PredictClient
+from trilith.serving.predict.predictor import Predictor
+from trilith.worker import batch_loop
+from trilith.worker.counting import CountingLearner
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.model.batch import Batch
+    from trilith.serving.prediction import Prediction
+    from trilith.worker.learners import Learner, Ready
+
+pytestmark = pytest.mark.system
+
+# (request, item) -> the statistics of that candidate, as bits.
+Bits = dict[tuple[str, int], bytes]
+
+# What some requests say themselves.
+GIVEN = "item click rate 1h"
+REQUESTS, CANDIDATES, SHOWN = 200, 12, 8
+
+
+class Watched:
+    """A learner, and what it is given to learn from."""
+
+    def __init__(self, learner: Learner, seen: Bits, width: int) -> None:
+        self._learner, self._seen, self._width = learner, seen, width
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._learner, name)
+
+    def offer(self, ready: Ready) -> None:
+        records, batch = ready.prepared.records.columns, ready.prepared.batch
+        if batch.size and records.num_columns:  # none: it is made up to warm up
+            requests, items = (
+                records.column(name).to_pylist() for name in ("request_id", "item_id")
+            )
+            own = batch.dense[:, -self._width :]
+            self._seen |= {
+                key: row.tobytes()
+                for key, row in zip(zip(requests, items, strict=True), own, strict=True)
+            }
+        self._learner.offer(ready)
+
+
+def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng, clock, pause = np.random.default_rng(seed_of()), SystemClock(), threading.Event()
+    names, answered = list[str](), answered_batches(monkeypatch)
+    served, learned = Bits(), Bits()
+
+    def counting(learner: Learner, client: Any, statistics: Any) -> CountingLearner:
+        names[:] = statistics.names
+        return CountingLearner(Watched(learner, learned, len(names)), client, statistics)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(batch_loop, "CountingLearner", counting)
+    serve = {**LOOP["serve"], "impressions": {"item": "item_id", "top": SHOWN}}
+    with looping(tmp_path, statistics="auto", serve=serve) as (run, wait_learned):
+        assert run.events_address is not None
+        with (
+            PredictClient(run.addresses, timeout_s=60.0) as predict,
+            EventsClient(run.events_address) as events,
+        ):
+            until(lambda: names, "somebody learns")
+            for number in range(REQUESTS):
+                user, items = (
+                    int(rng.integers(5)),
+                    rng.choice(20, CANDIDATES, replace=False).tolist(),
+                )
+                now_us = clock.now_us()
+                candidates: list[dict[str, Any]] = [{"item_id": item} for item in items]
+                candidates[0] |= {GIVEN: 0.1} if number % 10 == 0 else {}
+                answer = predict.predict({"user_id": user}, candidates, event_ts_us=now_us)
+                own = answered[-1].dense[:, -len(names) :]
+                assert (own[0, names.index(GIVEN)] == np.float32(0.1)) == (number % 10 == 0)
+                best = np.argsort(-answer.probabilities, kind="stable")[:SHOWN]
+                served |= {(answer.request_id, items[at]): own[at].tobytes() for at in best}
+                click = {"request_id": answer.request_id, "item": items[best[0]], "action": "click"}
+                events.append("actions", {**click, "event_ts_us": now_us + 1_000})
+                pause.wait(0.002)
+            events.flush()
+            wait_learned(len(served))
+    source = LogSource(tmp_path / "events" / "impressions", follow=False)
+    logged = {
+        (row["request_id"], row["item"]): np.array(
+            [row[name] for name in names], np.float32
+        ).tobytes()
+        for partition in source.partitions()
+        for chunk in source.read(partition, 0)
+        for row in chunk.columns.to_pylist()
+    }
+    values = np.frombuffer(b"".join(served.values()), np.float32)
+    print(f"{values.size:,} values, {len(np.unique(values)):,} of them different")
+    assert values.size >= 100_000
+    assert served == logged
+    assert served == learned
+
+
+def test_what_is_shown_and_done_counts_before_an_example_is_due(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    predictors: list[Predictor] = []
+    predict_batch = Predictor.predict_batch
+
+    def watch(self: Predictor, batch: Batch) -> Prediction:
+        predictors.append(self)
+        return predict_batch(self, batch)
+
+    monkeypatch.setattr(Predictor, "predict_batch", watch)
+    join = {"labels": {"click": {"window": "1h"}}}
+    with looping(tmp_path, statistics="auto", join=join) as (run, _):
+        assert run.events_address is not None
+        with (
+            PredictClient(run.addresses, timeout_s=60.0) as predict,
+            EventsClient(run.events_address) as events,
+        ):
+            for _ in range(10):
+                answer = predict.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 2}])
+                for _ in range(2):  # it counts once
+                    click = {"request_id": answer.request_id, "item": 2, "action": "click"}
+                    events.append("actions", click)
+            events.flush()
+            until(lambda: counted(predictors[-1]) == (20, 10), "all is counted")
+            assert run.progress().examples == 0
+            # The next request is told.
+            predict.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 2}])
+
+
+REMEMBERED = [
+    {"name": "user", "kind": "categorical", "column": "user_id"},
+    {"name": "item", "kind": "categorical", "column": "item_id"},
+    {"name": "before", "kind": "history", "of": "item", "by": "user", "last": 3},
+    {"name": "brand", "kind": "categorical", "attribute_of": "item"},
+    {"name": "price", "kind": "numeric", "attribute_of": "item"},
+    {"name": "both", "kind": "cross", "of": ["user", "brand"]},
+    {"name": "look", "kind": "vector", "size": 3, "attribute_of": "item"},
+]
+
+
+def inputs_of(batch, row):
+    one = select(batch, np.array([row]))
+    return {name: own.fids.tolist() for name, own in one.columns.items()}, one.dense.tobytes()
+
+
+@pytest.mark.parametrize("model", [{"kind": "fm", "dim": 2}, *more([TORCH])], ids=str)
+def test_histories_and_attributes_are_learned_from_as_they_were_served(
+    tmp_path, monkeypatch, model
+):
+    rng, answered = np.random.default_rng(seed_of()), answered_batches(monkeypatch)
+    served, learned = {}, {}
+
+    def observe(records, batch, _):
+        for row, record in enumerate(records.columns.to_pylist()):
+            learned[record["request_id"], record["item_id"]] = inputs_of(batch, row)
+
+    job = write_job(tmp_path, **LOOP, features=REMEMBERED, model=model)
+    with (
+        serving(resolve(load_job(job), follow=True), on_batch=observe) as run,
+        Client(run.addresses, run.events_address, timeout_s=60.0) as client,
+    ):
+
+        def visit():
+            items = rng.choice(9, 3, replace=False).tolist()
+            candidates = [{"item_id": item} for item in items]
+            candidates[0] |= {
+                "brand": f"b{rng.integers(9)}",
+                "price": rng.random(),
+                "look": rng.random(3),
+            }
+            answer = client.predict({"user_id": int(rng.integers(3))}, candidates)
+            for row, item in enumerate(items):
+                served[answer.request_id, item] = inputs_of(answered[-1], row)
+            client.feedback(answer, items[1])
+            return len({tuple(ids["before"]) for ids, _ in served.values()}) > 4
+
+        until(visit, "histories have changed between requests")
+        until(lambda: len(learned) == len(served), "all is learned")
+    assert learned == served
+
+
+def test_a_click_is_in_the_history_before_its_example_is_due(tmp_path, monkeypatch):
+    answered, join = answered_batches(monkeypatch), {"labels": {"click": {"window": "1h"}}}
+    with (
+        looping(tmp_path, features=REMEMBERED, join=join) as (run, _),
+        Client(run.addresses, run.events_address, timeout_s=60.0) as client,
+    ):
+        first = client.predict({"user_id": 1}, [{"item_id": 5, "price": 2}])
+        later_us = SystemClock().now_us() + 4_000_000
+        client.predict({"user_id": 2}, [{"item_id": 5, "price": 1}], event_ts_us=later_us)
+        # The click comes last, and says nothing of the price.
+        client.feedback(first, 5, event_ts_us=later_us + 4_000_000)
+
+        def known():
+            client.predict({"user_id": 1}, [{"item_id": 5}], event_ts_us=later_us + 8_000_000)
+            return answered[-1].columns["before"].fids.tolist(), answered[-1].dense[:, :1].tolist()
+
+        until(lambda: known() == ([fid(2, 5)], [[1.0]]), "the click and the price are known")
+        assert run.progress().examples == 0

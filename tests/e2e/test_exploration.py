@@ -1,0 +1,78 @@
+"""A job whose answers say how sure they are: its true probabilities lie where they say."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from tests.e2e.jobs import job_text
+from trilith.base.clock import SystemClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.job import parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.serving.exploration.policies import Explore, Ucb
+from trilith.serving.predict.query import Query
+from trilith.tools.stored_model import load_stored_model
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+COLUMNS = ("user_id", "item_id", "user_segment", "device", "item_category", "position")
+SERVE = {"listen": "127.0.0.1:0", "uncertainty": True}
+RECORDS = 300_000
+
+
+@pytest.mark.system
+def test_true_probabilities_lie_in_their_intervals(tmp_path: Path) -> None:
+    """In 80 % of them, rare ids or frequent ones. The model comes from a store, as that of a restarted replica does."""
+    text = job_text(
+        source={"format": "synthetic", "records": RECORDS},
+        features=[{"name": name, "kind": "categorical"} for name in COLUMNS],
+        serve=SERVE,
+        store={"url": str(tmp_path / "store")},
+        train={"metrics": {"frozen": None}},
+    )
+    with LocalRun(resolve(parse_job(text)), clock=SystemClock(), serve=False) as run:
+        run.run(threading.Event())
+    clock = SystemClock()
+    model = load_stored_model(resolve(parse_job(text)), None, clock, print)
+
+    source = SyntheticClicks(ClickStreamSpec(RECORDS + 20_000))
+    chunks = [chunk.columns for chunk in source.read("synthetic-0", 0)]
+    [records] = pa.Table.from_batches(chunks).combine_chunks().to_batches()
+    later = records.slice(RECORDS)
+    nothing = pa.RecordBatch.from_arrays([pa.nulls(1)], ["\0"])
+    answer = model.predictor(clock).explore(
+        Query(later.select(COLUMNS), nothing, 0), Explore(Ucb()), ""
+    )
+    low, high = answer.interval(0.8)
+    truth = later["true_probability"].to_numpy()
+    is_inside = (low < truth) & (truth < high)
+    ids, counts = np.unique(records["item_id"].to_numpy()[:RECORDS], return_counts=True)
+    items = later["item_id"].to_numpy()
+    places = np.minimum(np.searchsorted(ids, items), len(ids) - 1)
+    seen = np.where(ids[places] == items, counts[places], 0)
+    for fewest, most in ((0, 100), (100, 1_000), (1_000, RECORDS)):
+        share = is_inside[(seen >= fewest) & (seen < most)].mean()
+        assert 0.7 < share < 0.9, (fewest, most)
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"model": {"kind": "dcn"}}, "use logistic, fm or deepfm"),
+        ({"tables": {"default": {"optimizer": {"kind": "sgd"}}}}, "use kalman, ftrl or adagrad"),
+        ({"label": {"column": "item_price", "loss": "squared"}}, "a single label that is 0 or 1"),
+    ],
+)
+def test_a_model_that_cannot_know_how_sure_it_is_is_refused(
+    changes: dict[str, Any], said: str
+) -> None:
+    with pytest.raises(JobFileError, match=said) as error:
+        resolve(parse_job(job_text(serve=SERVE, **changes)))
+    assert "serve.uncertainty" in str(error.value)

@@ -1,0 +1,98 @@
+"""Records that say what was known of their ids: it is believed, and only what they leave open is filled in."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from tests.e2e.jobs import write_job
+from trilith.base.clock import ManualClock
+from trilith.job import load_job, resolve
+from trilith.job.stream import open_stream
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.base.arrays import F32
+
+COUNT, RATE = "item view count 1h", "item click rate 1h"
+ROWS = [
+    {"user_id": 1, "item_id": number, "at": 1_000_000 + number, "click": number % 2}
+    for number in range(6)
+]
+GIVEN: list[Any] = [0.1, None, 0.0, 7.25, None, 1e-8]
+
+
+def statistics_of(folder: Path, source: dict[str, Any], **changes: Any) -> dict[str, F32]:
+    """What examples say of their statistics before anything is filled in, by name."""
+    sections = {
+        "statistics": {"of": ["item"], "windows": ["1h"]},
+        "source": source,
+        "event_time": {"column": "at", "unit": "s"},
+        "label": {"column": "click"},
+        **changes,
+    }
+    plan = resolve(load_job(write_job(folder, **sections)))
+    [(_, batches)] = open_stream(plan, ManualClock(0), plan.source.partitions(), [{}], {})
+    statistics = plan.examples.features.statistics
+    assert statistics is not None
+    found = np.concatenate([statistics.within(each.batch.dense) for each in batches])
+    return dict(zip(statistics.names, found.T, strict=True))
+
+
+def write(folder: Path, kind: str, rows: list[dict[str, Any]], name: str = "a") -> None:
+    file = folder / f"{name}.{kind}"
+    if kind == "jsonl":
+        file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    elif kind == "parquet":
+        pq.write_table(pa.Table.from_pylist(rows), file)
+    else:
+        lines = [
+            [*rows[0]],
+            *([("" if one is None else one) for one in row.values()] for row in rows),
+        ]
+        file.write_text("".join(",".join(map(str, line)) + "\n" for line in lines))
+
+
+@pytest.mark.parametrize("kind", ["csv", "jsonl", "parquet"])
+def test_what_records_say_is_believed_and_null_is_left_open(tmp_path: Path, kind: str) -> None:
+    write(tmp_path, kind, ROWS)  # an older file, from before they said anything
+    write(tmp_path, kind, [row | {COUNT: one} for row, one in zip(ROWS, GIVEN, strict=True)], "b")
+    found = statistics_of(tmp_path, {"format": kind, "path": f"*.{kind}"})
+    want = np.array([one for one in GIVEN if one is not None], np.float32)
+    assert np.array_equal(np.sort(found[COUNT])[: len(want)], np.sort(want))
+    assert np.count_nonzero(np.isnan(found[COUNT])) == 2 * len(ROWS) - len(want)
+    assert np.isnan(found[RATE]).all()
+
+
+def test_lists_say_it_of_each_item_and_one_value_of_all(tmp_path: Path) -> None:
+    rate = "item label rate 1h"
+    pages = [
+        {
+            "items": [1, 2, 3],
+            "clicked": [2],
+            "at": 1,
+            "user_id": 1,
+            COUNT: [0.5, None, 2],
+            rate: -3,
+        },
+        {"items": [4], "clicked": [], "at": 2, "user_id": 1, COUNT: [], rate: None},
+        {"items": [5, 6], "clicked": [], "at": 3, "user_id": 1, COUNT: [1, 2, 3], rate: None},
+        {"items": [7, 8], "clicked": [], "at": 4, "user_id": 1, COUNT: [4, 5], rate: [1, 2]},
+    ]
+    write(tmp_path, "jsonl", pages)
+    found = statistics_of(
+        tmp_path,
+        {"format": "jsonl", "path": "a.jsonl"},
+        explode={"columns": {"item_id": "items"}, "positive_in": "clicked"},
+        label=None,
+        train={"max_unusable": None, "quarantine": None},
+    )
+    nan = np.nan
+    assert np.array_equal(found[COUNT], [0.5, nan, 2, nan, 4, 5], equal_nan=True)
+    assert np.array_equal(found[rate], [-3, -3, -3, nan, 1, 2], equal_nan=True)

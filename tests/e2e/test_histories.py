@@ -1,0 +1,221 @@
+"""What somebody acted on last, as a feature: the same as a plain replay of the stream, in training and for requests that name ids alone."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pytest
+
+from tests.conditions import until
+from tests.e2e.jobs import job_text
+from tests.e2e.serving import answered_batches, serving
+from tests.seeds import seed_of
+from trilith.base.clock import ManualClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.model.fids import fid
+from trilith.serving.client import PredictClient
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.base.arrays import F32
+    from trilith.job.plan import Plan
+    from trilith.model.batch import Batch
+    from trilith.worker.stream.micro_batch import MicroBatch
+
+pytestmark = pytest.mark.system
+
+LAST, ITEM_SLOT, FIRST_S = 3, 2, 1_700_000_000
+HISTORY = {"name": "before", "kind": "history", "of": "item", "by": "user", "last": LAST}
+FEATURES = [
+    {"name": "user", "kind": "categorical"},
+    {"name": "item", "kind": "categorical"},
+    HISTORY,
+]
+DEEP = {"kind": "deepfm", "dim": 2, "hidden": [3]}
+
+
+class Shown(NamedTuple):
+    """One thing on a page. user, item: 0: the record does not say."""
+
+    ts: int
+    page: int
+    user: int
+    item: int
+    clicked: int
+
+
+def stream(records: int = 900) -> list[Shown]:
+    rng = np.random.default_rng(seed_of())
+    found: list[Shown] = []
+    ts = FIRST_S
+    for page in range(records):
+        ts += int(rng.integers(0, 4))
+        user = int(rng.integers(0, 9))
+        found += [
+            Shown(ts, page, user, int(rng.integers(0, 30)), int(rng.random() < 0.4))
+            for _ in range(int(rng.integers(1, 5)))
+        ]
+    return found[:records]
+
+
+def written(folder: Path, shown: list[Shown], **changes: Any) -> Plan:
+    lines = [
+        ",".join(
+            "" if not value and name in ("user", "item") else str(value)
+            for name, value in one._asdict().items()
+        )
+        for one in shown
+    ]
+    (folder / "log.csv").write_text("\n".join([",".join(Shown._fields), *lines]), encoding="utf-8")
+    settings: dict[str, Any] = {
+        "source": {"format": "csv", "path": str(folder / "log.csv")},
+        "event_time": {"column": "ts", "unit": "s"},
+        "label": {"column": "clicked"},
+        "features": FEATURES,
+        **changes,
+    }
+    return resolve(parse_job(job_text(**settings)))
+
+
+class Replay:
+    """Return the items that each user acted on, in stream order."""
+
+    def __init__(self) -> None:
+        self.known: dict[int, list[int]] = defaultdict(list)
+
+    def seen(self, shown: list[Shown], *, paged: bool) -> list[list[int]]:
+        """The items that each example sees, latest first."""
+        found = []
+        for _, page in groupby(enumerate(shown), lambda one: one[1].page if paged else one[0]):
+            examples = [one for _, one in page]
+            found += [self.of(one.user) for one in examples]
+            for one in examples:
+                if one.clicked and one.user and one.item:
+                    self.known[one.user].append(one.item)
+        return found
+
+    def of(self, user: int) -> list[int]:
+        return self.known[user][::-1][:LAST]
+
+
+def items_of(batch: Batch) -> list[list[int]]:
+    column = batch.columns["before"]
+    assert column.offsets is not None
+    return [
+        (part - np.uint64(fid(ITEM_SLOT, 0))).tolist()
+        for part in np.split(column.fids, column.offsets[1:-1])
+    ]
+
+
+JOBS: dict[str, dict[str, Any]] = {
+    "by example": {"train": {"batch_size": 50, "grain": "example"}},
+    "in batches, on three shards": {
+        "train": {"batch_size": 50, "shards": 3, "grain": "batch"},
+        "model": DEEP,
+    },
+    "deep, by example": {"train": {"batch_size": 50}, "model": DEEP},
+    "with statistics, of pages": {
+        "train": {"batch_size": 50, "shards": 2, "metrics": {"impression": "page"}},
+        "statistics": "auto",
+        "model": DEEP,
+    },
+}
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_examples_see_what_a_plain_replay_does(tmp_path: Path, name: str) -> None:
+    seen: list[list[int]] = []
+
+    def observe(records: MicroBatch, batch: Batch, probabilities: F32) -> None:
+        del records, probabilities
+        seen.extend(items_of(batch))
+
+    shown, changes = stream(), JOBS[name]
+    plan = written(tmp_path, shown, **changes)
+    with LocalRun(plan, clock=ManualClock(), serve=False, on_batch=observe) as run:
+        run.run()
+    paged = "metrics" in changes["train"]
+    assert seen == Replay().seen(shown, paged=paged)
+    assert len(max(seen, key=len)) == LAST
+
+
+def test_a_request_that_names_ids_alone_gets_what_the_user_acted_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answered = answered_batches(monkeypatch)
+    shown, replay = stream(), Replay()
+    replay.seen(shown, paged=False)
+    plan = written(tmp_path, shown, model=DEEP, train={"batch_size": 50, "shards": 2})
+    with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
+
+        def answer(user: int | None) -> list[list[int]]:
+            client.predict({} if user is None else {"user": user}, [{"item": 1}, {"item": 2}])
+            return items_of(answered[-1])
+
+        users = range(1, 9)
+        expected = [[replay.of(user)] * 2 for user in users]
+        until(lambda: [*map(answer, users)] == expected, "all that they did is known")
+        assert answer(77) == answer(None) == [[], []]
+
+
+RENAMED = {**FEATURES[1], "name": "article", "column": "item", "slot": ITEM_SLOT}
+
+
+@pytest.mark.parametrize(
+    "features",
+    [
+        FEATURES[:2],
+        [FEATURES[0], RENAMED],
+        [*FEATURES[:2], {**HISTORY, "last": 2}],
+        [FEATURES[0], RENAMED, {**HISTORY, "of": "article"}],
+        [*FEATURES, {**HISTORY, "name": "just_before", "last": 1}],
+    ],
+    ids=["without", "without, of another name", "fewer", "of another name", "one more"],
+)
+def test_a_store_goes_on_with_other_histories(
+    tmp_path: Path, features: list[dict[str, Any]]
+) -> None:
+    shown, store = stream(), {"url": str(tmp_path / "store")}
+    seen: list[list[int]] = []
+
+    def observe(records: MicroBatch, batch: Batch, probabilities: F32) -> None:
+        del records, probabilities
+        seen.extend(items_of(batch) if "before" in batch.columns else [])
+
+    for own, part in ((FEATURES, shown[:500]), (features, shown)):
+        plan = written(tmp_path, part, features=own, store=store, train={"batch_size": 50})
+        with LocalRun(plan, clock=ManualClock(), serve=False, on_batch=observe) as run:
+            run.run()
+    last = next((one["last"] for one in features if one["name"] == "before"), 0)
+    expected = Replay().seen(shown, paged=False)
+    assert seen[:500] == expected[:500]
+    assert seen[500:] == ([one[:last] for one in expected[500:]] if last else [])
+
+
+@pytest.mark.parametrize(
+    ("changes", "says"),
+    [
+        ({"event_time": None}, "before goes by event time, but events have none"),
+        ({"train": {"passes": 2}}, "leave passes out, or before"),
+        (
+            {"features": [*FEATURES[:2], {**HISTORY, "by": "usr"}]},
+            "found usr, which is not a feature, did you mean user",
+        ),
+        (
+            {"features": [*FEATURES, {**HISTORY, "name": "deeper", "of": "before"}]},
+            "is a history of 'before', which is history; name a feature with one id for each example",
+        ),
+    ],
+)
+def test_what_makes_no_sense_is_refused_in_a_sentence(
+    tmp_path: Path, changes: dict[str, Any], says: str
+) -> None:
+    with pytest.raises(JobFileError) as refused:
+        written(tmp_path, stream(1), **changes)
+    assert says in str(refused.value)

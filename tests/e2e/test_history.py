@@ -1,0 +1,313 @@
+"""A job that learns history and then a live stream: each event from one of them, and nothing stale called fresh."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+from typer.testing import CliRunner
+
+from tests.e2e.jobs import job_text, write_job
+from tests.e2e.processes import ROOT
+from tests.ingest.log.logs import writer
+from tests.serving.blocks import block
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import SpecError
+from trilith.cli.app import app
+from trilith.cluster.coordinator.history import HistoryProgress
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.staged import StagedSource
+from trilith.job import load_job, parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.job.open_source import NoSource
+from trilith.job.resolve_runtime import Spread
+from trilith.job.stream import open_stream
+from trilith.model.event_time import EventTimeSpec
+from trilith.ps.stream import stage_at, stage_of, staged_name, title_of
+from trilith.serving.replica.freshness import ShardVersion
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.cluster.progress import RunProgress
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ps.stream import Positions, Stage
+
+STAGES: tuple[Stage, ...] = ("history", "live")
+FIRST_S = 1_700_000_000
+TIMED = {"column": "ts", "unit": "s"}
+PAST = {"format": "jsonl", "path": "past/*.jsonl"}
+PRESENT = {"format": "jsonl", "path": "present/*.jsonl"}
+
+
+def lines(first: int, last: int) -> str:
+    """Two records of each of these seconds."""
+    return "".join(
+        json.dumps({"ts": FIRST_S + n // 2, "user_id": n % 7, "item_id": n % 5, "click": n % 2})
+        + "\n"
+        for n in range(2 * first, 2 * last)
+    )
+
+
+def write(folder: Path, **changes: Any) -> Path:
+    """A job whose history has seconds 0 to 100 in two files, and whose stream has 60 to 150."""
+    for name, parts in (("past", [(50, 101), (0, 50)]), ("present", [(60, 150)])):
+        (folder / name).mkdir(exist_ok=True)
+        for number, (first, last) in enumerate(parts):
+            (folder / name / f"{number}.jsonl").write_text(lines(first, last))
+    settings = {
+        "source": PRESENT,
+        "stages": {"history": PAST, "until": until(80)},
+        "event_time": TIMED,
+        "label": {"column": "click"},
+        "model": {"kind": "counting"},
+        "train": {"batch_size": 16},
+        "admin": None,
+        **changes,
+    }
+    return write_job(folder, **settings)
+
+
+def until(second: int) -> str:
+    return f"{np.datetime64(FIRST_S + second, 's')}"
+
+
+def learned(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str]]:
+    said: list[str] = []
+    plan = resolve(load_job(job), **options)
+    with LocalRun(plan, clock=SystemClock(), serve=False, say=said.append) as run:
+        progress = run.run(threading.Event())
+        [led] = run.coordinator.job.leaders.all().values()
+        status = led.seat.port.hello().status
+    assert status is not None
+    return progress, dict(status.positions), said
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("stages", "examples"),
+    [
+        ({"until": until(80)}, 300),
+        ({"until": until(80), "since": until(10), "passes": 3}, 3 * 140 + 140),
+        ({}, 300),  # both have second 100: it is learned from the stream
+    ],
+)
+def test_each_event_is_learned_from_one_side(
+    tmp_path: Path, stages: dict[str, Any], examples: int
+) -> None:
+    job = write(tmp_path, stages={"history": PAST, **stages}, train={"workers": 2})
+    progress, positions, said = learned(job)
+    assert progress.examples == examples
+    assert progress.finished
+    assert progress.history is None
+    assert stage_at(positions) == "live"
+    assert "history has been learned; going on with the live stream" in said
+
+
+class Watched:
+    """A source that notes whether its job looks finished whenever it is asked for its partitions."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self.run: LocalRun | None = None
+        self.looked_finished: list[bool] = []
+
+    def partitions(self) -> Sequence[str]:
+        if self.run is not None:
+            self.looked_finished.append(self.run.coordinator.is_finished)
+        return self._source.partitions()
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        return self._source.read(partition, begin)
+
+
+@pytest.mark.system
+def test_the_end_of_history_never_looks_like_the_end_of_the_stream(tmp_path: Path) -> None:
+    present = resolve(load_job(write(tmp_path, stages=None)))
+    past = resolve(load_job(write(tmp_path, stages=None, source=PAST))).source
+    event_time, watched = present.examples.event_time, Watched(present.source)
+    assert isinstance(event_time, EventTimeSpec)
+    staged = StagedSource(past, watched, event_time, until_us=lambda: (FIRST_S + 80) * 1_000_000)
+    plan = replace(present, source=staged)
+    with LocalRun(plan, clock=SystemClock(), serve=False) as watched.run:
+        assert watched.run.run(threading.Event()).examples == 300
+    assert watched.looked_finished
+    assert not any(watched.looked_finished)
+
+
+@pytest.mark.system
+def test_it_goes_on_in_the_live_stream_with_its_own_boundary_and_without_history(
+    tmp_path: Path,
+) -> None:
+    job = write(tmp_path, store={"url": "kept"})
+    _, before, _ = learned(job)
+    shutil.rmtree(tmp_path / "past")
+    with (tmp_path / "present" / "0.jsonl").open("a") as stream:
+        stream.write(lines(70, 75) + lines(150, 160))  # the first are late: history has them
+    text = job.read_text().replace(until(80), until(70))
+    job.write_text(text)
+    progress, after, _ = learned(job)
+    assert progress.examples == 320
+    assert before.keys() == after.keys()
+
+
+@pytest.mark.system
+def test_a_rollback_leads_back_into_history(tmp_path: Path) -> None:
+    job = write(tmp_path, store={"url": "kept"}, source={**PRESENT, "follow": True})
+    plan, stop = resolve(load_job(job)), threading.Event()
+    with LocalRun(plan, clock=SystemClock(), serve=False) as run:
+        run.start_servers()
+        first = run.target.create_snapshot("nothing-learned")
+        thread = threading.Thread(target=run.run, args=(stop,))
+        thread.start()
+        members = run.coordinator.job.members
+
+        def has_all() -> bool:
+            state = members.merged()
+            return state is not None and state.examples == 300
+
+        try:
+            assert members.wait_for(has_all, 60)
+            run.target.rollback(first.epoch, {}, dry_run=False)
+            assert members.wait_for(lambda: not has_all(), 60)
+            assert members.wait_for(has_all, 60)
+        finally:
+            stop.set()
+            thread.join(60)
+
+
+@pytest.mark.system
+def test_checking_a_job_says_where_its_history_ends(tmp_path: Path) -> None:
+    result = CliRunner().invoke(app, ["job", "validate", str(write(tmp_path))])
+    assert f"history up to {until(80)[:10]}" in result.output
+
+
+@pytest.mark.system
+def test_a_history_that_is_not_there_is_told(tmp_path: Path) -> None:
+    job = write(tmp_path)
+    shutil.rmtree(tmp_path / "past")
+    with pytest.raises(SourceError, match="past"):
+        learned(job)
+
+
+@pytest.mark.system
+def test_a_store_learned_without_stages_is_not_learned_again_with_them(tmp_path: Path) -> None:
+    job = write(tmp_path, stages=None, store={"url": "kept"})
+    learned(job)
+    with pytest.raises(SpecError, match="learned without stages, and the job has them"):
+        learned(write(tmp_path, store={"url": "kept"}))
+
+
+LOG = {"format": "log", "path": "events"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({"event_time": None}, "stages: history ends at an event time, but events have none"),
+        ({"train": {"passes": 2}}, "train.passes: is about the whole stream"),
+        ({"source": {**LOG, "from": "end"}}, "source.from: found end"),
+        ({"stages": {"history": {**PAST, "follow": True}}}, "stages.history.follow: history ends"),
+        ({"stages": {"history": LOG}}, "stages.until: is missing; a stream has no newest event"),
+        ({"stages": {"history": LOG}, "source": LOG}, "stages.history: is the stream that source"),
+        ({"stages": {"history": PAST, "until": "soon"}}, "stages.until: found soon"),
+        ({"stages": {"history": PAST, "until": until(0), "since": until(1)}}, "is not before"),
+        (
+            {
+                "stages": {"history": {"format": "csv", "path": "past.csv"}},
+                "features": [{"name": "tags", "kind": "multi_valued"}],
+            },
+            "tags has no separator, and csv files have no lists",
+        ),
+    ],
+)
+def test_what_could_not_take_each_event_once_is_refused(changes: dict[str, Any], told: str) -> None:
+    settings = {"source": PRESENT, "stages": {"history": PAST}, "event_time": TIMED, **changes}
+    with pytest.raises(JobFileError, match=re.escape(told)):
+        resolve(parse_job(job_text(label={"column": "click"}, **settings)), source=NoSource())
+
+
+def test_on_a_cluster_the_boundary_is_named() -> None:
+    text = job_text(
+        source=PRESENT, stages={"history": PAST}, event_time=TIMED, label={"column": "click"}
+    )
+    with pytest.raises(JobFileError, match=r"stages\.until: is missing; on a cluster"):
+        resolve(parse_job(text), source=NoSource(), spread=Spread(), store="kept")
+
+
+def test_what_history_teaches_is_as_old_as_its_events(tmp_path: Path) -> None:
+    plan, now_us = resolve(load_job(write(tmp_path))), (FIRST_S + 10_000) * 1_000_000
+    assert isinstance(plan.source, StagedSource)
+    read_us = {}
+    for stage in STAGES:
+        names = plan.source.stage(stage).partitions()
+        [(_, batches)] = open_stream(plan, ManualClock(now_us), names, [{}], {})
+        read_us[stage] = [one.batch.ingest_us for one in batches if one.batch.size]
+    assert read_us["history"][0] == FIRST_S * 1_000_000
+    assert set(read_us["live"]) == {now_us}
+    name = staged_name("history", now_us, "clicks/0")
+    sealed = replace(block(7, sealed_us=now_us), positions={name: 3})
+    assert ShardVersion.of(sealed).sealed_us == sealed.event_ts_us
+    gone_over = replace(sealed, positions={name: 3, staged_name("live", now_us, "clicks/0"): 1})
+    assert ShardVersion.of(gone_over).sealed_us == now_us
+
+
+def test_names_say_stage_and_boundary() -> None:
+    name = staged_name("history", 17, "days/monday.csv@0123456789ab")
+    assert stage_of(name) == ("history", 17, "days/monday.csv@0123456789ab")
+    assert title_of(name) == "history/days/monday.csv"
+    assert stage_of("monday.csv@0123456789ab") is None
+    assert stage_at({}) is stage_at({"monday.csv": 4}) is None
+    assert stage_at({name: 4}) == "history"
+    assert stage_at({name: 4, staged_name("live", 17, "clicks/0"): 0}) == "live"
+
+
+def test_progress_is_told_in_words() -> None:
+    assert (
+        str(HistoryProgress(0.634, 200.0)) == "catching up with history: 63 %, live in about 4 min"
+    )
+    assert str(HistoryProgress(0.0, None)) == "catching up with history: 0 %"
+    assert str(HistoryProgress(None, None)) == "catching up with history"
+
+
+@pytest.mark.system
+def test_the_example_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (ROOT / "docs" / "history.md").read_text(encoding="utf-8")
+    found = re.search(r"```yaml\n(.*?)```", page, re.DOTALL)
+    assert found is not None
+    (tmp_path / "clicks.yaml").write_text(found[1])
+    begin_us = int(np.datetime64("2026-11-30", "us").astype(np.int64))
+    at = np.arange(3_000)
+    clicks = pa.table(
+        {
+            "shown_at": begin_us + at * 86_400_000,  # three days
+            "user": at % 40,
+            "item": at % 17,
+            "clicked": (at % 3 == 0).astype(np.int8),
+        }
+    )
+    (tmp_path / "history").mkdir()
+    pyarrow.parquet.write_table(clicks.slice(0, 2_200), tmp_path / "history" / "days.parquet")
+    with writer(tmp_path / "events" / "clicks") as log:
+        for batch in clicks.slice(500).to_batches():
+            log.append(batch)
+    monkeypatch.chdir(tmp_path)
+    commands = re.findall(r"^\$ DAY=(\S+) trilith (.*)$", page, re.MULTILINE)
+    assert len(commands) == 2
+    for day, command in commands:
+        result = CliRunner().invoke(
+            app, [*command.split(), "--json", "out.json", "--no-report"], env={"DAY": day}
+        )
+        assert result.exit_code == 0, result.output
+        assert json.loads((tmp_path / "out.json").read_text())["examples"] == 3_000
+        assert ("begins with checkpoint" in result.output) == ("--init-from" in command)

@@ -1,0 +1,213 @@
+"""A whole job over HTTP: curl, Node and PHP get predictions and send feedback; events, and the best of all items."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tests.conditions import until
+from tests.e2e.serving import serving
+from tests.e2e.shop import shop_job
+from tests.e2e.test_closed_loop import LOOP, looping
+from tests.web import DEADLINE_S, Web
+from trilith import Between, Client, Not
+from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tokens import TokenSource
+from trilith.cli.app import app
+from trilith.ingest.events_service.over_http import _why_barred
+from trilith.ingest.events_service.settings import EventsServiceSection
+from trilith.ingest.sources.log_source import LogSource
+from trilith.job import load_job, resolve
+
+pytestmark = pytest.mark.system
+
+PAGE = (Path(__file__).parents[2] / "docs" / "http.md").read_text()
+FEATURES = [{"name": name, "kind": "categorical"} for name in ("user", "item")]
+SERVE = {**LOOP["serve"], "http": "127.0.0.1:0", "impressions": {"item": "item"}}
+# By the language of a block of the page: what runs it, and what it needs.
+PROGRAMS = {
+    "sh": (["bash", "-euo", "pipefail", "-c"], "curl"),
+    "js": (["node", "--input-type=module", "-e"], "node"),
+    "php": (["php", "-r"], "php"),
+}
+
+
+def web_of(run, token: str | None = None) -> Web:
+    return Web(run.fleet.replica_processes[0].http_url, token=token)
+
+
+def records_of(stream: Path) -> list[dict]:
+    if not stream.exists():
+        return []
+    source = LogSource(stream, follow=False)
+    chunks = (chunk for name in source.partitions() for chunk in source.read(name, 0))
+    return [record for chunk in chunks for record in chunk.columns.to_pylist()]
+
+
+@pytest.fixture(scope="module")
+def loop(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("loop")
+    join = {"labels": {"click": {"window": "10m"}}, "policy": "fake_negatives"}
+    with looping(folder, features=FEATURES, serve=SERVE, join=join) as (run, _):
+        yield web_of(run), folder / "events"
+
+
+@pytest.mark.parametrize("language", PROGRAMS)
+def test_the_programs_of_the_page_get_predictions_and_send_feedback(loop, language: str) -> None:
+    web, events = loop
+    command, needed = PROGRAMS[language]
+    if shutil.which(needed) is None:
+        pytest.skip(f"{needed} is not installed")
+    program = re.search(rf"```{language}\n(?:<\?php\n)?(.*?)```", PAGE, re.DOTALL)
+    before = len(records_of(events / "actions"))
+    done = subprocess.run(
+        [*command, program[1].replace("127.0.0.1:8080", web.address)],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        env={**os.environ, "no_proxy": "127.0.0.1"},
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r"0\.\d", done.stdout)
+    [action] = records_of(events / "actions")[before:]
+    assert (action["item"], action["action"]) == ("lamp", "click")
+
+    def shown() -> set[str]:
+        found = records_of(events / "impressions")
+        return {one["item"] for one in found if one["request_id"] == action["request_id"]}
+
+    until(lambda: shown() == {"lamp", "chair"})
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b'[{"n": 1},\n {"n":\n 2}]',
+        b'{"n": 1}\n{"n": 2}\n',
+        b'\xef\xbb\xbf{"n": 1}\r\n{"n": 2}',
+    ],
+)
+def test_records_come_as_an_array_or_line_by_line(loop, body: bytes) -> None:
+    web, events = loop
+    stream = f"of-{len(body)}"
+    answer = web.ask(f"/v1/events/{stream}", body).body
+    assert f"does not train on stream '{stream}'" in answer.pop("warning")
+    assert answer == {"records": 2, "is_repeated": False}
+    assert web.ask(f"/v1/events/{stream}", b'{\n"n": 3\n}').body["records"] == 1
+    found = records_of(events / stream)
+    assert [one["n"] for one in found] == [1, 2, 3]
+    assert all(one["event_ts_us"] > 0 for one in found)
+
+
+def test_what_a_producer_sends_again_is_there_once(loop) -> None:
+    web, events = loop
+    path = "/v1/events/orders?producer=shop&sequence="
+    answers = [web.ask(f"{path}{n}", {"n": n}).body["is_repeated"] for n in (1, 1, 2)]
+    assert answers == [False, True, False]
+    assert [one["n"] for one in records_of(events / "orders")] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "told"),
+    [
+        ("/v1/events/a", b'{"n": 1}\n{"n": ', "line 2"),
+        ("/v1/events/a", b"", "no request"),
+        ("/v1/events/a", [1], "got `int` - at `$[0]`"),
+        ("/v1/events/.service", {"n": 1}, "stream"),
+        ("/v1/events/", {"n": 1}, "stream"),
+        ("/v1/events/a?producer=shop", {"n": 1}, "together with sequence"),
+        ("/v1/events/a?producer=shop&sequence=0", {"n": 1}, "sequence"),
+        ("/v1/feedback", {"item": "lamp"}, "missing required field `request_id`"),
+        ("/v1/feedback", {"request_id": "r"}, "missing required field `item`"),
+        ("/v1/feedback", {"request_id": "r", "item": 1, "label": 1}, "unknown field `label`"),
+    ],
+)
+def test_wrong_events_are_told_why(loop, path: str, body, told: str) -> None:
+    status, _, message = loop[0].ask(path, body).error
+    assert status == 400
+    assert told in message
+
+
+def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path) -> None:
+    join = {"labels": {"click": {"window": "10m"}}}
+    with looping(tmp_path, features=FEATURES, serve=SERVE, join=join) as (run, _):
+        web = web_of(run)
+        for request_id in ("used", "timed out"):
+            web.ask("/v1/predict", {"request_id": request_id, "candidates": [{"item": "lamp"}]})
+        assert (
+            web.ask("/v1/feedback", {"request_id": "timed out", "action": "unused"}).body["records"]
+            == 1
+        )
+    result = CliRunner().invoke(app, ["join", str(tmp_path / "job.yaml"), "--to-end"])
+    assert "2 impressions, 1 examples, 0 waiting, 1 of unused responses" in result.output
+    assert [one["request_id"] for one in records_of(tmp_path / "events" / "examples")] == ["used"]
+
+
+def test_no_web_page_teaches_a_job_without_tokens(loop) -> None:
+    answer = loop[0].ask("/v1/events/a", {"n": 1}, Origin="http://127.0.0.1:1")
+    assert answer.error[:2] == (403, "PERMISSION_DENIED")
+
+
+def test_the_port_lets_nobody_in_whom_the_events_service_keeps_out() -> None:
+    guarded = EventsServiceSection(tokens=(TokenSource("events-token"),))
+    plain, mutual = Tls(b"cert", b"key"), Tls(b"cert", b"key", b"clients")
+    assert "events.tokens" in _why_barred(EventsServiceSection(), "0.0.0.0", None)  # noqa: S104
+    assert _why_barred(guarded, "0.0.0.0", None) is None  # noqa: S104
+    barred = [
+        _why_barred(EventsServiceSection(tls=theirs), "127.0.0.1", ours) is not None
+        for theirs, ours in [(plain, None), (mutual, plain), (plain, plain), (mutual, mutual)]
+    ]
+    assert barred == [True, True, False, False]
+
+
+def test_each_service_has_its_own_tokens_also_with_several_processes(tmp_path: Path) -> None:
+    for name in ("serve", "events"):
+        (tmp_path / name).with_suffix(".token").write_text(f"token-of-{name}")
+    sections = {
+        "serve": {**SERVE, "processes": 2, "tokens": [{"file": "serve.token"}]},
+        "events": {**LOOP["events"], "tokens": [{"file": "events.token", "calls_per_s": 0.001}]},
+    }
+    asked, click = {"candidates": [{"item": "lamp"}]}, {"request_id": "r", "item": "lamp"}
+    with looping(tmp_path, features=FEATURES, **sections) as (run, _):
+        asking, telling = web_of(run, "token-of-serve"), web_of(run, "token-of-events")
+        until(lambda: asking.status("/readyz") == 200)
+        assert [web.ask("/v1/predict", asked).status for web in (asking, telling)] == [200, 401]
+        told = [web.ask("/v1/feedback", click).status for web in (asking, telling, telling)]
+        assert told == [401, 200, 429]
+
+
+def test_the_best_of_all_items_are_those_of_grpc(tmp_path: Path) -> None:
+    serve = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "recommend": {"item": "item"}}
+    plan = resolve(load_job(shop_job(tmp_path, serve=serve)))
+    with serving(plan) as run, Client(run.addresses, timeout_s=DEADLINE_S) as client:
+        web = web_of(run)
+        assert "takes no events" in web.ask("/v1/feedback", {"request_id": "r", "item": 1}).error[2]
+        where = {"brand": {"none_of": ["b1"]}, "price": {"at_most": 50}}
+        asked = {"context": {"user": "u1"}, "k": 3, "where": where, "exclude": ["i2"]}
+
+        def are_same() -> bool:
+            """Not while it learns."""
+            wanted = client.recommend(
+                {"user": "u1"},
+                3,
+                where={"brand": Not("b1"), "price": Between(None, 50)},
+                exclude="i2",
+            )
+            answer = web.ask("/v1/recommend", asked).body
+            found = answer.get("items"), answer.get("probabilities")
+            return len(wanted.items) == 3 and found == (
+                list(wanted.items),
+                wanted.probabilities.tolist(),
+            )
+
+        until(are_same)
+        wrong = web.ask("/v1/recommend", {**asked, "where": {"colour": "red"}})
+        assert (wrong.status, "colour" in json.dumps(wrong.body)) == (400, True)

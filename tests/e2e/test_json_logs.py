@@ -1,0 +1,54 @@
+"""With TRILITH_LOG=json, every line that a command logs is an object."""
+
+from __future__ import annotations
+
+import io
+import json
+import logging
+import sys
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from typer.testing import CliRunner
+
+from tests.e2e.jobs import write_job
+from trilith.base.log_format import JsonFormatter
+from trilith.cli.app import app
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def objects(text: str) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in text.splitlines()]
+
+
+@pytest.mark.system
+def test_the_progress_of_a_run_has_all_its_figures(tmp_path: Path) -> None:
+    job = write_job(tmp_path, store={"url": "store"})
+    result = CliRunner(env={"TRILITH_LOG": "json"}).invoke(app, ["train", str(job)])
+    assert result.exit_code == 0, result.output
+    told = objects(result.stderr)
+    assert all(one["at"].endswith("+00:00") and one["level"] == "info" for one in told)
+    progress = [one for one in told if one["message"] == "progress"][-1]
+    assert (progress["state"], progress["examples"], progress["store"]) == ("finished", 2_000, "ok")
+
+
+def test_a_record_is_one_line_whatever_it_says() -> None:
+    stream = io.StringIO()
+    handler = logging.StreamHandler(stream)
+    handler.setFormatter(JsonFormatter())
+    try:
+        int("two\nlines")
+    except ValueError:
+        record = logging.LogRecord(
+            "trilith.ps", logging.ERROR, __file__, 1, "%s failed", ("saving",), sys.exc_info()
+        )
+    handler.emit(record)
+    [told] = objects(stream.getvalue())
+    assert (told["level"], told["logger"], told["message"]) == (
+        "error",
+        "trilith.ps",
+        "saving failed",
+    )
+    assert "ValueError: invalid literal" in told["exception"]

@@ -1,0 +1,135 @@
+"""Jobs that learn from a topic: as from a file and a log, and on from where they stood."""
+
+from __future__ import annotations
+
+import json
+import threading
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.cluster.fleet.local.operated import result
+from tests.e2e.jobs import job_text, write_job
+from tests.ingest.kafka.broker import broker, make_topic, produce
+from tests.ingest.log.logs import writer
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
+from trilith.job import load_job, parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.job.open_source import NoSource
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from trilith.cluster.progress import RunProgress
+
+pytest.importorskip("confluent_kafka")
+TIMED = {"column": "event_ts_us", "unit": "us"}
+LABEL = {"column": "click"}
+
+
+@pytest.fixture(scope="module")
+def servers() -> Iterator[str]:
+    with broker() as address:
+        yield address
+
+
+def clicks(count: int) -> list[dict[str, Any]]:
+    source = SyntheticClicks(ClickStreamSpec(count, seed=3))
+    chunks = source.read(source.partitions()[0], 0)
+    return [row for chunk in chunks for row in chunk.columns.to_pylist()]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("model", ["logistic", "fm"])
+def test_the_same_records_from_anywhere_give_the_same_model(
+    tmp_path: Path, servers: str, model: str
+) -> None:
+    lines = [json.dumps(record).encode() for record in clicks(5_000)]
+    (tmp_path / "clicks.jsonl").write_bytes(b"\n".join(lines) + b"\n")
+    topic = f"clicks-{model}"
+    make_topic(servers, topic, 1)
+    produce(servers, topic, lines)
+    files = FileSource(find_files(str(tmp_path / "clicks.jsonl")), JsonLinesReader())
+    with writer(tmp_path / "clicks") as log:
+        for chunk in files.read(files.partitions()[0], 0):
+            log.append(chunk.columns)
+    sources = (
+        {"format": "jsonl", "path": "clicks.jsonl"},
+        {"format": "log", "path": "clicks"},
+        {"format": "kafka", "servers": servers, "topic": topic},
+    )
+    found = []
+    for source in sources:
+        job = write_job(
+            tmp_path, source=source, event_time=TIMED, label=LABEL, model={"kind": model}
+        )
+        with LocalRun(resolve(load_job(job)), clock=ManualClock(), serve=False) as run:
+            found.append(result(run, run.run()))
+    assert found[0]["examples"] == 5_000
+    assert found[0] == found[1] == found[2]
+
+
+@pytest.mark.system
+def test_a_later_run_goes_on_where_the_topic_was_left(tmp_path: Path, servers: str) -> None:
+    make_topic(servers, "later", 2)
+    lines = [json.dumps(record).encode() for record in clicks(300)]
+    produce(servers, "later", lines[:100])
+    job = write_job(
+        tmp_path,
+        source={"format": "kafka", "servers": servers, "topic": "later", "follow": True},
+        label=LABEL,
+        store={"url": "store"},
+    )
+
+    def run_to(examples: int) -> int:
+        stop = threading.Event()
+
+        def look(progress: RunProgress) -> None:
+            if progress.examples >= examples:
+                stop.set()
+
+        plan = resolve(load_job(job))
+        with LocalRun(plan, clock=SystemClock(), serve=False, on_progress=look) as run:
+            return run.run(stop).examples
+
+    assert run_to(100) == 100
+    produce(servers, "later", lines[100:250], partition=1)
+    produce(servers, "later", lines[250:])
+    assert run_to(300) == 300
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ({"servers": "nowhere:1", "topic": "a", "tls": {"ca": "gone.pem"}}, r"source\.tls: .*gone"),
+        ({"servers": "nowhere:1"}, r"source\.topic"),
+    ],
+)
+def test_a_source_that_cannot_work_is_refused(
+    tmp_path: Path, source: dict[str, Any], message: str
+) -> None:
+    text = job_text(source={"format": "kafka", **source}, label=LABEL)
+    with pytest.raises(JobFileError, match=message):
+        resolve(parse_job(text, file="job.yaml", folder=tmp_path))
+
+
+@pytest.mark.system
+def test_a_column_that_no_message_has_is_refused(tmp_path: Path, servers: str) -> None:
+    make_topic(servers, "named", 1)
+    produce(servers, "named", [b'{"user_id": 1, "item": 2, "click": 1}'])
+    source = {"format": "kafka", "servers": servers, "topic": "named"}
+    with pytest.raises(JobFileError, match=r"no record has a column item_id, did you mean item\?"):
+        resolve(parse_job(job_text(source=source, label=LABEL), file="job.yaml", folder=tmp_path))
+
+
+def test_replay_asks_for_a_source_that_can_be_read_twice() -> None:
+    source = {"format": "kafka", "servers": "127.0.0.1:1", "topic": "clicks"}
+    job = job_text(source=source, event_time=TIMED, label=LABEL, train={"replay": 0.1})
+    with pytest.raises(JobFileError, match=r"train\.replay.*learn from that, or leave replay out"):
+        resolve(parse_job(job), source=NoSource())

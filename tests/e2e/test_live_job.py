@@ -1,0 +1,96 @@
+"""A job over a live source: it learns what comes, finds new partitions, and ends when it is told to."""
+
+from __future__ import annotations
+
+import json
+import threading
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.e2e.jobs import job_text, write_job
+from trilith.base.clock import SystemClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import load_job, parse_job, resolve
+from trilith.job.errors import JobFileError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from trilith.cluster.progress import RunProgress
+
+LABEL = {"column": "click"}
+TIMED = {"column": "ts", "unit": "s"}
+
+
+def lines(first: int, last: int) -> str:
+    """Records of these numbers."""
+    records = (
+        {"ts": 1_700_000_000 + n, "user_id": n % 7, "item_id": n % 5, "click": int(n % 3 == 0)}
+        for n in range(first, last)
+    )
+    return "".join(json.dumps(record) + "\n" for record in records)
+
+
+def append(path: Path, first: int, last: int) -> None:
+    with path.open("a") as file:
+        file.write(lines(first, last))
+
+
+def run_until(job: Path, steps: dict[int, Callable[[], None]], last: int) -> RunProgress:
+    """Run a job; once it has learned so many examples, do this; end it after `last`."""
+    stop = threading.Event()
+    left = dict(steps)
+
+    def look(progress: RunProgress) -> None:
+        for examples in [each for each in left if progress.examples >= each]:
+            left.pop(examples)()
+        if progress.examples >= last:
+            stop.set()
+
+    plan = resolve(load_job(job))
+    with LocalRun(plan, clock=SystemClock(), serve=False, on_progress=look) as run:
+        return run.run(stop)
+
+
+@pytest.mark.system
+def test_appended_lines_and_new_files_are_learned_and_a_later_run_goes_on(tmp_path: Path) -> None:
+    log = tmp_path / "events" / "a.jsonl"
+    log.parent.mkdir()
+    append(log, 0, 100)
+    job = write_job(
+        tmp_path,
+        source={"format": "jsonl", "path": "events", "follow": True},
+        event_time=TIMED,
+        label=LABEL,
+        store={"url": "store"},
+    )
+    found = run_until(
+        job,
+        {
+            100: lambda: append(log, 100, 150),
+            150: lambda: append(log.with_name("b.jsonl"), 150, 400),
+        },
+        400,
+    )
+    assert found.examples == 400
+    append(log, 400, 410)
+    assert run_until(job, {}, 410).examples == 410
+
+
+@pytest.mark.parametrize(
+    ("sections", "message"),
+    [
+        ({"order_by": "ts"}, r"source\.order_by: .*cannot be sorted"),
+        ({}, r"train\.passes: .*no end"),
+    ],
+)
+def test_what_asks_for_an_end_is_refused(
+    tmp_path: Path, sections: dict[str, str], message: str
+) -> None:
+    append(tmp_path / "a.jsonl", 0, 10)
+    source = {"format": "jsonl", "path": "a.jsonl", "follow": True, **sections}
+    text = job_text(source=source, label=LABEL, train={"passes": 2})
+    with pytest.raises(JobFileError, match=message):
+        resolve(parse_job(text, file="job.yaml", folder=tmp_path))

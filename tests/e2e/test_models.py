@@ -1,0 +1,97 @@
+"""Champion and candidate: a job's servers also answer with what another job learns, and switch without a failed request."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.conditions import until
+from tests.e2e.jobs import job_text
+from tests.e2e.served_models import DEADLINE_S, is_ready, learned, plan_of, source_of, visited
+from tests.e2e.serving import serving
+from trilith.base.errors import NoCheckpointError, NoStoreError, PsError, SpecError
+from trilith.ps.store.serving_record import ModelSource
+from trilith.serving.client import PredictClient
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+pytestmark = pytest.mark.system
+
+
+def test_a_candidate_takes_over_and_gives_back_while_users_ask(tmp_path: Path) -> None:
+    candidate = learned(tmp_path, "candidate", model={"kind": "fm", "dim": 4})
+    champion = source_of(tmp_path, "champion")
+    with serving(plan_of(champion, tmp_path)) as run, visited(run.addresses) as answers:
+        target = run.target
+        [alone] = target.models()
+        assert (alone.name, alone.label, alone.share) == ("champion", "live", 1.0)
+        target.add_model(candidate, 0.5, new_columns=False)
+        until(lambda: answers["candidate"] > 0)
+        until(lambda: bool(run.coordinator.is_finished))
+        until(lambda: all(one.behind_s == 0.0 for one in target.models()))
+        live, other = target.promote("candidate", max_behind_s=60.0)
+        assert (live.name, live.share, other.name, other.share) == ("candidate", 1.0, "champion", 0)
+        before = answers["champion"]
+        until(lambda: answers["candidate"] > 100)
+        assert answers["champion"] <= before + 1  # which was under way
+        # Both have learned from the same examples.
+        scores = {one.name: one.score for one in target.models()}
+        assert scores["candidate"] is not None
+        assert scores["champion"] is not None
+        assert scores["champion"].examples == scores["candidate"].examples > 0
+        with pytest.raises(SpecError, match="promote another model first"):
+            target.remove_model("candidate")
+    # The choice outlasts the job, and nobody is answered by the old model in between.
+    with serving(plan_of(champion, tmp_path)) as run, visited(run.addresses) as answers:
+        until(lambda: answers["candidate"] > 10)
+        assert set(answers) == {"candidate"}
+        run.target.promote("champion", max_behind_s=60.0)
+        run.target.remove_model("candidate")
+        until(lambda: answers["champion"] > 10)
+        assert [one.name for one in run.target.models()] == ["champion"]
+
+
+def test_what_cannot_be_served_is_refused_with_what_to_do(tmp_path: Path) -> None:
+    segment = {"name": "segment", "kind": "categorical", "column": "user_segment"}
+    wider = learned(tmp_path, "wider", features=[segment])
+    with serving(plan_of(source_of(tmp_path, "champion"), tmp_path)) as run:
+        target = run.target
+
+        def refused(source: ModelSource, kind: type[PsError], match: str) -> None:
+            with pytest.raises(kind, match=match):
+                target.add_model(source, 0.0, new_columns=False)
+
+        refused(source_of(tmp_path, "new"), NoCheckpointError, "holds no model yet")
+        alike = source_of(tmp_path, "champion", features=[segment])
+        alike = replace(alike, store=str(tmp_path / "store-wider"))
+        refused(alike, SpecError, "a name of its own")
+        refused(ModelSource("", job_text(job="x"), "x.yaml"), NoStoreError, "needs a block store")
+        refused(ModelSource("", "job: [", "x.yaml"), SpecError, "x.yaml")
+        # Whoever may add models gets neither the secrets of this process nor has it run code.
+        refused(ModelSource("", job_text(job="${HOME}"), "x.yaml"), SpecError, "HOME is not set")
+        band = {"band": {"function": "no_such_module:f", "of": {"user_id": "number"}}}
+        refused(source_of(tmp_path, "new", computed=band), SpecError, "code is not added")
+        refused(wider, SpecError, "reads user_segment, which no model of this server does")
+        past = learned(tmp_path, "past", source={"format": "synthetic", "records": 500})
+        target.add_model(past, 0.0, new_columns=False)
+        until(lambda: is_ready(target, "past"))
+        until(lambda: bool(run.coordinator.is_finished))
+        until(lambda: max(one.behind_s or 0.0 for one in target.models()) > 0.0)
+        until(lambda: "ended" in [one.trainer and one.trainer.state for one in target.models()])
+        with pytest.raises(SpecError, match="its job has ended: start it again, or allow it with"):
+            target.promote("past", max_behind_s=0.0)
+        target.remove_model("past")
+        target.add_model(wider, 0.0, new_columns=True)
+        until(lambda: is_ready(target, "wider"))
+        with PredictClient(run.addresses, timeout_s=DEADLINE_S) as client:
+            for model in ("champion", "wider"):
+                context = {"user_id": 1, "user_segment": 2}
+                assert client.predict(context, [{"item_id": 1}], model=model).model == model
+        with pytest.raises(SpecError, match="there is no model 'x'"):
+            target.promote("x", max_behind_s=60.0)
+        with pytest.raises(SpecError, match="always have"):
+            target.remove_model("champion")
+        assert [one.name for one in target.models()] == ["champion", "wider"]

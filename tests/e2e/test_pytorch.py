@@ -1,0 +1,203 @@
+"""A PyTorch module from a job file: learned, saved, served and operated as any model is.
+
+Kills, comparisons and the closed loop have it among their cases, in `make faults`.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from tests.cluster.fleet.local.operated import at_rest, caught_up
+from tests.conditions import until
+from tests.e2e.exported import check_export
+from tests.e2e.jobs import TORCH
+from tests.e2e.served_models import is_ready, learned, plan_of, source_of, visited
+from tests.e2e.serving import serving
+from tests.e2e.shop import ITEM, PRICE, USER, query, records, shop_job, stored, train
+from tests.model.gradients import check_gradients
+from tests.model.references import example_batch, random_inputs
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
+from trilith.job import load_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.model.models.torch_onnx import Runtime
+from trilith.ps.dense import DenseStore
+from trilith.serving.client import PredictClient
+
+pytestmark = pytest.mark.skipif(
+    not importlib.util.find_spec("torch"), reason="the extra torch is not installed"
+)
+RANKERS = Path(__file__).parents[2] / "examples" / "rankers.py"
+DOES = {"kind": "torch", "module": "tests.model.modules:Does"}
+SERVE = {"listen": "127.0.0.1:0", "sync_interval": "50ms"}
+ASKED = {"user_id": 1}, [{"item_id": item} for item in range(9)]
+
+
+def test_gradients_are_central_differences(tmp_path) -> None:
+    plan = resolve(load_job(shop_job(tmp_path, model=TORCH)))
+    model, layout, rng = (
+        plan.make_model().inner,
+        plan.examples.features.layout,
+        np.random.default_rng(1),
+    )
+    batch = replace(example_batch(rng, layout, 9), labels=np.zeros(9, np.float32))
+    inputs = random_inputs(rng, model, layout, batch)
+    inputs = replace(inputs, dense=DenseStore(plan.shards[0].dense, 0).values())
+    assert inputs.dense["module.layers.4.weight"].tolist() == [1] * 8, (
+        "it begins as the module says"
+    )
+    check_gradients(
+        model.forward,
+        model.backward,
+        inputs,
+        rng,
+        ("buffer.", "module.frozen", "quantiles", "base_rate"),
+    )
+
+
+@pytest.mark.system
+def test_a_module_beside_the_job_learns_as_the_same_model_built_in(tmp_path) -> None:
+    shutil.copy(RANKERS, tmp_path)
+    alike = {
+        "features": [USER, {**ITEM, "ttl": "1000s"}, PRICE],
+        "store": None,
+        "train": {"batch_size": 50, "grain": "batch"},
+        "tables": {"default": {"optimizer": {"kind": "adagrad", "learning_rate": 0.3}}},
+        "dense": {"optimizer": {"kind": "adagrad"}},
+    }
+    module = {"kind": "torch", "module": "rankers:DeepFm", "arguments": {"hidden": [8]}}
+    own, other = (
+        train(shop_job(tmp_path, records(3_000, 20), model=model, **alike))[1].log_loss
+        for model in ({"kind": "deepfm", "hidden": [8]}, module)
+    )
+    assert other == pytest.approx(own, abs=0.002)
+    assert other < 0.6
+
+
+@pytest.mark.system
+def test_a_run_that_goes_on_with_other_shards_ends_as_one_that_never_stopped(tmp_path) -> None:
+    def dense_after(store, *runs):
+        for count, shards in runs:
+            job = shop_job(
+                tmp_path,
+                records(count),
+                model=TORCH,
+                store={"url": store},
+                train={"batch_size": 50, "shards": shards},
+            )
+            train(job)
+        return {name: one.tolist() for name, one in stored(job).replica.read({}).dense.items()}
+
+    whole = dense_after("whole", (601, 1))
+    assert whole == dense_after("parts", (300, 2), (601, 3))
+    assert whole["buffer.layers.1.num_batches_tracked"] == [1, 13], "the batch of one too"
+
+
+@pytest.mark.system
+def test_onnx_runtime_answers_as_pytorch_in_a_server_and_after_an_export(
+    tmp_path, monkeypatch
+) -> None:
+    labels = [{"column": "click"}, {"column": "spent", "loss": "poisson"}]
+    job = shop_job(tmp_path, model={**TORCH, "served_by": "onnx"}, label=None, labels=labels)
+    check_export(job)
+    predictor = stored(job).predictor(SystemClock())
+    asked = query(predictor, {}, records(30))
+    by_torch = predictor.predict(asked).probabilities
+    predictor.rehearse()
+    calls, call = [], Runtime.__call__
+    monkeypatch.setattr(Runtime, "__call__", lambda *given: calls.append(1) or call(*given))
+    np.testing.assert_allclose(predictor.predict(asked).probabilities, by_torch, atol=1e-5)
+    assert calls == [1]
+
+
+@pytest.mark.more
+def test_pytorch_answers_for_a_module_that_cannot_be_exported_and_the_log_says_so(
+    tmp_path, caplog
+) -> None:
+    job = shop_job(tmp_path, model={**DOES, "arguments": {"what": "branch"}})
+    train(job)
+    assert 0 < stored(job).predictor(SystemClock()).rehearse().probabilities[0] < 1
+    assert "Does cannot be exported to ONNX: " in caplog.text
+
+
+@pytest.mark.system
+def test_a_rollback_brings_back_the_answers_of_then(tmp_path) -> None:
+    source = source_of(
+        tmp_path, "own", model=TORCH, source={"format": "synthetic", "records": 10**8}
+    )
+    with (
+        serving(plan_of(source, tmp_path)) as run,
+        PredictClient(run.addresses, timeout_s=60.0) as client,
+    ):
+
+        def answer():
+            return client.predict(*ASKED).probabilities.tolist()
+
+        until(lambda: run.progress().examples, "something is learned")
+        run.target.pause("training")
+        at_rest(run)
+        snapshot = run.target.create_snapshot("then")
+        caught_up(run)
+        then = answer()
+        run.target.resume("training")
+        until(lambda: answer() != then, "it has learned more")
+        run.target.pause("training")
+        run.target.rollback(snapshot.epoch, {}, dry_run=False)
+        until(lambda: answer() == then, "it answers as it did")
+
+
+@pytest.mark.system
+def test_a_module_that_the_servers_name_is_promoted_without_a_failed_request(tmp_path) -> None:
+    candidate = learned(tmp_path, "next", model=TORCH)
+    own = plan_of(
+        source_of(tmp_path, "own", serve={**SERVE, "modules": [TORCH["module"]]}), tmp_path
+    )
+    with serving(own) as run, visited(run.addresses) as answers:
+        run.target.add_model(candidate, 0.0, new_columns=False)
+        until(lambda: is_ready(run.target, "next"), "it is ready")
+        run.target.promote("next", max_behind_s=1e12)
+        until(lambda: answers["next"], "it answers")
+
+
+def test_a_candidate_brings_no_code_to_running_servers(tmp_path) -> None:
+    theirs = tmp_path / "theirs"
+    theirs.mkdir()
+    (theirs / "brought.py").write_text(f"open({str(theirs / 'ran')!r}, 'w').close()")
+    shutil.copy(RANKERS, tmp_path / "brought.py")
+    candidate = source_of(theirs, "next", model={"kind": "torch", "module": "brought:DeepFm"})
+    for named, says in (
+        ([], r"name it in serve\.modules"),
+        (["brought:DeepFm"], "differs from .*, which the servers have"),
+    ):
+        own = plan_of(source_of(tmp_path, "own", serve={**SERVE, "modules": named}), tmp_path)
+        with pytest.raises(SpecError, match=says):
+            own.follow_model(candidate)
+    assert not (theirs / "ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("model", "says"),
+    [
+        ({"module": "nowhere:Ranker"}, "nowhere:Ranker cannot be imported: No module named"),
+        ({"module": "builtins:list"}, "makes a list; it must be a torch.nn.Module"),
+        ({}, "cannot be made: TypeError: .* 'what'"),
+        (
+            {"arguments": {"what": "vectors"}},
+            r"returned \[3, 16\] for 3 examples; return logits of shape \[3\]",
+        ),
+        ({"arguments": {"what": "nothing"}}, "returned NoneType"),
+        (
+            {"arguments": {"what": "else"}},
+            r"failed at tests/model/modules.py:\d+: KeyError: 'else'",
+        ),
+    ],
+)
+def test_what_is_wrong_with_a_module_is_told_before_anything_starts(tmp_path, model, says) -> None:
+    with pytest.raises(JobFileError, match=says):
+        resolve(load_job(shop_job(tmp_path, records(1), model=DOES | model)))

@@ -1,0 +1,275 @@
+"""The best of all items are those that Predict would put first, of those that are there and wanted."""
+
+from __future__ import annotations
+
+import json
+
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+from tests.conditions import until
+from tests.e2e.jobs import job_text
+from tests.e2e.serving import serving
+from tests.e2e.shop import (
+    BEFORE,
+    BRAND,
+    FEATURES,
+    ITEM,
+    ITEMS,
+    USER,
+    described,
+    query,
+    records,
+    shop_job,
+    stored,
+    train,
+)
+from tests.e2e.test_closed_loop import LOOP, looping
+from tests.e2e.test_counted_loop import REMEMBERED
+from tests.more import more
+from trilith import Between, Client, Not
+from trilith.base.clock import SystemClock
+from trilith.cli.app import app
+from trilith.job import load_job, parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.serving.client import PredictClient
+from trilith.serving.config import RecommendSettings
+from trilith.serving.errors import RequestRefusedError
+from trilith.serving.recommend.messages import recommend_request
+from trilith.serving.recommend.recommender import Recommender
+from trilith.tools.load.synthetic import SyntheticRequests
+
+pytestmark = pytest.mark.system
+
+SERVE = {
+    "listen": "127.0.0.1:0",
+    "sync_interval": "50ms",
+    "recommend": {"item": "item", "shortlist": 1},
+}
+FM = {"kind": "fm", "dim": 4}
+ALL = [f"i{item}" for item in range(ITEMS)]
+
+
+def kept(job, **settings):
+    """Of what a job learns: a predictor, a keeper that has caught up, and what recommends."""
+    train(job)
+    predictor = stored(job).predictor(SystemClock())
+    recommender = Recommender(
+        predictor, RecommendSettings("item", **settings), SystemClock(), 1_000
+    )
+    catch_up(recommender.keeper)
+
+    def recommend(user, k, where=None):
+        request = recommend_request({"user": user}, k, where or {}, None)
+        request.include_had = True
+        return recommender.recommend(request, query(predictor, {"user": user}, [{}])).items
+
+    return predictor, recommender.keeper, recommend
+
+
+def catch_up(keeper) -> None:
+    keeper.look()
+    while keeper.catch_up() or keeper.sweep() or keeper.regroup():
+        pass
+
+
+def ordered(items, prediction):
+    return [items[at] for at in np.argsort(-prediction.probabilities)]
+
+
+@pytest.mark.parametrize(
+    ("changes", "shortlist"),
+    [
+        ({}, 1),
+        ({"model": FM, "train": {"batch_size": 50, "shards": 3}}, 1),
+        (
+            {
+                "model": FM,
+                "calibration": {},
+                "features": [*FEATURES, {"name": "both", "kind": "cross", "of": ["item", "brand"]}],
+            },
+            1,
+        ),
+        (
+            {"model": {"kind": "deepfm", "dim": 4, "hidden": [8]}, "statistics": {"of": ["item"]}},
+            40,
+        ),
+        ({"model": {"kind": "dcn", "dim": 4, "hidden": [8]}}, ITEMS),
+    ],
+    ids=["logistic", "fm on three shards", "fm, calibrated", "deepfm with statistics", "dcn"],
+)
+def test_the_best_are_those_that_predict_puts_first(tmp_path, changes, shortlist) -> None:
+    predictor, _, recommend = kept(shop_job(tmp_path, serve=SERVE, **changes), shortlist=shortlist)
+    for user in (0, 1, 5, "nobody"):
+        everything = predictor.predict(
+            query(predictor, {"user": user}, [{"item": item} for item in ALL])
+        )
+        assert recommend(user, 3) == ordered(ALL, everything)[:3]
+
+
+@pytest.mark.parametrize("exact_up_to", [None, 1])
+def test_a_catalog_that_is_behind_returns_nothing_that_expired_or_changed(
+    tmp_path, exact_up_to
+) -> None:
+    """Items of long ago are still in histories, which keep their rows alive."""
+    settings = {
+        "features": [USER, {**ITEM, "ttl": "400s"}, BRAND, BEFORE],
+        "model": FM,
+        "serve": SERVE,
+    }
+    predictor, keeper, recommend = kept(
+        shop_job(tmp_path, records(600), **settings), shortlist=1, exact_up_to=exact_up_to
+    )
+    assert (keeper.groups is None) == (exact_up_to is None)
+    assert sorted(recommend(1, 999)) == sorted(ALL)
+    left = {
+        "i0": "b0",
+        "i5": "other",
+        "i10": "other",
+        "i15": "other",
+        "i1": "b1",
+        "new": "b0",
+        "long" * 2_100: "b0",
+    }
+    later = [
+        {**one, "item": item, "brand": left[item], "click": 0}
+        for one, item in zip(records(950)[600:], [*left] * 50, strict=True)
+    ]
+    job = shop_job(tmp_path, records(600) + later, **settings)
+    train(job)
+    predictor.replica.switch(stored(job).replica._published.shards)
+    for user in range(12):
+        assert {*recommend(user, 5)} == {"i0", "i5", "i10", "i15", "i1"}
+        assert recommend(user, 1, {"brand": "b0"}) == ["i0"]
+    catch_up(keeper)
+    assert len(keeper.catalog) == 6
+    assert {*recommend(1, 9, {"brand": "b0"})} == {"i0", "new"}
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    job = shop_job(tmp_path_factory.mktemp("shop"), model=FM, serve=SERVE)
+    train(job)
+    with serving(resolve(load_job(job))) as run, Client(run.addresses, timeout_s=60.0) as client:
+        until(lambda: client.recommend({}).among == ITEMS, "all items are known")
+        yield client, run.addresses[0]
+
+
+@pytest.mark.parametrize(
+    ("where", "passes"),
+    [
+        ({}, lambda _: True),
+        ({"brand": "b1"}, lambda one: one["brand"] == "b1"),
+        ({"brand": [f"b{n}" for n in range(3, 30)]}, lambda one: one["brand"] >= "b3"),
+        (
+            {"brand": Not(["b1", "b2"]), "price": Between(2, 2.75)},
+            lambda one: one["price"] in (2, 2.25),
+        ),
+        ({"price": Between(at_most=1)}, lambda one: one["price"] == 1),
+        ({"price": 1.25}, lambda one: one["price"] == 1.25),
+        ({"brand": "none"}, lambda _: False),
+    ],
+)
+def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where, passes) -> None:
+    client, _ = shop
+    had = [one["item"] for one in records() if one["user"] == 3 and one["click"]][-4:]
+    everything = client.predict({"user": 3}, [{"item": item} for item in ALL])
+    best = [
+        item
+        for item in ordered(ALL, everything)
+        if passes(described(int(item[1:]))) and item not in had
+    ]
+    for k in (3, ITEMS):
+        found = client.recommend({"user": 3}, k, where=where, exclude=best[:1])
+        assert [*found.items] == best[1 : 1 + k]
+        np.testing.assert_allclose(
+            found.probabilities, everything.probabilities[[*map(ALL.index, found.items)]], atol=1e-6
+        )
+
+
+@pytest.mark.parametrize(
+    ("asked", "says"),
+    [
+        ({"k": 10_001}, "takes 10000 at most"),
+        ({"exclude": range(10_001)}, "10001 items are excluded"),
+        ({"context": {"usr": 1}}, "is not one of this model's"),
+        ({"context": {"brand": "b1"}}, "belongs to the items"),
+        ({"where": {"look": 1}}, r"is nothing to filter by; .* \(brand, price\)"),
+        ({"where": {"brand": []}}, "names no value"),
+        ({"where": {"brand": Between(1)}}, "bounds are numbers, for a numeric feature"),
+        ({"where": {"price": Between(float("nan"))}}, "bounds are numbers"),
+        ({"where": {"price": "cheap"}}, "'cheap' in its filter is not a number"),
+    ],
+)
+def test_a_wrong_request_is_told_what_to_change(shop, asked, says) -> None:
+    with pytest.raises(RequestRefusedError, match=says):
+        shop[0].recommend(**({"context": {}} | asked))
+
+
+def test_the_requests_of_a_load_test_have_vectors_that_the_model_takes(shop) -> None:
+    with PredictClient(shop[1], timeout_s=60.0) as client:
+        requests = SyntheticRequests().requests(
+            client.get_model().features, np.random.default_rng(1)
+        )
+        assert len(client.send(next(requests)).probabilities) == 100
+
+
+def test_the_command_prints_what_the_client_gets(shop) -> None:
+    client, address = shop
+    command = [
+        "recommend",
+        "-t",
+        address,
+        "-x",
+        "user=2",
+        "-k",
+        "3",
+        "-w",
+        "brand!=b1|b2",
+        "-w",
+        "price>=2",
+        "-w",
+        "price<=5",
+        "--timeout",
+        "60",
+    ]
+    expected = client.recommend(
+        {"user": 2}, 3, where={"brand": Not(["b1", "b2"]), "price": Between(2, 5)}
+    ).items
+    assert json.loads(CliRunner().invoke(app, [*command, "--json"]).output)["items"] == [*expected]
+    assert all(
+        text in CliRunner().invoke(app, command).output for text in (*expected, "of 150 items")
+    )
+    for wrong in ("price<3", "price<=4", "brand=b3", "age>=old"):
+        assert CliRunner().invoke(app, [*command, "-w", wrong]).exit_code == 2
+
+
+@pytest.mark.parametrize("processes", [1, *more([2])])
+def test_new_items_come_and_what_was_recommended_is_learned_from(tmp_path, processes) -> None:
+    serve = {**LOOP["serve"], "recommend": {"item": "item"}, "processes": processes}
+    with (
+        looping(tmp_path, features=REMEMBERED, serve=serve) as (run, _),
+        Client(run.addresses, run.events_address, timeout_s=60.0) as client,
+    ):
+        assert client.recommend({"user_id": 1}).items == ()
+        client.predict({"user_id": 2}, [{"item_id": 7}, {"item_id": 8}])
+        until(lambda: len(client.recommend({"user_id": 1}).items) == 2, "both are known")
+
+        def clicks_until_it_is_gone() -> bool:
+            """On a busy machine one click may miss its window of 300 ms."""
+            answer = client.recommend({"user_id": 1})
+            if "7" in answer.items:
+                client.feedback(answer, 7)
+            return answer.items == ("8",)
+
+        until(clicks_until_it_is_gone, "the user has had the other")
+
+
+def test_a_job_that_cannot_recommend_is_refused() -> None:
+    for serve, says in (
+        ({"recommend": {"item": "itm"}}, "did you mean item"),
+        ({**SERVE, "parts": 2}, "needs all rows"),
+    ):
+        with pytest.raises(JobFileError, match=says):
+            resolve(parse_job(job_text(serve=serve)))

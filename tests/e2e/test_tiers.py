@@ -1,0 +1,174 @@
+"""A job over a frozen base: predictions are the sum of both, and a new base comes in while users ask."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+
+from tests.conditions import until
+from tests.e2e.served_models import is_ready, visited
+from tests.e2e.serving import serving
+from tests.e2e.tiers import WEEKLY, learn_base, newest_number, over_base, write_weekly
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import bases, load_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.job.followed_model import followed_model
+from trilith.job.plan import with_options
+from trilith.model.loss import sigmoid
+from trilith.model.tiers import BASE, number_of
+from trilith.ps.store.serving_record import ModelSource
+from trilith.serving.client import PredictClient
+from trilith.tools.stored_model import load_stored_model
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.base.arrays import F32
+    from trilith.model.batch import Batch
+
+pytestmark = pytest.mark.system
+
+FTRL = {"default": {"optimizer": {"kind": "ftrl", "alpha": 0.1}}}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """With a base that has learned half of its stream."""
+    made = tmp_path_factory.mktemp("tiers")
+    write_weekly(made)
+    learn_base(made, 1_024)
+    return made
+
+
+@pytest.mark.parametrize("grain", ["batch", "example"])
+def test_what_is_served_is_what_training_predicted(folder: Path, grain: str) -> None:
+    """Bit for bit; by example, of the first of a batch, and to the rounding of a kernel that adds up in another order."""
+    train = {"batch_size": 256, "grain": grain}
+    plan = over_base(folder, train=train, tables=FTRL, store={"url": f"live-{grain}"})
+    clock = SystemClock()
+    seen: list[tuple[Batch, F32]] = []
+    for examples in (1_024, 1_280):
+        plan = with_options(plan, max_examples=examples, keep_going=False)
+        seen.clear()
+        with LocalRun(
+            plan, clock=clock, serve=False, on_batch=lambda _, batch, p: seen.append((batch, p))
+        ) as run:
+            run.run()
+        if examples == 1_024:
+            served = load_stored_model(plan, None, clock, print).predictor(clock)
+    [(batch, predicted)] = seen
+    logits = served.logits(batch)
+    base = load_stored_model(resolve(load_job(folder / WEEKLY)), "after-1024", clock, print)
+    alone = base.predictor(clock).logits(batch)
+    assert np.abs(logits - alone).max() > 0.01
+    assert np.abs(alone).max() > 0.1
+    if grain == "batch":
+        np.testing.assert_array_equal(sigmoid(logits), predicted)
+    else:
+        np.testing.assert_allclose(sigmoid(logits)[0], predicted[0], rtol=0, atol=1e-6)
+
+
+def test_a_new_base_comes_in_while_users_ask(tmp_path: Path) -> None:
+    write_weekly(tmp_path)
+    first, clicks = learn_base(tmp_path, 512), tmp_path / "clicks.jsonl"
+    written = 0
+
+    def click() -> None:
+        nonlocal written
+        written += 1
+        event = {"user_id": written % 50, "item_id": written % 7, "click": written % 3 == 0}
+        with clicks.open("a") as file:
+            file.write(json.dumps(event) + "\n")
+
+    click()
+    plan = over_base(
+        tmp_path,
+        source={"format": "jsonl", "path": str(clicks), "follow": True},
+        label={"column": "click"},
+        base={"job": WEEKLY, "look_every": "20ms"},
+    )
+    with serving(plan) as run, visited(run.addresses) as answers:
+        replica = run.fleet.replica_processes[0].replica
+
+        def served() -> int:
+            click()
+            return number_of(replica.read({}).dense[BASE])
+
+        until(lambda: served() == first)
+        second, before = learn_base(tmp_path, 1_024), answers["live"]
+        assert second > first
+        until(lambda: served() == second)
+        until(lambda: answers["live"] > before)
+
+
+def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
+    """Also where one of them is added while it runs; its base's job file is read there."""
+    candidate = over_base(folder, job="candidate", store={"url": "candidate"})
+    source = ModelSource("", (folder / "live.yaml").read_text(), "live.yaml", str(folder))
+    with LocalRun(candidate, clock=SystemClock(), serve=False) as run:
+        run.run()
+    with serving(over_base(folder, store={"url": "shared"})) as run:
+        run.target.add_model(source, 0.5, new_columns=False)
+        until(lambda: is_ready(run.target, "candidate"))
+        with PredictClient(run.addresses, timeout_s=60.0) as client:
+            for model in ("live", "candidate"):
+                assert client.predict({"user_id": 1}, [{"item_id": 1}], model=model).model == model
+        url = str(folder / "weekly")
+        assert [key for key in bases._HELD if key[0] == url] == [(url, newest_number(url))]
+    with pytest.raises(SpecError, match="need its job file"):
+        followed_model(replace(source, folder=str(folder / "elsewhere")), resolve)
+
+
+@pytest.mark.parametrize(
+    ("changes", "match"),
+    [
+        ({"base": {"job": "nowhere.yaml"}}, r"base\.job: .*nowhere.yaml cannot be read"),
+        ({"base": {"job": WEEKLY, "store": "none"}}, "has no snapshot to use as a base"),
+        ({"base": {"job": "live.yaml"}}, "a base stands alone"),
+        ({"model": {"kind": "deepfm"}}, "put layers into the base"),
+        ({"train": {"initial_bias": 1}}, "begin at those of the base"),
+        ({"serve": {"processes": 2}}, "leave it out, and raise replicas"),
+        (
+            {"features": [{"name": "user", "kind": "categorical", "column": "user_id"}]},
+            "it reads item; add the same features",
+        ),
+        (
+            {
+                "features": [
+                    {"name": "user", "kind": "categorical", "column": "item_id"},
+                    {"name": "item", "kind": "categorical", "column": "item_id"},
+                ]
+            },
+            "feature user: column is item_id in the job, user_id in the store",
+        ),
+        ({"label": {"column": "click", "loss": "poisson"}}, "with the same loss"),
+    ],
+)
+def test_a_base_that_is_missing_or_does_not_fit_is_refused(
+    folder: Path, changes: dict[str, Any], match: str
+) -> None:
+    with pytest.raises(JobFileError, match=match):
+        over_base(folder, **changes)
+
+
+def test_a_snapshot_of_a_job_that_has_learned_nothing_is_no_base(folder: Path) -> None:
+    found = bases.StoredBases(resolve(load_job(folder / WEEKLY)), SystemClock(), 1.0)
+    [snapshot] = found.snapshots()
+    empty = replace(snapshot.manifest, positions={"a": 0}, rows={"default": 0})
+    assert not found._misfit(snapshot)
+    assert "had learned nothing" in found._misfit(replace(snapshot, manifest=empty))
+
+
+def test_features_of_the_job_keep_the_slots_of_its_base(folder: Path) -> None:
+    item = {"name": "item", "kind": "categorical", "column": "item_id"}
+    user = {"name": "user", "kind": "categorical", "column": "user_id"}
+    new = {"name": "device", "kind": "categorical"}
+    plan = over_base(folder, features=[new, item, user], store={"url": "wider"})
+    slots = {field.name: field.slot for field in plan.examples.features.layout.fields}
+    assert slots == {"user": 1, "item": 2, "device": 3}

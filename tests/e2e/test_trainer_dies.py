@@ -1,0 +1,72 @@
+"""A promoted model learns only as long as its own job runs: whoever serves it is told when that dies."""
+
+from __future__ import annotations
+
+import signal
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.conditions import until
+from tests.e2e.processes import Process, start
+from tests.e2e.served_models import is_ready, plan_of, source_of, visited
+from tests.e2e.serving import serving
+from trilith.cluster.status_page.health import problems_of
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.opening import open_location
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.cluster.coordinator.reports import ServedModel
+    from trilith.cluster.fleet.local.run import LocalRun
+
+__all__ = ["start"]
+
+
+def told(run: LocalRun) -> list[tuple[str, str]]:
+    """What the page calls wrong with the job behind the model that answers."""
+    found = problems_of(run.job.snapshot())
+    return [(one.level, one.text) for one in found if "The model that answers" in one.text]
+
+
+def state_of(model: ServedModel) -> str:
+    return "" if model.trainer is None else model.trainer.state
+
+
+@pytest.mark.system
+def test_the_death_of_the_job_behind_the_model_that_answers_is_told(
+    tmp_path: Path, start: type[Process]
+) -> None:
+    candidate = source_of(tmp_path, "candidate")
+    file = tmp_path / candidate.file
+    file.write_text(candidate.text, encoding="utf-8")
+    trainer = start("serve", file, "--plain")
+    trainer.wait_for("serving candidate on")
+    catalog = Catalog(open_location(str(tmp_path / "store-candidate")))
+    until(lambda: (newest := catalog.newest_whole()) and newest.holds_model, "a checkpoint")
+    with (
+        serving(plan_of(source_of(tmp_path, "champion"), tmp_path)) as run,
+        visited(run.addresses) as answers,
+    ):
+        run.target.add_model(candidate, 0.0, new_columns=False)
+        until(lambda: is_ready(run.target, "candidate"))
+        until(lambda: all(one.behind_s == 0.0 for one in run.target.models()))
+        run.target.promote("candidate", max_behind_s=60.0)
+        until(lambda: state_of(run.target.status().models[0]) == "alive")
+        assert told(run) == []  # its stream has ended, and it lives
+        trainer.end(signal.SIGKILL)
+        until(lambda: told(run))
+        [(level, text)] = told(run)
+        assert level == "bad"
+        assert f"the job candidate has died (process {trainer.pid} on " in text
+        live, own = run.target.status().models
+        assert (live.name, live.label, live.ready, state_of(live)) == (
+            "candidate",
+            "live",
+            1,
+            "vanished",
+        )
+        assert (own.name, state_of(own)) == ("champion", "alive")
+        before = answers["candidate"]
+        until(lambda: answers["candidate"] > before + 10)  # users are answered all the same

@@ -1,0 +1,184 @@
+"""source.unique: a stream that delivers some events again teaches what it would without them."""
+
+from __future__ import annotations
+
+import json
+import threading
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.cluster.fleet.local.operated import rows_of
+from tests.cluster.recipes import run
+from tests.e2e.jobs import job_text
+from tests.e2e.twice import FIRST_S, job, write_log
+from trilith.base.clock import SystemClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import load_job, parse_job, resolve
+from trilith.job.data_notes import repeats
+from trilith.job.data_notes.glance import Glance
+from trilith.job.errors import JobFileError
+from trilith.job.open_source import NoSource
+from trilith.job.plan import with_options
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.cluster.progress import RunProgress
+
+
+def learned(file: Path, most: int | None = None) -> tuple[RunProgress, dict[int, bytes], str]:
+    """How it went, the weights by fid, and the digest."""
+    plan = with_options(resolve(load_job(file)), max_examples=most, keep_going=False)
+    with LocalRun(plan, clock=SystemClock(), serve=False) as run:
+        progress = run.run(threading.Event())
+        rows = rows_of(run, "default")
+        weights = {
+            fid: one.weights[at].tobytes()
+            for one in rows
+            for at, fid in enumerate(one.fids.tolist())
+        }
+        return progress, weights, run.digest()
+
+
+EXPLODED = {
+    "explode": {"columns": {"items": "items"}},
+    "features": [{"name": "items", "kind": "categorical"}],
+}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    "changes",
+    [{}, {"model": {"kind": "counting"}, "train": {"passes": 2, "shards": 2}}, EXPLODED],
+    ids=["by example", "in two passes", "several examples of a record"],
+)
+def test_events_that_come_again_teach_nothing(tmp_path: Path, changes: dict[str, Any]) -> None:
+    found = []
+    for again in (False, True):
+        folder = tmp_path / str(again)
+        folder.mkdir()
+        write_log(folder, again=again)
+        progress, weights, _ = learned(job(folder, **changes))
+        assert progress.repeated == (300 if again else 0)
+        assert not progress.quarantined
+        found.append((progress.examples, weights))
+    assert found[0] == found[1]
+
+
+@pytest.mark.system
+def test_a_run_that_is_stopped_and_goes_on_knows_what_it_has_learned(tmp_path: Path) -> None:
+    """With a window that ends within the log, so that what is forgotten when is part of it."""
+    write_log(tmp_path, again=True)
+    source = {"format": "jsonl", "path": "log", "unique": {"column": "messageId", "within": "30m"}}
+    whole = learned(job(tmp_path, source=source))
+    file = job(tmp_path, source=source, store={"url": "store"})
+    for most in (320, 640, None):
+        parts = learned(file, most)
+    assert parts[0].examples == whole[0].examples
+    assert parts[0].repeated == whole[0].repeated > 100
+    assert parts[1:] == whole[1:]
+
+
+@pytest.mark.system
+def test_a_store_goes_on_with_the_setting_and_without(tmp_path: Path) -> None:
+    write_log(tmp_path, again=True)
+    plain = {"format": "jsonl", "path": "log"}
+    counts = []
+    for source, most in ((plain, 320), ({**plain, "unique": "messageId"}, 640), (plain, None)):
+        progress, _, _ = learned(job(tmp_path, source=source, store={"url": "store"}), most)
+        counts.append(progress.repeated)
+    assert counts[0] == 0 < counts[1] == counts[2]
+
+
+@pytest.mark.system
+def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
+    write_log(tmp_path, again=True)
+    result = run("train", job(tmp_path), "--json", tmp_path / "found.json")
+    assert result.exit_code == 0, result.output
+    assert json.loads((tmp_path / "found.json").read_text())["repeated"] == 300
+    assert "as they came before" in result.stdout
+    assert "repeated 300" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        (
+            {
+                "source": {
+                    "format": "jsonl",
+                    "path": "x",
+                    "unique": {"column": "id", "within": "1h"},
+                }
+            },
+            "source.unique.within: is a duration in event time, but events have no time",
+        ),
+        (
+            {
+                "source": {"format": "jsonl", "path": "x", "unique": {"column": "id", "within": 0}},
+                "event_time": {"column": "at"},
+            },
+            "source.unique.within: is below a second",
+        ),
+        (
+            {"source": {"format": "jsonl", "path": "x", "unique": {"colum": "id"}}},
+            "source.unique",
+        ),
+        (
+            {
+                "source": {"format": "log", "path": "x"},
+                "stages": {
+                    "history": {"format": "jsonl", "path": "y", "unique": "id"},
+                    "until": "2026-01-01",
+                },
+                "event_time": {"column": "at"},
+            },
+            "stages.history.unique: holds for the whole stream: set it in source",
+        ),
+    ],
+)
+def test_what_cannot_be_is_refused(changes: dict[str, Any], said: str) -> None:
+    text = job_text(label={"column": "y"}, **changes)
+    with pytest.raises(JobFileError) as caught:
+        resolve(parse_job(text, file="bad.yaml"), source=NoSource())
+    assert said in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("ids", "changes", "repeated"),
+    [
+        ([0, 1, 1, 2, 3, 2], {}, 2),
+        ([0, 1, 2, 3, 4, 5], {}, 0),
+        ([0, 0, 0, 0, 0, 0], {}, 0),  # what it names has many events
+        ([0, 1, 1, 2, 3, 2], {"source": {"format": "jsonl", "path": "log", "unique": "at"}}, 0),
+    ],
+)
+def test_an_event_that_the_first_records_hold_twice_is_told_with_the_setting(
+    tmp_path: Path, ids: list[int], changes: dict[str, Any], repeated: int
+) -> None:
+    (tmp_path / "log").mkdir()
+    events = [
+        {"messageId": n, "at": FIRST_S + n, "user": n, "items": [], "clicked": 0} for n in ids
+    ]
+    text = "".join(json.dumps(event) + "\n" for event in events)
+    (tmp_path / "log" / "0.jsonl").write_text(text)
+    source = {"format": "jsonl", "path": "log"}
+    loaded = load_job(job(tmp_path, **{"source": source, **changes}))
+    plan = resolve(loaded)
+    notes = list(repeats.check(Glance(loaded, plan.examples, (), plan.source)))
+    assert len(notes) == bool(repeated)
+    if repeated:
+        assert notes[0].startswith("2 of the first 6 records have the messageId of one before them")
+        assert notes[0].endswith("set source.unique: messageId")
+
+
+def test_impressions_that_share_an_id_are_not_taken_for_one_event(tmp_path: Path) -> None:
+    (tmp_path / "log").mkdir()
+    rows = [
+        {"event_id": n // 2, "at": FIRST_S, "user": n, "items": [], "clicked": 0} for n in range(8)
+    ]
+    text = "".join(json.dumps(row) + "\n" for row in rows)
+    (tmp_path / "log" / "0.jsonl").write_text(text)
+    loaded = load_job(job(tmp_path, source={"format": "jsonl", "path": "log"}))
+    assert not list(repeats.check(Glance(loaded, resolve(loaded).examples, ())))

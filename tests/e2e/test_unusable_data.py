@@ -1,0 +1,108 @@
+"""What cannot be learned from ends a run with a sentence, an exit code, and nothing saved."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from typer.testing import CliRunner, Result
+
+from tests.e2e.jobs import write_job
+from trilith.cli.app import app
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.opening import open_location
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+pytestmark = pytest.mark.system
+
+FEATURES = [{"name": "user", "kind": "categorical"}]
+
+
+def run(*arguments: object) -> Result:
+    return CliRunner().invoke(app, [str(argument) for argument in arguments])
+
+
+def job_on(folder: Path, lines: list[str], **changes: Any) -> Path:
+    (folder / "log.csv").write_text("\n".join(["ts,user,stars", *lines]) + "\n")
+    settings: dict[str, Any] = {
+        "source": {"format": "csv", "path": "log.csv"},
+        "event_time": {"column": "ts", "unit": "s"},
+        "label": {"column": "stars"},
+        "features": FEATURES,
+        "store": {"url": "store"},
+        "admin": "off",
+        **changes,
+    }
+    return write_job(folder, **settings)
+
+
+@pytest.fixture
+def stars(tmp_path: Path) -> list[str]:
+    """A log of ratings: one in five is 1, which may pass for a label."""
+    return [f"{1_700_000_000 + i},u{i % 7},{1 + i % 5}" for i in range(500)]
+
+
+def test_a_wrong_label_ends_with_a_code_of_its_own_and_is_learned_whole_once_mended(
+    tmp_path: Path, stars: list[str]
+) -> None:
+    result = run("train", job_on(tmp_path, stars), "--plain")
+    assert result.exit_code == 5
+    assert "400 of 500 records cannot be used" in result.output
+    assert "label.positive_if" in result.output
+    newest = Catalog(open_location(str(tmp_path / "store"))).survey().newest
+    assert newest is None or not any(newest.positions.values())
+    rule = {"column": "stars", "positive_if": ">= 4"}
+    result = run("train", job_on(tmp_path, stars, label=rule), "--plain")
+    assert result.exit_code == 0
+    assert "500 examples" in result.output
+
+
+def test_a_stream_without_a_record_has_ended(tmp_path: Path) -> None:
+    result = run("train", job_on(tmp_path, []), "--plain")
+    assert result.exit_code == 0
+    assert "holds no records" in result.output
+    assert "Nothing was learned from" in result.output
+
+
+@pytest.mark.parametrize("header", ["TS,USER,STARS", "ts, user, stars", "Ts,User,Stars"])
+def test_a_header_that_is_spelled_another_way_is_that_of_the_job(
+    tmp_path: Path, header: str
+) -> None:
+    job = job_on(tmp_path, [])
+    (tmp_path / "log.csv").write_text(f"{header}\n1,u,1\n")
+    result = run("train", job, "--plain")
+    assert result.exit_code == 0
+    assert "1 examples" in result.output
+
+
+def test_decimal_commas_are_refused_with_the_setting_that_reads_them(tmp_path: Path) -> None:
+    lines = [f"{i},u{i % 7};{i % 2};1.{i:03},50".replace(",", ";", 1) for i in range(100)]
+    price = [{"name": "price", "kind": "numeric"}]
+    job = job_on(tmp_path, [], features=price, source={"format": "csv", "path": "x.csv"})
+    (tmp_path / "x.csv").write_text("\n".join(["ts;user;stars;price", *lines]) + "\n")
+    result = run("train", job, "--plain")
+    assert result.exit_code == 3
+    assert "set source.decimal: ','" in " ".join(result.output.split())
+    source = {"format": "csv", "path": "x.csv", "decimal": ",", "thousands": "."}
+    job = job_on(tmp_path, [], features=price, source=source)
+    result = run("job", "validate", job)
+    assert "1,000.5" in result.output or "1000.5" in result.output, result.output
+
+
+def test_keep_going_and_a_higher_limit_learn_from_what_there_is(
+    tmp_path: Path, stars: list[str]
+) -> None:
+    job = job_on(tmp_path, stars)
+    assert run("train", job, "--plain", "--keep-going").exit_code == 0
+    job = job_on(tmp_path, stars, train={"max_unusable": 0.8}, store={"url": "other"})
+    assert run("train", job, "--plain").exit_code == 0
+
+
+def test_a_new_model_is_not_served_where_too_much_is_unusable(
+    tmp_path: Path, stars: list[str]
+) -> None:
+    result = run("serve", job_on(tmp_path, stars), "--plain")
+    assert result.exit_code == 5
+    assert "400 of 500 records cannot be used" in result.output

@@ -1,0 +1,108 @@
+"""Arrow streams of clients: what a few bytes may stand for is refused before it takes memory."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest.errors import RecordsError
+from trilith.ingest.events_service.payload import read_records
+
+BILLION = 1_000_000_000
+LONG = "x" * 1_000_000
+
+
+def stream(batch: pa.RecordBatch, compression: Any = None) -> bytes:
+    sink = pa.BufferOutputStream()
+    options = pa.ipc.IpcWriteOptions(compression=compression)
+    with pa.ipc.new_stream(sink, batch.schema, options=options) as writer:
+        writer.write_batch(batch)
+    return sink.getvalue().to_pybytes()
+
+
+def read(data: bytes) -> pa.RecordBatch:
+    return read_records(pb.AppendRequest(arrow=data), 0)
+
+
+def batch_of(column: Any) -> pa.RecordBatch:
+    return pa.RecordBatch.from_arrays([column], names=["a"])
+
+
+def runs(rows: int, value: Any) -> Any:
+    ends = pa.array([rows], pa.int32())
+    return pa.RunEndEncodedArray.from_arrays(ends, pa.array([value]))
+
+
+def same_view(rows: int) -> Any:
+    """A column of views that all mean one text."""
+    one: Any = pa.array([LONG], pa.string_view())
+    views: Any = np.tile(np.frombuffer(one.buffers()[1], np.uint8), rows)
+    return pa.Array.from_buffers(
+        pa.string_view(), rows, [None, pa.py_buffer(views), *one.buffers()[2:]]
+    )
+
+
+@pytest.mark.parametrize(
+    ("column", "compression", "message"),
+    [
+        (np.zeros(40_000_000), "zstd", "compressed buffers of more than 268,435,456 bytes"),
+        (np.zeros(40_000_000), "lz4", "compressed buffers of more than 268,435,456 bytes"),
+        (pa.nulls(BILLION), None, "1,000,000,000 records"),
+        (runs(BILLION, 1.0), None, "1,000,000,000 records"),
+        (runs(10_000, LONG), None, "field 'a' has texts of 10,000,000,000 bytes"),
+        (same_view(10_000), None, "field 'a' has texts of 10,000,000,000 bytes"),
+        (
+            pa.DictionaryArray.from_arrays(np.zeros(10_000, np.int32), [LONG]),
+            None,
+            "field 'a' has texts of 10,000,000,000 bytes",
+        ),
+    ],
+)
+def test_a_small_stream_that_stands_for_gigabytes_is_refused(
+    column: Any, compression: str | None, message: str
+) -> None:
+    data = stream(batch_of(pa.array(column)), compression)
+    assert len(data) < 4 << 20
+    before = pa.total_allocated_bytes()
+    with pytest.raises(RecordsError, match=message):
+        read(data)
+    assert pa.total_allocated_bytes() - before < 4 << 20
+
+
+@given(
+    texts=st.lists(st.one_of(st.none(), st.text(max_size=9)), min_size=1, max_size=30),
+    compression=st.sampled_from([None, "lz4", "zstd"]),
+)
+def test_an_honest_stream_is_read_whatever_its_encoding(
+    texts: list[str | None], compression: str | None
+) -> None:
+    plain = pa.array(texts, pa.string())
+    for column in (plain, plain.dictionary_encode(), plain.cast(pa.string_view())):
+        found = read(stream(batch_of(column), compression))
+        assert found.column("a").to_pylist() == texts
+
+
+WHOLE = tuple(
+    stream(batch_of(pa.array(["a", "b", "a"] * 9).dictionary_encode()), compression)
+    for compression in (None, "lz4")
+)
+
+
+@settings(max_examples=300, deadline=None)
+@given(
+    data=st.sampled_from(WHOLE),
+    changes=st.lists(st.tuples(st.integers(0, 2_000), st.integers(0, 255)), min_size=1, max_size=4),
+)
+def test_a_changed_stream_is_read_or_refused(data: bytes, changes: list[tuple[int, int]]) -> None:
+    changed = bytearray(data)
+    for at, byte in changes:
+        changed[at % len(changed)] = byte
+    with suppress(RecordsError):
+        read(bytes(changed))

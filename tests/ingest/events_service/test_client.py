@@ -1,0 +1,161 @@
+"""The client of the events service: everything exactly once, whatever becomes of the service meanwhile."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from dataclasses import asdict
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+
+from tests.ingest.log.logs import numbered, read
+from tests.ports import free_port, refusing
+from trilith.ingest.errors import AppendError, RecordsError, SinkError, StreamNameError
+from trilith.ingest.events_service.client import EventsClient
+from trilith.ingest.events_service.sender import SenderSettings
+from trilith.ingest.events_service.server import EventsLimits, EventsServer
+from trilith.ingest.events_service.service import EventsService
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+pytestmark = pytest.mark.system
+
+
+def test_records_of_many_threads_arrive_once_and_in_order(tmp_path: Path) -> None:
+    with EventsServer(tmp_path) as server, EventsClient(server.address) as client:
+
+        def produce(name: int) -> None:
+            for i in range(500):
+                client.append("clicks", {"n": name * 1_000 + i})
+            client.flush()
+
+        threads = [threading.Thread(target=produce, args=(name,)) for name in range(4)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        found = read(tmp_path / "clicks")
+    for name in range(4):
+        assert [n for n in found if n // 1_000 == name] == [name * 1_000 + i for i in range(500)]
+    assert len(found) == 2_000
+
+
+def test_one_record_many_records_and_columns_can_be_appended(tmp_path: Path) -> None:
+    small = SenderSettings(max_batch=10)
+    with EventsServer(tmp_path) as server, EventsClient(server.address, settings=small) as client:
+        client.append("clicks", {"n": 0, "price": np.float32(0.5), "ids": np.arange(2)})
+        client.append("clicks", ({"n": n} for n in range(1, 30)))
+        client.append("clicks", numbered(30, 70))
+        client.append("clicks", [])
+        client.flush()
+        assert read(tmp_path / "clicks") == list(range(100))
+
+
+def test_a_service_that_comes_back_gets_everything(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    server = EventsServer(tmp_path, address)
+    server.start()
+    with EventsClient(address) as client:
+        client.append("clicks", {"n": 0})
+        client.flush()
+        server.stop()
+        client.append("clicks", {"n": 1})
+        with pytest.raises(AppendError, match=r"1 records .* still being sent"):
+            client.flush(0.1)
+        with EventsServer(tmp_path, address):
+            client.flush()
+    assert read(tmp_path / "clicks") == [0, 1]
+
+
+def test_an_answer_that_is_lost_doubles_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real, calls = EventsService._append, [0]
+
+    def forgetful(self: EventsService, request: Any) -> Any:
+        answer = real(self, request)
+        calls[0] += 1
+        if calls[0] % 3:
+            raise SinkError("the answer is lost")
+        return answer
+
+    monkeypatch.setattr(EventsService, "_append", forgetful)
+    with EventsServer(tmp_path) as server, EventsClient(server.address) as client:
+        for n in range(5):
+            client.append("clicks", {"n": n})
+            client.flush()
+    assert calls == [15]
+    assert read(tmp_path / "clicks") == list(range(5))
+
+
+def test_what_is_given_up_is_told_once_and_the_next_is_sent(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    # Quick to give up where nobody is, and patient with a service on a machine that is busy.
+    settings: Any = SimpleNamespace(**{**asdict(SenderSettings()), "timeout_s": 2.0})
+    client = EventsClient(address, settings=settings)
+    client.append("clicks", [{"n": 0}, {"n": 1}])
+    with pytest.raises(
+        AppendError, match=r"2 records for stream clicks .*no service answers"
+    ) as told:
+        client.flush(60.0)
+    assert told.value.records == 2
+    settings.timeout_s = 60.0
+    with EventsServer(tmp_path, address), client:
+        client.append("clicks", {"n": 2})
+        client.flush()
+    assert read(tmp_path / "clicks") == [2]
+
+
+def test_a_request_beyond_the_services_limit_is_not_tried_for_ever(tmp_path: Path) -> None:
+    limits = EventsLimits(max_message_bytes=10_000)
+    with EventsServer(tmp_path, limits=limits) as server, EventsClient(server.address) as client:
+        client.append("clicks", {"text": "x" * 20_000})
+        with pytest.raises(AppendError, match="larger than max"):
+            client.flush()
+
+
+def test_whoever_appends_waits_where_too_many_records_do(tmp_path: Path) -> None:
+    settings = SenderSettings(max_waiting=10, timeout_s=0.2)
+    client = EventsClient(refusing(), settings=settings)
+    for n in range(10):
+        client.append("clicks", {"n": n})
+    with pytest.raises(AppendError, match=r"no room came free|no service answers"):
+        client.append("clicks", {"n": 10})
+    with suppress(AppendError):
+        client.close()
+
+
+@pytest.mark.parametrize(
+    ("record", "message"),
+    [
+        ({"when": object()}, "field 'when' holds object"),
+        ({"a": {"b": [b"\xff"]}}, "field 'a' holds dict"),
+        ({"a": "\ud800"}, "field 'a' holds str"),
+        ({1: 2}, "field 1 holds int: the name of a field must be text"),
+        ({}, "a record has no fields"),
+    ],
+)
+def test_a_value_that_no_record_has_is_refused_at_once(record: Any, message: str) -> None:
+    with EventsClient(refusing()) as client, pytest.raises(RecordsError, match=message):
+        client.append("clicks", record)
+
+
+def test_whether_a_service_is_there_can_be_asked(tmp_path: Path) -> None:
+    with EventsServer(tmp_path) as server, EventsClient(server.address) as client:
+        assert client.answers(60.0)
+    with EventsClient(refusing()) as client:
+        assert not client.answers(0.01)
+
+
+def test_a_wrong_name_and_a_closed_client_are_errors() -> None:
+    client = EventsClient(refusing())
+    with pytest.raises(StreamNameError):
+        client.append("../x", {"n": 1})
+    client.close()
+    client.close()
+    with pytest.raises(SinkError, match="closed"):
+        client.append("clicks", {"n": 1})

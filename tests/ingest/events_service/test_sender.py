@@ -1,0 +1,119 @@
+"""Records on their way to the events service: tried for a time, in which the sender's own pauses do not count."""
+
+from __future__ import annotations
+
+import random
+import threading
+from typing import TYPE_CHECKING
+
+import grpc
+import pyarrow as pa
+import pytest
+
+from trilith.base.clock import ManualClock
+from trilith.ingest.errors import AppendError
+from trilith.ingest.events_pb2 import AppendResponse
+from trilith.ingest.events_service.sender import Sender, SenderSettings
+
+if TYPE_CHECKING:
+    from trilith.ingest.events_pb2 import AppendRequest
+
+pytestmark = pytest.mark.system
+
+
+class NoAnswer(grpc.RpcError):
+    """As gRPC raises it where a deadline has passed."""
+
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.DEADLINE_EXCEEDED
+
+    def details(self) -> str:
+        return "Deadline Exceeded"
+
+    def trailing_metadata(self) -> tuple[()]:
+        return ()
+
+
+def test_records_are_not_given_up_because_their_sender_stood_still() -> None:
+    clock, attempts = ManualClock(), 0
+
+    def send(_: object, within_s: float) -> AppendResponse:
+        nonlocal attempts
+        attempts += 1
+        assert within_s > 0
+        if attempts == 1:
+            clock.advance_s(3_600)
+            raise NoAnswer
+        return AppendResponse()
+
+    sender = Sender("clicks", send, SenderSettings(timeout_s=60.0), clock, lambda: "one")
+    sender.put([{"n": 1}])
+    sender.flush(1e9)
+    sender.end()
+    assert attempts == 2
+
+
+def test_a_service_that_hangs_for_two_minutes_costs_no_record(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(random, "uniform", lambda *_: 0.0)
+    clock = ManualClock()
+
+    def send(_: object, within_s: float) -> AppendResponse:
+        if clock.monotonic_s() < 120:
+            clock.advance_s(within_s)
+            raise NoAnswer
+        return AppendResponse()
+
+    sender = Sender("clicks", send, SenderSettings(), clock, lambda: "one")
+    sender.put([{"n": 1}])
+    sender.flush(1e9)
+    sender.end()
+
+
+class Refusal(NoAnswer):
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.INVALID_ARGUMENT
+
+
+class Service:
+    """Takes requests once it is open, but none with the number 13. taken: the numbers of each."""
+
+    def __init__(self, max_batch: int = 100) -> None:
+        self.taken: list[list[int]] = []
+        self._asked, self._open = threading.Event(), threading.Event()
+        settings = SenderSettings(max_batch=max_batch)
+        self._sender = Sender("clicks", self._send, settings, ManualClock(), lambda: "one")
+
+    def _send(self, request: AppendRequest, _within_s: float) -> AppendResponse:
+        self._asked.set()
+        self._open.wait()
+        numbers = pa.ipc.open_stream(request.arrow).read_all().column(0).to_pylist()
+        if 13 in numbers:
+            raise Refusal
+        self.taken.append(numbers)
+        return AppendResponse()
+
+    def append(self, *batches: dict[str, list[int]]) -> None:
+        """These, while a first request is under way."""
+        self._sender.put([pa.record_batch({"n": [0]})])
+        assert self._asked.wait(30)
+        self._sender.put([pa.record_batch(columns) for columns in batches])
+        self._open.set()
+        try:
+            self._sender.flush(30.0)
+        finally:
+            self._sender.end()
+
+
+def test_batches_that_wait_go_in_one_request_as_far_as_their_columns_are_the_same() -> None:
+    service = Service(max_batch=3)
+    service.append({"n": [1, 2]}, {"n": [3]}, {"n": [4]}, {"m": [5]}, {"m": [6]})
+    assert service.taken == [[0], [1, 2, 3], [4], [5, 6]]
+
+
+def test_a_batch_that_is_refused_costs_none_that_went_with_it() -> None:
+    service = Service()
+    with pytest.raises(AppendError, match=r"\b2 records"):
+        service.append({"n": [1]}, {"n": [12, 13]}, {"n": [3]})
+    assert service.taken == [[0], [1], [3]]

@@ -1,0 +1,197 @@
+"""A stream read through its service: the same partitions and records as from its folder, whatever the service does."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import pytest
+
+from tests.certificates import make_certificate
+from tests.ingest.log.chunks import numbers, until_quiet
+from tests.ingest.log.logs import numbered
+from tests.ports import free_port
+from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tokens import TokenSource
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest import events_pb2_grpc as pb_grpc
+from trilith.ingest.errors import SourceError
+from trilith.ingest.events_service.connection import EventsAddress
+from trilith.ingest.events_service.served_log import ServedLogSource
+from trilith.ingest.events_service.server import EventsLimits, EventsServer
+from trilith.ingest.log.retention import Retention, committed_offsets
+from trilith.ingest.log.writer import LogSettings
+from trilith.ingest.sources.log_source import LogSource
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from trilith.ingest.stream.events import EventChunk
+
+pytestmark = pytest.mark.system
+
+DEADLINE_S = 60.0
+TOKEN = "a-token-of-the-test"  # noqa: S105
+SMALL_SEGMENTS = LogSettings(segment_bytes=2_000, retention=Retention(size_bytes=4_000))
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[EventsServer]:
+    with EventsServer(tmp_path, log=SMALL_SEGMENTS) as server:
+        yield server
+
+
+def served(server: EventsServer, stream: str = "clicks", **settings: Any) -> ServedLogSource:
+    return ServedLogSource(EventsAddress(server.address), stream, **settings)
+
+
+def take(chunks: Iterator[EventChunk], count: int) -> list[int]:
+    """So many records of a live source, however long they take."""
+    found: list[int] = []
+    until_s = time.monotonic() + DEADLINE_S
+    while len(found) < count:
+        assert time.monotonic() < until_s, found
+        found += until_quiet(chunks)
+    return found
+
+
+def test_partitions_offsets_and_records_are_those_of_the_folder(
+    server: EventsServer, tmp_path: Path
+) -> None:
+    """Also where the beginning of the log has been deleted."""
+    log = server.streams.stream("clicks")
+    for n in range(400):
+        log.append(numbered(n))
+    here, there = LogSource(tmp_path / "clicks", follow=False), served(server, follow=False)
+    assert list(there.partitions()) == list(here.partitions())
+    [partition] = there.partitions()
+    assert "+" in partition
+    assert there.records(partition) == here.records(partition)
+    assert there.known_columns() == here.known_columns()
+    for begin in (0, 7):
+        expected = numbers(here.read(partition, begin), begin)
+        assert numbers(there.read(partition, begin), begin) == expected
+    assert next(iter(there.preview(partition))).columns["n"][0].as_py() > 100
+
+
+def test_columns_are_projected_by_the_service(server: EventsServer) -> None:
+    server.streams.stream("clicks").append(numbered(0, 3))
+    source = served(server, columns=["text", "absent"], follow=False)
+    [chunk] = source.read(source.partitions()[0], 1)
+    assert chunk.columns.to_pydict() == {"text": ["record 1", "record 2"], "absent": [None, None]}
+
+
+def test_a_live_source_goes_on_as_records_come(server: EventsServer) -> None:
+    source = served(server)
+    [partition] = source.partitions()
+    chunks = source.read(partition, 0)
+    assert until_quiet(chunks) == []
+    appending = threading.Timer(0.05, server.streams.stream("clicks").append, [numbered(0, 3)])
+    appending.start()
+    source.wait(DEADLINE_S)
+    assert take(chunks, 3) == [0, 1, 2]
+    appending.join()
+
+
+def test_a_reader_outlives_its_service(tmp_path: Path) -> None:
+    """While it is away there is nothing new; nothing is missing, or there twice, once it is back."""
+    address = f"127.0.0.1:{free_port()}"
+    source, chunks = None, None
+    for life in range(3):
+        with EventsServer(tmp_path, address) as server:
+            server.streams.stream("clicks").append(numbered(life * 10, 10))
+            if source is None or chunks is None:
+                source = served(server)
+                chunks = source.read(source.partitions()[0], 0)
+            assert take(chunks, 10) == list(range(life * 10, life * 10 + 10))
+        assert until_quiet(chunks) == []
+        assert len(source.partitions()) == 1
+
+
+def test_records_that_are_gone_end_the_source_or_are_passed_over(server: EventsServer) -> None:
+    log = server.streams.stream("clicks")
+    log.append(numbered(0, 100))
+    [old] = served(server).partitions()
+    for n in range(100, 400):
+        log.append(numbered(n))
+    source = served(server, follow=False)
+    source.recognise([old])
+    assert source.partitions() == [old]
+    with pytest.raises(SourceError, match=r"at record 50: .* have been deleted; .*on_lost: skip"):
+        list(source.read(old, 50))
+    skipping = served(server, columns=["n"], follow=False, skip_lost=True)
+    found = list(skipping.read(old, 50))
+    lost = sum(chunk.skipped for chunk in found)
+    assert lost > 50
+    assert numbers(found, 50) == list(range(50 + lost, 400))
+
+
+def test_what_a_job_still_needs_stays(server: EventsServer, tmp_path: Path) -> None:
+    log = server.streams.stream("clicks")
+    log.append(numbered(0, 100))
+    source = served(server)
+    [partition] = source.partitions()
+    source.keep("job", {partition: 40})
+    assert committed_offsets(tmp_path / "clicks") == {"job": 40}
+
+
+def test_no_service_and_no_token_are_errors_that_say_so(tmp_path: Path) -> None:
+    nobody = EventsAddress(f"127.0.0.1:{free_port()}")
+    with pytest.raises(SourceError, match="does not answer; see that it runs"):
+        ServedLogSource(nobody, "clicks", away_s=0.0)
+    with (
+        EventsServer(tmp_path, tokens=[TokenSource(TOKEN)]) as server,
+        pytest.raises(SourceError, match="a token is needed, and none was sent"),
+    ):
+        served(server)
+
+
+def test_a_stream_is_read_under_tls_with_a_token(tmp_path: Path) -> None:
+    cert, key = make_certificate(tmp_path)
+    with EventsServer(
+        tmp_path / "events", tokens=[TokenSource(TOKEN)], tls=Tls(cert, key)
+    ) as server:
+        server.streams.stream("clicks").append(numbered(0, 3))
+        source = ServedLogSource(
+            EventsAddress(server.address, TOKEN, Tls(ca=cert)), "clicks", follow=False
+        )
+        assert numbers(source.read(source.partitions()[0], 0)) == [0, 1, 2]
+
+
+def test_readers_leave_room_for_appends_and_are_limited(tmp_path: Path) -> None:
+    """A client that takes no records holds its place up to its deadline, and none that appends."""
+    limits = EventsLimits(threads=1, readers=1)
+    with EventsServer(tmp_path, limits=limits) as server:
+        for n in range(20):
+            server.streams.stream("clicks").append(numbered(n * 10_000, 10_000))
+        source = served(server)
+        [partition] = source.partitions()
+        identity = partition.partition("@")[2]
+        with grpc.insecure_channel(server.address) as channel:
+            stub: Any = pb_grpc.EventsStub(channel)
+            request = pb.ReadRequest(stream="clicks", identity=identity)
+            stalled = stub.Read(request, timeout=DEADLINE_S)
+            next(stalled)
+            refused = stub.Read(request, timeout=DEADLINE_S)
+            with pytest.raises(grpc.RpcError) as caught:
+                next(refused)
+            call: Any = caught.value
+            assert call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+            append = pb.AppendRequest(stream="others", json_lines=b'{"n": 1}')
+            assert stub.Append(append, timeout=DEADLINE_S).records == 1
+            with pytest.raises(grpc.RpcError, match="deadline of at most 300 s"):
+                next(stub.Read(request))
+            stalled.cancel()
+            is_held = False
+            while not is_held:
+                with suppress(
+                    grpc.RpcError
+                ):  # the service may not have heard yet that the first has gone
+                    next(stub.Read(request, timeout=1.0))
+                    is_held = True
+            # Another one gets the place once its holder's time is over.
+            assert take(source.read(partition, 0), 200_000) == list(range(200_000))

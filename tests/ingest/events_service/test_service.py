@@ -1,0 +1,296 @@
+"""The Events service over real gRPC: what it acknowledges is in the log, and it says what is wrong."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import threading
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import msgpack
+import pyarrow as pa
+import pytest
+
+from tests.certificates import make_certificate
+from tests.ingest.log.logs import numbered, read
+from trilith.base.clock import ManualClock
+from trilith.base.errors import SpecError
+from trilith.base.rpc.metadata import RETRY_KEY
+from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tokens import TokenSource
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest import events_pb2_grpc as pb_grpc
+from trilith.ingest.errors import EventsStartError
+from trilith.ingest.events_service.client import EventsClient
+from trilith.ingest.events_service.server import EventsLimits, EventsServer
+from trilith.ingest.log.writer import LogWriter
+from trilith.ingest.sources.log_source import LogSource
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+pytestmark = pytest.mark.system
+
+DEADLINE_S = 60.0
+NOW_US = 1_700_000_000_000_000
+TOKEN = "a-token-of-the-test"  # noqa: S105
+BLANK = " "
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[EventsServer]:
+    with EventsServer(tmp_path, clock=ManualClock(NOW_US)) as server:
+        yield server
+
+
+@contextmanager
+def calling(server: EventsServer) -> Iterator[Any]:
+    with grpc.insecure_channel(server.address) as channel:
+        yield pb_grpc.EventsStub(channel).Append
+
+
+def send(server: EventsServer, **fields: Any) -> pb.AppendResponse:
+    with calling(server) as append:
+        answer: pb.AppendResponse = append(
+            pb.AppendRequest(**{"stream": "clicks", **fields}), timeout=DEADLINE_S
+        )
+        return answer
+
+
+def refusal(server: EventsServer, **fields: Any) -> tuple[grpc.StatusCode, str]:
+    with pytest.raises(grpc.RpcError) as caught:
+        send(server, **fields)
+    call: Any = caught.value
+    return call.code(), call.details()
+
+
+def arrow(records: pa.RecordBatch) -> bytes:
+    out = pa.BufferOutputStream()
+    with pa.ipc.new_stream(out, records.schema) as stream:
+        stream.write_batch(records)
+    return out.getvalue().to_pybytes()
+
+
+def rows(folder: Path) -> list[dict[str, Any]]:
+    source = LogSource(folder, follow=False)
+    [partition] = source.partitions()
+    return [row for chunk in source.read(partition, 0) for row in chunk.columns.to_pylist()]
+
+
+def test_records_mean_the_same_whatever_carries_them(server: EventsServer, tmp_path: Path) -> None:
+    records = [
+        {"user": 7, "item": "é", "price": 1.5, "tags": ["a", "b"], "page": {"id": 3}},
+        {"user": 8, "item": None, "price": 2.0, "tags": [], "page": {"id": 4}},
+    ]
+    lines = "\n".join(map(json.dumps, records)).encode()
+    assert send(server, json_lines=lines + b"\n\n").records == 2
+    assert send(server, msgpack=msgpack.packb(records)).records == 2
+    found = rows(tmp_path / "clicks")
+    assert found[:2] == found[2:]
+    assert found[0] == {
+        "user": 7,
+        "item": "é",
+        "price": 1.5,
+        "tags": ["a", "b"],
+        "page.id": 3,
+        "event_ts_us": NOW_US,
+    }
+    timed = pa.record_batch({"user": pa.array([1]), "event_ts_us": pa.array([5])})
+    assert send(server, stream="other", arrow=arrow(timed)).records == 1
+    assert rows(tmp_path / "other") == [{"user": 1, "event_ts_us": 5}]
+
+
+def test_a_request_that_is_sent_again_changes_nothing(server: EventsServer, tmp_path: Path) -> None:
+    for n, is_repeated in ((1, False), (1, True), (2, False), (1, True)):
+        answer = send(server, arrow=arrow(numbered(n)), producer="one", sequence=n)
+        assert answer.is_repeated == is_repeated
+    assert read(tmp_path / "clicks") == [1, 2]
+
+
+TEXT = pa.array([b"\xff"]).view(pa.string())
+WRONG: dict[str, dict[str, Any]] = {
+    "1,000,001 records at once": {"msgpack": b"\xdd" + (1_000_001).to_bytes(4, "big")},
+    "20,000 fields; at most 10,000": {
+        "msgpack": msgpack.packb([{str(i): 1 for i in range(20_000)}])
+    },
+    "different fields together": {"msgpack": msgpack.packb([{str(i): 1} for i in range(2_000)])},
+    "records: missing; set json_lines, msgpack or arrow": {},
+    "json_lines, line 2: not JSON": {"json_lines": b'{"a": 1}\n{"a": '},
+    "json_lines, line 1: not a JSON object": {"json_lines": b"[1]"},
+    "json_lines, line 1: not UTF-8 text": {"json_lines": b'{"a": "\xff"}'},
+    "the records have no columns": {"json_lines": b"{}"},
+    "msgpack: no array of maps": {"msgpack": b"\xc1"},
+    r"msgpack: .*\$\[0\]": {"msgpack": msgpack.packb([{1: 2}])},
+    "field 'a' holds binary": {"msgpack": msgpack.packb([{"a": b"\xff"}])},
+    "field 'b' holds binary": {"msgpack": msgpack.packb([{"b": b"x"}, {"b": 1}])},
+    "arrow: no whole Arrow IPC stream": {"arrow": b"hello"},
+    "arrow: no whole": {"arrow": arrow(numbered(0, 100))[:-300]},
+    "arrow: .*UTF8": {"arrow": arrow(pa.record_batch({"a": TEXT}))},
+    "two columns are called 'a'": {
+        "arrow": arrow(pa.RecordBatch.from_arrays([pa.nulls(1)] * 2, names=["a", "a"]))
+    },
+    "'../x' cannot be the name of a stream": {"stream": "../x", "json_lines": b'{"a": 1}'},
+    "sequence 0 of producer 'one'": {"producer": "one", "json_lines": b'{"a": 1}'},
+}
+
+
+@pytest.mark.parametrize("message", WRONG)
+def test_a_wrong_request_is_refused_with_the_field_and_leaves_nothing(
+    server: EventsServer, tmp_path: Path, message: str
+) -> None:
+    code, details = refusal(server, **WRONG[message])
+    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    assert pytest.raises(AssertionError, match=message).matches(AssertionError(details)), details
+    assert send(server, json_lines=b'{"n": 1}').records == 1
+    assert read(tmp_path / "clicks") == [1]
+
+
+def test_a_wrong_consumer_is_refused_and_one_may_call_from_many_threads(
+    server: EventsServer, tmp_path: Path
+) -> None:
+    send(server, json_lines=b'{"a": 1}')
+    failed: list[grpc.RpcError] = []
+    with grpc.insecure_channel(server.address) as channel:
+        stub: Any = pb_grpc.EventsStub(channel)
+        (log,) = stub.Describe(pb.DescribeRequest(stream="clicks"), timeout=DEADLINE_S).logs
+
+        def keep(consumer: str) -> None:
+            request = pb.KeepRequest(stream="clicks", consumer=consumer, offsets={log.identity: 1})
+            try:
+                for _ in range(20):
+                    stub.Keep(request, timeout=DEADLINE_S)
+            except grpc.RpcError as error:
+                failed.append(error)
+
+        threads = [threading.Thread(target=keep, args=("job",)) for _ in range(8)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        assert not failed
+        keep("../job")
+    refused: Any = failed[0]
+    assert refused.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert [path.name for path in (tmp_path / "clicks" / "consumers").iterdir()] == ["job"]
+
+
+def test_a_reader_gets_each_column_once_and_may_ask_for_so_many(server: EventsServer) -> None:
+    send(server, json_lines=b'{"user": 7, "item": "a"}')
+    with grpc.insecure_channel(server.address) as channel:
+        stub: Any = pb_grpc.EventsStub(channel)
+        (log,) = stub.Describe(pb.DescribeRequest(stream="clicks"), timeout=DEADLINE_S).logs
+
+        def first(columns: list[str]) -> pb.ReadResponse:
+            wanted = pb.ReadRequest(stream="clicks", identity=log.identity, columns=columns)
+            answer: pb.ReadResponse = next(stub.Read(wanted, timeout=DEADLINE_S))
+            return answer
+
+        found: Any = pa.ipc.open_stream(first(["user", "none", "user"]).arrow).read_next_batch()
+        assert found.to_pylist() == [{"user": 7, "none": None}]
+        with pytest.raises(grpc.RpcError) as refused:
+            first([str(i) for i in range(10_001)])
+        assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+
+
+def test_random_bytes_are_refused(server: EventsServer) -> None:
+    good = arrow(numbered(0, 50))
+    for at in range(0, len(good), 37):
+        damaged = bytearray(good)
+        damaged[at] ^= 0xFF
+        for field in ("arrow", "msgpack", "json_lines"):
+            try:
+                send(server, **{field: bytes(damaged)})
+            except grpc.RpcError as error:
+                call: Any = error
+                assert call.code() is grpc.StatusCode.INVALID_ARGUMENT, call.details()
+
+
+def test_overload_is_refused_with_a_time_to_retry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entered, leave = threading.Event(), threading.Event()
+    real = LogWriter.append
+
+    def slow(*arguments: Any) -> bool:
+        entered.set()
+        assert leave.wait(DEADLINE_S)
+        return real(*arguments)
+
+    monkeypatch.setattr(LogWriter, "append", slow)
+    limits = EventsLimits(max_pending_bytes=100)
+    with EventsServer(tmp_path, limits=limits) as server, calling(server) as append:
+        request = pb.AppendRequest(
+            stream="clicks", json_lines=b'{"n": 1, "text": "%s"}' % (b"x" * 90)
+        )
+        first = append.future(request, timeout=DEADLINE_S)
+        assert entered.wait(DEADLINE_S)
+        with pytest.raises(grpc.RpcError) as caught:
+            append(request, timeout=DEADLINE_S)
+        call: Any = caught.value
+        assert call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert int(dict(call.trailing_metadata())[RETRY_KEY]) > 0
+        leave.set()
+        assert first.result().records == 1
+
+
+def test_a_full_disk_is_a_reason_to_retry_later(
+    server: EventsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send(server, json_lines=b'{"n": 1}')
+    real = os.fdatasync
+
+    def full(fd: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fdatasync", full)
+    code, details = refusal(server, json_lines=b'{"n": 2}')
+    assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert "free some space" in details
+    monkeypatch.setattr(os, "fdatasync", real)
+    send(server, json_lines=b'{"n": 2}')
+    assert read(tmp_path / "clicks") == [1, 2]
+
+
+def test_a_stream_of_another_process_is_unavailable(server: EventsServer, tmp_path: Path) -> None:
+    with LogWriter(tmp_path / "clicks", ManualClock()):
+        code, details = refusal(server, json_lines=b'{"n": 1}')
+        assert code is grpc.StatusCode.UNAVAILABLE
+        assert "one writer at a time" in details
+
+
+def test_a_token_is_asked_for_and_travels_under_tls(tmp_path: Path) -> None:
+    cert, key = make_certificate(tmp_path)
+    with EventsServer(
+        tmp_path / "events", tokens=[TokenSource(TOKEN)], tls=Tls(cert, key)
+    ) as server:
+        with EventsClient(server.address, token=TOKEN, tls=Tls(ca=cert)) as client:
+            client.append("clicks", {"n": 1})
+        with grpc.secure_channel(
+            server.address, grpc.ssl_channel_credentials(cert.read_bytes())
+        ) as channel:
+            append: Any = pb_grpc.EventsStub(channel).Append
+            with pytest.raises(grpc.RpcError) as caught:
+                append(
+                    pb.AppendRequest(stream="clicks", json_lines=b'{"n": 2}'), timeout=DEADLINE_S
+                )
+    refused: Any = caught.value
+    assert refused.code() is grpc.StatusCode.UNAUTHENTICATED
+    assert read(tmp_path / "events" / "clicks") == [1]
+
+
+def test_settings_that_let_strangers_in_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match="set a token"):
+        EventsServer(tmp_path, "0.0.0.0:0")
+    with pytest.raises(SpecError, match="give HOST:PORT"):
+        EventsServer(tmp_path, "8600")
+
+
+def test_a_port_in_use_is_an_error(server: EventsServer, tmp_path: Path) -> None:
+    second = EventsServer(tmp_path, server.address)
+    with pytest.raises(EventsStartError, match="its port is in use"):
+        second.start()
+    second.stop()

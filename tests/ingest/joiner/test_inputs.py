@@ -1,0 +1,309 @@
+"""Who is behind is read first, and nobody who is silent holds the others up for ever."""
+
+from __future__ import annotations
+
+import threading
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from tests.ingest.joiner.reference import Impression, records
+from tests.ingest.joiner.streams import ListSink
+from trilith.base.clock import ManualClock
+from trilith.ingest.joiner.inputs import Inputs
+from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
+from trilith.ingest.joiner.records import AFTER_ALL, event_times
+from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+from trilith.ingest.log.streams import LogStreams
+from trilith.ingest.sources.log_source import LogSource
+from trilith.ingest.stream.events import EventChunk
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+pytestmark = pytest.mark.system
+
+S = 1_000_000
+PATIENCE_S = 60.0
+
+
+@dataclass
+class LiveSource:
+    """Partitions that grow while they are read, and have no end."""
+
+    contents: dict[str, list[Any]] = field(default_factory=dict)
+    is_over: bool = False
+    is_hung: bool = False
+
+    def partitions(self) -> Sequence[str]:
+        return list(self.contents)
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        at, nothing = begin, pa.RecordBatch.from_pylist([])
+        while not self.is_over:
+            if self.is_hung:
+                time.sleep(0.001)
+                continue
+            columns = records(self.contents[partition][at:])
+            if columns is None:
+                time.sleep(0.001)  # as a live source waits for more
+                yield EventChunk(Span(partition, at, at), np.arange(0), nothing)
+                continue
+            end = at + columns.num_rows
+            yield EventChunk(Span(partition, at, end), np.arange(at, end), columns)
+            at = end
+
+
+def until(done: Callable[[], bool], step: Callable[[], object]) -> None:
+    """Go on until something has happened, for a bounded time."""
+    deadline_s = time.monotonic() + PATIENCE_S
+    while not done():
+        step()
+        assert time.monotonic() < deadline_s
+
+
+def shown(*times_s: int) -> list[Impression]:
+    return [Impression(f"r{at}", 0, at * S) for at in times_s]
+
+
+def inputs(clock: ManualClock, *sources: LiveSource) -> Inputs:
+    return Inputs(
+        {str(i): source for i, source in enumerate(sources)},
+        {},
+        clock,
+        newest_us=0,
+        lateness_us=S,
+        idle_s=10.0,
+        max_ahead_us=S,
+    )
+
+
+@pytest.mark.parametrize("error_s", [7_200, 20 * 86_400])
+@pytest.mark.parametrize("wrong", [[0], [50], [99], [0, 50, 51, 98, 99]])
+def test_a_few_times_ahead_do_not_move_the_watermark_but_a_gap_does(
+    error_s: int, wrong: list[int]
+) -> None:
+    times = [at + error_s * (at in wrong) for at in range(100)]
+    source = LiveSource({"a": shown(*times)})
+    one = inputs(ManualClock(10**9 * S), source)
+    try:
+        until(lambda: one.positions["0"]["a"] == 100, lambda: taken(one))
+        assert one.watermark_us() == (max(set(range(100)) - set(wrong)) - 1) * S
+        source.contents["a"] += shown(*range(10**7, 10**7 + 5))
+        until(lambda: one.positions["0"]["a"] == 105, lambda: taken(one))
+        assert one.watermark_us() == (10**7 + 3) * S
+    finally:
+        one.close()
+
+
+def test_the_watermark_is_that_of_the_stream_furthest_behind_until_it_is_idle() -> None:
+    clock = ManualClock(1_000 * S)
+    first, second = LiveSource({"a": shown(1, 50)}), LiveSource({"b": shown(20)})
+    both = inputs(clock, first, second)
+    try:
+        for _ in range(2):
+            until(lambda: taken(both), lambda: None)
+        assert both.watermark_us() == 19 * S
+        pass_in_silence(clock, both, 9.0)
+        assert both.watermark_us() == 19 * S
+        second.contents["b"] += shown(30)
+        until(lambda: taken(both), lambda: None)
+        assert both.watermark_us() == 29 * S
+        pass_in_silence(clock, both, 1.0)
+        assert both.watermark_us() == 29 * S
+        pass_in_silence(clock, both, 9.0)
+        # Both are idle by now: event time goes on with the clock, from the newest event.
+        assert both.watermark_us() == (50 + 10 - 1) * S
+    finally:
+        first.is_over = second.is_over = True
+        both.close()
+
+
+def taken(found: Inputs) -> bool:
+    return found.take(0.05) is not None
+
+
+def pass_in_silence(clock: ManualClock, found: Inputs, seconds: float) -> None:
+    """Let time pass while all partitions say again and again that they have nothing more."""
+    for passed_s in (0.0, *[0.5] * round(2 * seconds)):
+        clock.advance_s(passed_s)
+        until(
+            lambda: all(
+                one.quiet_from_s is not None and one.answered_s == clock.monotonic_s()
+                for one in found._partitions.values()
+            ),
+            lambda: found.take(0.001),
+        )
+
+
+def test_a_pause_of_the_process_ends_no_window() -> None:
+    """What was on its way meanwhile comes late by as much, and after records that are newer."""
+    clock = ManualClock(1_000 * S)
+    views, clicks = LiveSource({"a": shown(100)}), LiveSource({"b": shown(100)})
+    both = inputs(clock, views, clicks)
+    try:
+        for _ in range(2):
+            until(lambda: taken(both), lambda: None)
+        pass_in_silence(clock, both, 1.0)
+        clock.advance_s(500.0)
+        pass_in_silence(clock, both, 9.0)
+        assert both.watermark_us() < 100 * S
+        views.contents["a"] += shown(600)
+        clicks.contents["b"] += shown(600)
+        for _ in range(2):
+            until(lambda: taken(both), lambda: None)
+        assert both.watermark_us() <= 100 * S
+        pass_in_silence(clock, both, 1.0)
+        assert both.watermark_us() == 599 * S
+    finally:
+        views.is_over = clicks.is_over = True
+        both.close()
+
+
+def test_an_idle_partition_that_does_not_answer_holds_windows_open() -> None:
+    """It may have had a record since, which nobody has seen."""
+    clock = ManualClock(1_000 * S)
+    views, clicks = LiveSource({"a": shown(100)}), LiveSource({"b": shown(100)})
+    both = inputs(clock, views, clicks)
+    try:
+        for _ in range(2):
+            until(lambda: taken(both), lambda: None)
+        pass_in_silence(clock, both, 20.0)
+        clicks.is_hung = True
+        views.contents["a"] += shown(200)
+        until(lambda: taken(both), lambda: None)
+        # What it had answered before is known as well by now.
+        for _ in range(10):
+            assert both.take(0.01) is None
+        assert both.watermark_us() < 125 * S
+        clicks.is_hung = False
+        until(lambda: both.watermark_us() == 199 * S, lambda: both.take(0.01))
+    finally:
+        views.is_over = clicks.is_over = True
+        both.close()
+
+
+def test_a_clock_that_is_ahead_does_not_end_all_windows() -> None:
+    clock = ManualClock(100 * S)
+    source = LiveSource({"a": shown(50, 60, 4_000_000)})
+    one = inputs(clock, source)
+    try:
+        until(lambda: taken(one), lambda: None)
+        assert one.watermark_us() == 59 * S
+    finally:
+        source.is_over = True
+        one.close()
+
+
+@pytest.mark.parametrize("later_s", [0.0, 60.0, 86_400.0])
+def test_a_record_of_the_future_is_none_for_being_read_later(
+    tmp_path: Path, later_s: float
+) -> None:
+    """Else all windows of what had piled up would end with it."""
+    clock = ManualClock(1_000 * S)
+    with LogStreams(tmp_path, clock) as streams:
+        for at in (999, 1_030, 1_000):
+            found = records(shown(at))
+            assert found is not None
+            streams.stream("views").append(found)
+        clock.advance_s(later_s)
+        source = LogSource(tmp_path / "views", follow=False, is_timed=True)
+        one = Inputs(
+            {"views": source},
+            {},
+            clock,
+            newest_us=0,
+            lateness_us=S,
+            idle_s=10.0,
+            max_ahead_us=10 * S,
+        )
+        read = one.take(PATIENCE_S)
+        assert read is not None
+        assert one.newest_us == 1_000 * S
+        times = event_times(read.chunk.columns, one.latest_us)[1]
+        assert times.tolist() == [True, False, True]
+        one.close()
+
+
+def test_partitions_that_come_later_are_read_too() -> None:
+    clock = ManualClock(100 * S)
+    source = LiveSource({"a": shown(50)})
+    one = inputs(clock, source)
+    try:
+        source.contents["b"] = shown(51)
+        clock.advance_s(10.0)
+        names: set[str] = set()
+
+        def take() -> None:
+            found = one.take(0.05)
+            names.update([] if found is None else [found.chunk.span.partition])
+
+        until(lambda: names == {"a", "b"}, take)
+        assert one.positions == {"0": {"a": 1, "b": 1}}
+    finally:
+        source.is_over = True
+        one.close()
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_nothing_waits_for_ever_where_nothing_comes(tmp_path: Path, restart: bool) -> None:
+    clock, sink = ManualClock(1_000 * S), ListSink()
+    views, clicks = LiveSource({"0": shown(10, 20)}), LiveSource({"0": []})
+    spec = JoinSpec((LabelSpec("click", "click", 60 * S),))
+    plan = JoinPlan(spec, views, clicks, sink, tmp_path, commit_every_s=0.0)
+    process = JoinerProcess(plan, clock)
+    until(lambda: process.waiting == 2, process.advance)
+    if restart:
+        process.commit()
+        process.close()
+        process = JoinerProcess(plan, clock)
+        assert process.waiting == 2
+    pass_in_silence(clock, process._inputs, 100.0)
+    until(lambda: process.waiting == 0, process.advance)
+    process.commit()
+    assert sum(batch.num_rows for batch in sink.batches) == 2
+    views.is_over = clicks.is_over = True
+    until(lambda: not process.advance(), lambda: None)
+    assert process._inputs.watermark_us() == AFTER_ALL
+    process.close()
+
+
+def test_a_restart_soon_after_a_pause_ends_no_window(tmp_path: Path) -> None:
+    """Whoever could not deliver meanwhile tries again in a moment."""
+    clock = ManualClock(1_000 * S)
+    views, clicks = LiveSource({"0": shown(100)}), LiveSource({"0": shown(100)})
+    spec = JoinSpec((LabelSpec("click", "click", 60 * S),))
+    plan = JoinPlan(spec, views, clicks, ListSink(), tmp_path, commit_every_s=0.0)
+    with JoinerProcess(plan, clock) as process:
+        until(lambda: process.waiting == 1, process.advance)
+        pass_in_silence(clock, process._inputs, 1.0)
+        clock.advance_s(500.0)
+        views.contents["0"] += shown(600)
+        until(lambda: process.waiting == 2, process.advance)
+    with JoinerProcess(plan, clock) as process:
+        views.contents["0"] += shown(601)
+        clicks.contents["0"] += shown(601)
+        everything = {"impressions": {"0": 3}, "actions": {"0": 2}}
+        until(lambda: process._inputs.positions == everything, process.advance)
+        assert process.waiting == 3
+        views.is_over = clicks.is_over = True
+
+
+def test_a_joiner_that_is_told_to_stop_saves_what_it_took(tmp_path: Path) -> None:
+    views, clicks = LiveSource({"0": shown(10, 20)}), LiveSource({"0": []})
+    spec = JoinSpec((LabelSpec("click", "click", 60 * S),))
+    plan = JoinPlan(spec, views, clicks, ListSink(), tmp_path, commit_every_s=1e9)
+    stop = threading.Event()
+    with JoinerProcess(plan, ManualClock(1_000 * S)) as process:
+        until(lambda: process.waiting == 2, process.advance)
+        stop.set()
+        process.run(stop)
+        views.is_over = clicks.is_over = True
+    with JoinerProcess(plan) as process:
+        assert process.waiting == 2

@@ -1,0 +1,162 @@
+"""Messages of Avro and Protobuf that are damaged or hostile: each costs itself, and little."""
+
+from __future__ import annotations
+
+import random
+import struct
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.ingest.kafka.broker import produce
+from tests.ingest.kafka.mock_cluster import mock_cluster
+from tests.ingest.kafka.registry import compiled, fake_registry, logical, record
+from tests.ingest.kafka.schema_topics import (
+    AVRO,
+    EVERYTHING,
+    NUMBERS,
+    SHOP,
+    USER,
+    Topics,
+    head,
+    reasons,
+    rows,
+    zigzag,
+)
+from tests.more import more
+from tests.seeds import seed_of
+from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.registry import Registry
+from trilith.ingest.kafka.source import KafkaSource, KafkaView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture(scope="module")
+def topics() -> Iterator[Topics]:
+    with mock_cluster() as cluster, fake_registry() as registry:
+        yield Topics(cluster, registry)
+
+
+@pytest.fixture(scope="module")
+def shop(topics: Topics) -> Any:
+    return compiled(shop=SHOP, user=USER)
+
+
+def test_a_message_that_is_no_record_costs_itself_and_says_why(topics: Topics, shop: Any) -> None:
+    registry = topics.registry
+    good = registry.avro(record("Good", id="string"))({"id": "abc"})
+    told = {
+        good[:-1]: "not Avro of the schema that it names",
+        good + b"\0": "not Avro of the schema that it names",
+        good[:-1] + b"\xff": "not Avro of the schema that it names",
+        struct.pack(">bI", 0, 99_999): "the id of a schema that the registry does not know",
+        good[5:]: "without the id of a schema, as Confluent's serializers write it",
+        b"": "without the id of a schema, as Confluent's serializers write it",
+        b"{broken": "not JSON",
+        head(registry, "long") + b"\2": "not a record of Avro",
+        head(registry, record("Bad", id="Nowhere")): "of a schema that cannot be read",
+        registry.protobuf(shop("shop.Click"))(
+            {}
+        ): "Protobuf, not Avro; that takes payload: protobuf",
+    }
+    chunks = topics.read("avro", [*told, good], ["id"])
+    assert list(reasons(chunks).values()) == list(told.values())
+    assert rows(chunks) == [{"id": "abc"}]
+
+
+def test_no_length_or_depth_that_avro_claims_is_believed(topics: Topics) -> None:
+    def message(kind: Any, body: bytes) -> bytes:
+        return head(topics.registry, record("Hostile", id=kind)) + body
+
+    huge, doubling = zigzag(1 << 60), record("D0", a="null", b="null")
+    for level in range(1, 30):
+        doubling = record(f"D{level}", a=doubling, b=f"D{level - 1}")
+    hostile = [
+        *(message(kind, huge) for kind in ("string", "bytes", {"type": "map", "values": "null"})),
+        *(
+            message({"type": "array", "items": items}, huge)
+            for items in ("null", "boolean", record("Empty"))
+        ),
+        message("string", zigzag(-1) + b"abc"),
+        message("long", b"\xff" * 100_000),
+        message(["null", "Hostile"], b"\2" * 500_000 + b"\0"),
+        message(logical("bytes", "decimal", precision=9), zigzag(500_000) + b"\1" * 500_000),
+        message(doubling, b""),
+    ]
+    harmless = [
+        message({"type": "array", "items": "null"}, b"\0"),
+        message(["null", "Hostile"], b"\2" * 20 + b"\0"),
+    ]
+    chunks = topics.read("avro", hostile + harmless, ["id"])
+    assert list(reasons(chunks)) == list(range(len(hostile)))
+    assert len(rows(chunks)) == len(harmless)
+
+
+def test_no_length_or_depth_that_protobuf_claims_is_believed(topics: Topics, shop: Any) -> None:
+    empty = topics.registry.protobuf(shop("shop.Tree"))({})
+
+    def nested(depth: int) -> bytes:
+        body = b""
+        for _ in range(depth):
+            body = b"\n" + bytes([len(body) & 0x7F | 0x80, len(body) >> 7]) + body
+        return empty + body
+
+    values = [empty + b"\n" + zigzag(1 << 29), nested(5_000), nested(50)]
+    chunks = topics.read("protobuf", [*values, nested(20)], ["children.a"])
+    assert list(reasons(chunks).values()) == [
+        "not Protobuf of the schema that it names",
+        "not Protobuf of the schema that it names",
+        "Protobuf that is nested too deeply",
+    ]
+    assert len(rows(chunks)) == 1
+
+
+@pytest.mark.more
+def test_defaults_do_not_make_gigabytes_of_a_megabyte(topics: Topics, shop: Any) -> None:
+    message = topics.registry.protobuf(shop("shop.Tree"))({}) + b"\n\0" * 400_000
+    assert reasons(topics.read("protobuf", [message])) == {
+        0: "a message of more than 1,000,000 values"
+    }
+
+
+def test_long_messages_come_in_short_chunks_and_too_long_ones_not_at_all(topics: Topics) -> None:
+    write = topics.registry.avro(record("Long", id="string"))
+    name = f"topic-{next(NUMBERS)}"
+    topics.cluster.make_topic(name)
+    values = [write({"id": "x" * length}) for length in [300_000] * 8 + [400_001]]
+    produce(topics.cluster.servers, name, values)
+    registry = Registry(topics.registry.url, max_record_bytes=400_000)
+    source = KafkaSource(
+        KafkaTopic(topics.cluster.servers, name), KafkaView("avro", follow=False, registry=registry)
+    )
+    chunks = list(source.read(f"{name}/0", 0))
+    assert max(len(chunk.offsets) for chunk in chunks) <= 4
+    assert (len(rows(chunks)), reasons(chunks)) == (8, {8: "longer than 400000 bytes"})
+
+
+@pytest.mark.parametrize("messages", [300, *more([8_000])])
+@pytest.mark.parametrize("payload", ["avro", "protobuf"])
+def test_whatever_is_flipped_or_cut_every_message_is_a_record_or_rejected(
+    topics: Topics, shop: Any, payload: str, messages: int
+) -> None:
+    if payload == "avro":
+        write = topics.registry.avro(record("All", **{name: one[0] for name, one in AVRO.items()}))
+        good = write({name: one[1] for name, one in AVRO.items()})
+    else:
+        good = topics.registry.protobuf(shop("shop.Click"))(EVERYTHING)
+    seed = seed_of()
+    print("seed", seed)
+    draw, values = random.Random(seed), []  # noqa: S311
+    for _ in range(messages):
+        damaged = bytearray(good)
+        for _ in range(draw.randint(1, 3)):
+            damaged[draw.randrange(5, len(good))] = draw.randrange(256)
+        values.append(bytes(damaged[: draw.choice([len(good), draw.randrange(len(good))])]))
+    chunks = topics.read(payload, values)
+    kept = [at for chunk in chunks for at in chunk.offsets.tolist()]
+    assert sorted([*kept, *reasons(chunks)]) == list(range(messages))
+    assert 0 < len(kept) < messages

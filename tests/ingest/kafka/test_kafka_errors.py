@@ -1,0 +1,242 @@
+"""Whatever brokers answer, and however often partitions are opened again, each message is read once."""
+
+from __future__ import annotations
+
+import json
+import random
+import threading
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.conditions import until
+from tests.ingest.kafka.broker import produce
+from tests.ingest.kafka.mock_cluster import FETCH, MockCluster, mock_cluster
+from tests.seeds import seed_of
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.kafka import consumer
+from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.source import KafkaSource, KafkaView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.ingest.stream.events import EventChunk
+
+pytestmark = pytest.mark.system
+
+confluent_kafka = pytest.importorskip("confluent_kafka")
+# Clients wait for so long after an error.
+SOON = {
+    "fetch.error.backoff.ms": "1",
+    "reconnect.backoff.ms": "1",
+    "reconnect.backoff.max.ms": "50",
+}
+OUT_OF_RANGE, NOT_AUTHORIZED = 1, 29
+
+
+@pytest.fixture
+def cluster() -> Iterator[MockCluster]:
+    with mock_cluster(brokers=2) as made:
+        yield made
+
+
+def numbered(first: int, last: int) -> list[bytes]:
+    return [json.dumps({"id": number}).encode() for number in range(first, last)]
+
+
+def source(cluster: MockCluster, name: str, *, follow: bool = True) -> KafkaSource:
+    return KafkaSource(
+        KafkaTopic(cluster.servers, name, SOON), KafkaView(("json"), ("id",), follow)
+    )
+
+
+class Reader:
+    """Reads a partition whose messages say their offsets, and checks that none is missing or comes twice."""
+
+    def __init__(self, read: KafkaSource, partition: str, begin: int = 0) -> None:
+        self.read, self.partition, self.at = read, partition, begin
+        self.chunks = read.read(partition, begin)
+
+    def take(self) -> EventChunk:
+        chunk = next(self.chunks)
+        found = chunk.columns.column("id").to_pylist() if len(chunk.offsets) else []
+        assert found == list(range(self.at, self.at + len(found)))
+        assert chunk.span.end == self.at + len(found)
+        self.at = chunk.span.end
+        return chunk
+
+    def take_to(self, end: int) -> None:
+        while self.at < end:
+            if self.take().is_quiet:
+                self.read.wait(0.05)
+
+    def begin_again(self, at: int) -> None:
+        self.chunks.close()  # type: ignore[attr-defined]
+        self.__init__(self.read, self.partition, at)  # type: ignore[misc]
+
+
+def test_a_fetch_that_is_answered_with_any_error_is_sent_again(cluster: MockCluster) -> None:
+    cluster.make_topic("clicks")
+    known = vars(confluent_kafka.KafkaError).items()
+    codes = {code for name, code in known if isinstance(code, int) and name[0] != "_" and code}
+    assert {OUT_OF_RANGE, NOT_AUTHORIZED} < codes
+    reader = Reader(source(cluster, "clicks"), "clicks/0")
+    assert reader.take().is_quiet
+    cluster.answer(FETCH, sorted(codes))
+    produce(cluster.servers, "clicks", numbered(0, 100))
+    reader.take_to(100)
+
+
+def test_a_topic_is_read_to_its_end_though_brokers_answer_with_errors(cluster: MockCluster) -> None:
+    cluster.make_topic("clicks")
+    produce(cluster.servers, "clicks", numbered(0, 1_000))
+    cluster.answer(FETCH, [-1, OUT_OF_RANGE, 7, OUT_OF_RANGE, -1])
+    reader = Reader(source(cluster, "clicks", follow=False), "clicks/0")
+    with pytest.raises(StopIteration):
+        reader.take_to(1_001)
+    assert reader.at == 1_000
+
+
+def test_brokers_that_go_and_come_back_lose_nothing(cluster: MockCluster) -> None:
+    cluster.make_topic("clicks", 2)
+    for partition, broker in enumerate(cluster.brokers):
+        cluster.lead("clicks", partition, broker)
+        produce(cluster.servers, "clicks", numbered(0, 100), partition=partition)
+    read = source(cluster, "clicks")
+    readers = [Reader(read, f"clicks/{partition}") for partition in range(2)]
+    for reader in readers:
+        reader.take_to(100)
+    for broker in cluster.brokers:
+        cluster.stop(broker)
+    for reader in readers:
+        assert reader.take().is_quiet
+    for broker in cluster.brokers:
+        cluster.start(broker)
+    for partition, reader in enumerate(readers):
+        produce(cluster.servers, "clicks", numbered(100, 200), partition=partition)
+        reader.take_to(200)
+
+
+def test_partitions_that_are_closed_and_opened_under_load_give_each_message_once(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # So that partitions are paused often, as those are whose turn by event time has not come.
+    monkeypatch.setattr(consumer, "_MOST_WAITING", 300)
+    cluster.make_topic("clicks", 3)
+    count, draw = 10_000, random.Random(seed_of())  # noqa: S311
+
+    def load(partition: int) -> None:
+        for at in range(0, count, 1_000):
+            produce(cluster.servers, "clicks", numbered(at, at + 1_000), partition=partition)
+
+    writers = [threading.Thread(target=load, args=(partition,)) for partition in range(3)]
+    for writer in writers:
+        writer.start()
+    read = source(cluster, "clicks")
+    readers = [Reader(read, f"clicks/{partition}") for partition in range(3)]
+    again = 0
+    while any(reader.at < count for reader in readers) or again < 100:
+        reader = draw.choice(readers)
+        for _ in range(draw.randrange(4)):
+            reader.take()
+        if draw.random() < 0.1:
+            cluster.answer(FETCH, [draw.choice([-1, OUT_OF_RANGE, 7])])
+        if draw.random() < 0.3 and again < 150:
+            again += 1
+            reader.begin_again(max(0, reader.at - draw.randrange(500)))
+    for writer in writers:
+        writer.join()
+    for reader in readers:
+        reader.take_to(count)
+
+
+def test_messages_that_the_client_gives_again_are_read_once(cluster: MockCluster) -> None:
+    cluster.make_topic("clicks")
+    produce(cluster.servers, "clicks", numbered(0, 100))
+    read = source(cluster, "clicks")
+    reader = Reader(read, "clicks/0")
+    reader.take_to(100)
+    client, back = read._consumer._consumer, confluent_kafka.TopicPartition("clicks", 0, 43)
+    client.incremental_unassign([back])
+    client.incremental_assign([back])
+    produce(cluster.servers, "clicks", numbered(100, 200))
+    reader.take_to(200)
+
+
+def test_a_partition_that_was_closed_while_it_was_paused_is_read_again(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumer, "_MOST_WAITING", 100)
+    cluster.make_topic("clicks", 2)
+    for partition in range(2):
+        produce(cluster.servers, "clicks", numbered(0, 2_000), partition=partition)
+    read = source(cluster, "clicks")
+    held, other = Reader(read, "clicks/1"), Reader(read, "clicks/0")
+    held.take_to(2_000)
+    produce(cluster.servers, "clicks", numbered(2_000, 4_000), partition=1)
+    while not read._consumer._readings[1].is_paused:
+        other.take()
+    held.begin_again(1_000)
+    held.take_to(4_000)
+
+
+def test_messages_deleted_while_a_job_reads_are_told(cluster: MockCluster) -> None:
+    cluster.make_topic("clicks")
+    produce(cluster.servers, "clicks", numbered(0, 10))
+    reader = Reader(source(cluster, "clicks"), "clicks/0")
+    reader.take_to(10)
+    reader.chunks.close()  # type: ignore[attr-defined]
+    produce(cluster.servers, "clicks", numbered(10, 40))
+    cluster.delete_before("clicks", 0, 30)
+    with pytest.raises(SourceError, match="20 messages that come next were deleted"):
+        Reader(reader.read, "clicks/0", 10).take_to(40)
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"security.protocol": "sasl_plaintext", "sasl.mechanism": "PLAIN"}, "SASL"),
+        ({"security.protocol": "ssl"}, "SSL"),
+    ],
+)
+def test_a_login_that_fails_is_told_with_its_reason(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch, settings: dict[str, str], reason: str
+) -> None:
+    monkeypatch.setattr("trilith.ingest.kafka.source._ANSWER_S", 1.0)
+    login = {"sasl.username": "u", "sasl.password": "p"} if "sasl.mechanism" in settings else {}
+    with pytest.raises(SourceError, match=f"no broker answers at .*{reason}.*check source.servers"):
+        KafkaSource(KafkaTopic(cluster.servers, "clicks", {**settings, **login}), KafkaView())
+
+
+def test_a_topic_that_is_refused_is_not_called_missing(cluster: MockCluster) -> None:
+    cluster.make_topic("clicks")
+    cluster.refuse_topic("clicks", NOT_AUTHORIZED)
+    with pytest.raises(SourceError, match=r"the broker refuses it: .*authorization failed"):
+        source(cluster, "clicks")
+
+
+def test_a_file_that_is_no_certificate_is_refused_in_one_line(cluster: MockCluster) -> None:
+    settings = {"security.protocol": "ssl", "ssl.ca.location": __file__}
+    with pytest.raises(SourceSpecError, match="check tls, sasl and settings"):
+        KafkaSource(KafkaTopic(cluster.servers, "clicks", settings), KafkaView())
+
+
+def test_a_topic_that_cannot_be_read_is_not_called_quiet(cluster: MockCluster) -> None:
+    """Nor is a quiet one called unreadable, though nothing comes after its brokers are back."""
+    cluster.make_topic("clicks")
+    read = source(cluster, "clicks")
+    reader = Reader(read, "clicks/0")
+
+    def look() -> str | None:
+        assert reader.take().is_quiet
+        read.wait(0.05)
+        return read.why_unread()
+
+    assert look() is None
+    for broker in cluster.brokers:
+        cluster.stop(broker)
+    until(lambda: look() == f"no Kafka broker answers at {cluster.servers}")
+    for broker in cluster.brokers:
+        cluster.start(broker)
+    until(lambda: look() is None)

@@ -1,0 +1,140 @@
+"""A topic that is made anew, or loses its end, is not taken for the one that was read."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.ingest.kafka.broker import produce
+from tests.ingest.kafka.mock_cluster import FETCH, mock_cluster
+from trilith.ingest.errors import SourceError
+from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.source import KafkaSource, KafkaView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.ingest.stream.events import EventChunk
+
+pytest.importorskip("confluent_kafka")
+MESSAGE = b'{"id": 1}'
+OUT_OF_RANGE = 1
+
+
+def wait_for_id(read: KafkaSource, chunks: Iterator[EventChunk]) -> None:
+    """Read on until the source knows which topic this is."""
+    assert read._identity is not None
+    while not read._identity.is_known:
+        assert next(chunks).is_quiet
+
+
+def test_a_topic_that_is_deleted_and_made_again_is_another_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("trilith.ingest.kafka.identity._EVERY_S", 0.0)
+    with mock_cluster() as cluster:
+        cluster.make_topic("clicks")
+        produce(cluster.servers, "clicks", [MESSAGE] * 3)
+        read = KafkaSource(KafkaTopic(cluster.servers, "clicks"), KafkaView(columns=("id",)))
+        chunks = read.read("clicks/0", 0)
+        assert next(chunks).span.end == 3
+        wait_for_id(read, chunks)
+        cluster.delete_topic("clicks")
+        cluster.make_topic("clicks")
+        # It has more messages than were read of the old one.
+        produce(cluster.servers, "clicks", [MESSAGE] * 9)
+
+        def read_on() -> None:
+            while True:
+                next(chunks)
+
+        with pytest.raises(SourceError, match="another one of the same name"):
+            read_on()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("skip_lost", [False, True])
+def test_a_log_that_was_cut_off_is_waited_for_or_stops_a_job(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, skip_lost: bool
+) -> None:
+    monkeypatch.setattr("trilith.ingest.kafka.identity._EVERY_S", 0.0)
+    with mock_cluster() as cluster:
+        cluster.make_topic("clicks")
+        produce(cluster.servers, "clicks", [MESSAGE] * 10)
+        view = KafkaView(columns=("id",), skip_lost=skip_lost)
+        read = KafkaSource(KafkaTopic(cluster.servers, "clicks"), view)
+        chunks = read.read("clicks/0", 0)
+        while next(chunks).span.end < 10:
+            pass
+        wait_for_id(read, chunks)
+        # As where a broker leads that lacks the last three.
+        ends = [7, 8, 9, 10]
+        looked: list[int] = []
+        monkeypatch.setattr("trilith.ingest.kafka.source._SETTLED_S", 0.0)
+        monkeypatch.setattr(read, "_bounds", lambda _: (0, bounds(ends, looked)))
+        cluster.answer(FETCH, [OUT_OF_RANGE] * 20)
+
+        def read_on() -> None:
+            while len(looked) < len(ends):
+                assert next(chunks).is_quiet
+                read.wait(0.05)
+
+        with caplog.at_level(logging.WARNING):
+            if not skip_lost:
+                with pytest.raises(SourceError, match=r"the newest 3 messages .*on_lost: skip"):
+                    read_on()
+                return
+            read_on()
+        assert "as many that come next take their places, and are passed over" in caplog.text
+        produce(cluster.servers, "clicks", [MESSAGE] * 2)
+        while (chunk := next(chunks)).is_quiet:
+            read.wait(0.05)
+        assert chunk.span.begin == 10
+
+
+def bounds(ends: Sequence[int], looked: list[int]) -> int:
+    """The end of the log as of this look."""
+    looked.append(ends[min(len(looked), len(ends) - 1)])
+    return looked[-1]
+
+
+@pytest.mark.parametrize("skip_lost", [False, True])
+def test_a_log_that_was_cut_off_and_has_grown_again_is_no_longer_trusted_in_silence(
+    caplog: pytest.LogCaptureFixture, *, skip_lost: bool
+) -> None:
+    with mock_cluster() as cluster:
+        cluster.make_topic("clicks")
+        produce(cluster.servers, "clicks", [MESSAGE] * 10)
+        view = KafkaView(columns=("id",), skip_lost=skip_lost)
+        read = KafkaSource(KafkaTopic(cluster.servers, "clicks"), view)
+        chunks = read.read("clicks/0", 0)
+        assert next(chunks).span.end == 10
+        assert next(chunks).is_quiet
+        read._consumer._note(CutOff(), read._consumer._readings[0])  # type: ignore[arg-type]
+        if not skip_lost:
+            with pytest.raises(SourceError, match="the newest 3 messages"):
+                next(chunks)
+            return
+        assert next(chunks).is_quiet
+        assert "newest 3 messages that were read are gone" in caplog.text
+        produce(cluster.servers, "clicks", [MESSAGE] * 2)
+        while (chunk := next(chunks)).is_quiet:
+            read.wait(0.05)
+        assert chunk.span.begin == 10
+
+
+class CutOff:
+    """The client's words where the epochs of a partition's leaders show that its log was cut off."""
+
+    def code(self) -> int:
+        from confluent_kafka import KafkaError
+
+        return int(KafkaError._AUTO_OFFSET_RESET)
+
+    def str(self) -> str:
+        return (
+            "Partition log truncation detected at offset 10 (leader epoch 3): broker end offset is 7 (offset leader "
+            "epoch 2). Reset to INVALID.: Local: Partition log truncation detected (broker 1)"
+        )

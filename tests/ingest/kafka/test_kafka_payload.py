@@ -1,0 +1,129 @@
+"""What messages hold beside records: nothing, the ids of schemas, and no time."""
+
+from __future__ import annotations
+
+import random
+import struct
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pytest
+
+from tests.ingest.kafka.broker import produce
+from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
+from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.producer import TopicProducer
+from trilith.ingest.kafka.source import KafkaSource, KafkaView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.ingest.kafka.payload import PayloadFormat
+    from trilith.ingest.stream.events import EventChunk
+
+pytestmark = pytest.mark.system
+
+PRODUCE, TOO_LARGE = 0, 10
+confluent = struct.pack(">bI", 0, 17)
+apicurio = struct.pack(">bQ", 0, 17)
+glue = b"\x03\x00" + bytes(range(16))
+# An Avro record, and a message of Protobuf behind the number of its type.
+avro, protobuf = confluent + b"\x04u1\x02", confluent + b"\x00\x0a\x02u1"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[MockCluster]:
+    with mock_cluster() as made:
+        yield made
+
+
+def read(
+    cluster: MockCluster, topic: str, values: Sequence[bytes | None], **view: Any
+) -> list[EventChunk]:
+    cluster.make_topic(topic)
+    produce(cluster.servers, topic, values)
+    wanted: dict[str, Any] = {"columns": ("id",), "follow": False, **view}
+    source = KafkaSource(KafkaTopic(cluster.servers, topic), KafkaView(**wanted))
+    return list(source.read(f"{topic}/0", 0))
+
+
+def ids(chunks: Sequence[EventChunk]) -> list[object]:
+    return [row["id"] for chunk in chunks for row in chunk.columns.to_pylist()]
+
+
+def test_messages_without_a_value_are_passed_over_and_are_no_damage(cluster: MockCluster) -> None:
+    values = [None, b'{"id": 1}', None, b'{"id": 3}', b"", None]
+    chunks = read(cluster, "compacted", values, columns=("id", "kafka.timestamp_ms"))
+    assert ids(chunks) == [1, 3]
+    assert [at for chunk in chunks for at in chunk.offsets.tolist()] == [1, 3]
+    assert [one.offset for chunk in chunks for one in chunk.rejected] == [4]
+    assert sum(chunk.skipped for chunk in chunks) == 3
+    assert chunks[-1].span.end == 6
+
+
+def test_a_topic_may_hold_nothing_but_messages_without_a_value(cluster: MockCluster) -> None:
+    [chunk] = read(cluster, "deleted", [None] * 3)
+    assert (chunk.span.end, chunk.skipped, len(chunk.offsets)) == (3, 3, 0)
+
+
+@pytest.mark.parametrize("payload", ["msgpack", "arrow"])
+def test_no_value_is_no_damage_in_any_payload(cluster: MockCluster, payload: str) -> None:
+    chunks = read(cluster, f"deleted-{payload}", [None] * 3, payload=payload)
+    assert not [one for chunk in chunks for one in chunk.rejected]
+    assert sum(chunk.skipped for chunk in chunks) == chunks[-1].span.end
+
+
+@pytest.mark.parametrize("head", [confluent, apicurio, glue], ids=["confluent", "apicurio", "glue"])
+@pytest.mark.parametrize("is_mixed", [False, True])
+def test_json_behind_the_id_of_a_schema_is_read(
+    cluster: MockCluster, head: bytes, *, is_mixed: bool
+) -> None:
+    heads = [b"" if is_mixed and at % 2 == 0 else head for at in range(6)]
+    values = [each + b'{"id": %d}' % at for at, each in enumerate(heads)]
+    chunks = read(cluster, f"registry-{head.hex()}-{is_mixed}", values)
+    assert ids(chunks) == list(range(6))
+    assert not [one for chunk in chunks for one in chunk.rejected]
+
+
+def test_avro_and_protobuf_are_told_as_such(cluster: MockCluster) -> None:
+    chunks = read(
+        cluster, "binary", [avro, b'{"id": 1}', protobuf, b"{broken", confluent + b"{bad"]
+    )
+    reasons = {one.offset: one.reason for chunk in chunks for one in chunk.rejected}
+    assert ids(chunks) == [1]
+    assert reasons.keys() == {0, 2, 3, 4}
+    assert "Avro or Protobuf" in reasons[0]
+    assert reasons[0] == reasons[2]
+    assert reasons[3] == reasons[4] == "not JSON"
+
+
+def test_a_message_that_says_no_time_has_none(cluster: MockCluster) -> None:
+    cluster.make_topic("timed")
+    for timestamp in (-1, 5):
+        produce(cluster.servers, "timed", [b'{"id": 1}'], timestamp=timestamp)
+    view = KafkaView(columns=("kafka.timestamp_ms",), follow=False)
+    source = KafkaSource(KafkaTopic(cluster.servers, "timed"), view)
+    rows = [row for chunk in source.read("timed/0", 0) for row in chunk.columns.to_pylist()]
+    assert [row["kafka.timestamp_ms"] for row in rows] == [None, 5]
+
+
+@pytest.mark.parametrize("payload", ["json", "msgpack", "arrow"])
+def test_what_is_too_large_for_a_message_is_split_and_one_record_left_out(
+    cluster: MockCluster, caplog: pytest.LogCaptureFixture, payload: PayloadFormat
+) -> None:
+    name = f"large-{payload}"
+    cluster.make_topic(name)
+    producer = TopicProducer(KafkaTopic(cluster.servers, name), payload)
+    # Random, so that nothing becomes small by compression.
+    texts = [random.Random(at).randbytes(40_000).hex() for at in range(40)]  # noqa: S311
+    texts[7] *= 20
+    producer.append(pa.record_batch({"id": list(range(40)), "text": texts}))
+    assert producer.too_large == 1
+    assert "larger than a message may be" in caplog.text
+    # The broker may refuse what the client holds for small enough.
+    cluster.answer(PRODUCE, [TOO_LARGE])
+    producer.append(pa.record_batch({"id": [40, 41, 42], "text": ["", "", ""]}))
+    view = KafkaView(payload=payload, columns=("id",), follow=False)
+    source = KafkaSource(KafkaTopic(cluster.servers, name), view)
+    found = ids([chunk for part in source.partitions() for chunk in source.read(part, 0)])
+    assert sorted(map(str, found)) == sorted(map(str, {*range(43)} - {7}))

@@ -1,0 +1,199 @@
+"""A registry that is away, slow or refuses: no message is lost by it, and nobody waits for ever."""
+
+from __future__ import annotations
+
+import sys
+import time
+from itertools import count
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.ingest.kafka.broker import ANSWER_S, produce
+from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
+from tests.ingest.kafka.registry import LONG_AGO_MS, FakeRegistry, compiled, fake_registry, record
+from tests.ports import refusing
+from trilith.base.clock import ManualClock
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.registry import Registry
+from trilith.ingest.kafka.source import KafkaSource, KafkaView
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.ingest.stream.events import EventChunk
+
+pytestmark = pytest.mark.system
+
+_TOPICS = count()
+AWAY = (503, {"error_code": 50301, "message": "away"})
+FORBIDDEN = (403, {"error_code": 40301, "message": "denied"})
+
+
+class HastyClock(ManualClock):
+    """A second passes whenever somebody looks."""
+
+    def monotonic_s(self) -> float:
+        self.advance_s(1)
+        return super().monotonic_s()
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[MockCluster]:
+    with mock_cluster() as made:
+        yield made
+
+
+@pytest.fixture
+def registry() -> Iterator[FakeRegistry]:
+    with fake_registry() as made:
+        yield made
+
+
+def opened(
+    cluster: MockCluster,
+    url: str,
+    values: Sequence[bytes],
+    clock: ManualClock | None = None,
+    payload: Any = "avro",
+    *,
+    follow: bool = False,
+) -> tuple[KafkaSource, Iterator[EventChunk]]:
+    name = f"topic-{next(_TOPICS)}"
+    cluster.make_topic(name)
+    produce(cluster.servers, name, values, timestamp=LONG_AGO_MS)
+    view = KafkaView(payload, ("id",), follow=follow, registry=Registry(url))
+    source = KafkaSource(KafkaTopic(cluster.servers, name), view, clock)
+    return source, source.read(f"{name}/0", 0)
+
+
+def until(
+    source: KafkaSource, chunks: Iterator[EventChunk], is_so: Callable[[list[EventChunk]], object]
+) -> list[EventChunk]:
+    """What a live source yields until something is so."""
+    found: list[EventChunk] = []
+    until_s = time.monotonic() + ANSWER_S
+    while not is_so(found):
+        assert time.monotonic() < until_s
+        found.append(next(chunks))
+        source.wait(0.01)
+    return found
+
+
+def ids(chunks: Sequence[EventChunk]) -> list[int]:
+    assert not [one for chunk in chunks for one in chunk.rejected]
+    return [row["id"] for chunk in chunks for row in chunk.columns.to_pylist()]
+
+
+@pytest.mark.parametrize(
+    ("answer", "told"), [(AWAY, "cannot answer now"), (FORBIDDEN, "refuses"), (None, "nothing for")]
+)
+def test_live_messages_wait_for_the_registry_and_none_is_lost(
+    cluster: MockCluster,
+    registry: FakeRegistry,
+    caplog: pytest.LogCaptureFixture,
+    answer: Any,
+    told: str,
+) -> None:
+    write = registry.avro(record("V", id="int"))
+    values = [b'{"id": 0}', write({"id": 1}), b'{"id": 2}', write({"id": 3})]
+    clock = ManualClock()
+    source, chunks = opened(cluster, registry.url, values, clock, follow=True)
+    registry.answer = answer
+    if answer is None:
+        registry.is_open.clear()
+    before = until(source, chunks, lambda _: "/schemas/ids/1" in registry.asked)
+    if answer is None:
+        clock.advance_s(31)
+    before += until(source, chunks, lambda found: found and source.why_unread())
+    assert ids(before) == [0]
+    assert before[-1].is_silent
+    assert told in str(source.why_unread())
+    assert "Messages wait" in caplog.text
+    registry.answer = None
+    registry.is_open.set()
+    clock.advance_s(1)
+    assert ids(until(source, chunks, lambda found: len(ids(found)) == 3)) == [1, 2, 3]
+    assert source.why_unread() is None
+
+
+@pytest.mark.parametrize(
+    ("answer", "told"),
+    [
+        (AWAY, r"(cannot answer now|does not answer)"),
+        (FORBIDDEN, r"refuses this job .* source\.registry\.username"),
+        ((404, b"<h1>Not found</h1>"), r"answers HTTP 404; check source\.registry\.url"),
+        ((200, b"<h1>Log in</h1>"), r"answers what no registry does"),
+        ((200, {}), r"answers without a schema"),
+    ],
+)
+def test_a_stream_that_ends_does_so_with_an_error_before_the_message_that_waits(
+    cluster: MockCluster, registry: FakeRegistry, answer: Any, told: str
+) -> None:
+    values = [b'{"id": 0}', registry.avro(record("V", id="int"))({"id": 1})]
+    _, chunks = opened(
+        cluster, registry.url, values, HastyClock() if answer is AWAY else ManualClock()
+    )
+    registry.answer = answer
+    found: list[EventChunk] = []
+    with pytest.raises(SourceError, match=f"at record 1: the schema registry at .* {told}"):
+        found.extend(chunks)
+    assert ids(found) == [0]
+
+
+def test_a_registry_where_nobody_listens_is_an_error_at_the_start(cluster: MockCluster) -> None:
+    pytest.importorskip("fastavro")
+    with pytest.raises(SourceError, match=r"does not answer \(.*\); check source\.registry"):
+        opened(cluster, f"http://{refusing()}", [])
+
+
+@pytest.mark.parametrize("is_registered", [True, False])
+def test_that_a_schema_is_unknown_is_not_believed_of_a_new_message(
+    cluster: MockCluster, registry: FakeRegistry, *, is_registered: bool
+) -> None:
+    message = registry.avro(record("V", id="int"))({"id": 1})
+    schemas, registry.schemas = registry.schemas, {}
+    clock = ManualClock(LONG_AGO_MS * 1_000)
+    source, chunks = opened(cluster, registry.url, [message] * 3, clock, follow=True)
+    waited = until(source, chunks, lambda _: registry.asked.count("/schemas/ids/1") >= 2)
+    assert all(chunk.is_quiet for chunk in waited)
+    if is_registered:
+        registry.schemas = schemas
+    clock.advance_s(2)
+    found = until(source, chunks, lambda found: found and found[-1].span.end == 3)
+    assert sum(len(chunk.offsets) for chunk in found) == (3 if is_registered else 0)
+    assert sum(len(chunk.rejected) for chunk in found) == (0 if is_registered else 3)
+
+
+def test_a_registry_that_does_not_compile_protobuf_or_lacks_a_reference_is_to_blame(
+    cluster: MockCluster, registry: FakeRegistry
+) -> None:
+    kinds = compiled(
+        a='syntax = "proto3"; import "b.proto"; message A { B id = 1; }',
+        b='syntax = "proto3"; message B {}',
+    )
+    message = registry.protobuf(kinds("A"))({})
+    registry.compiles = False
+    with pytest.raises(SourceError, match=r"as the text of a \.proto file"):
+        list(opened(cluster, registry.url, [message], payload="protobuf")[1])
+    del registry.subjects["b.proto"]
+    with pytest.raises(SourceError, match=r"refers to, such as version 1 of b\.proto"):
+        list(opened(cluster, registry.url, [message], payload="protobuf")[1])
+
+
+@pytest.mark.parametrize(
+    ("payload", "library"),
+    [
+        ("avro", "fastavro"),
+        ("avro", "confluent_kafka.schema_registry"),
+        ("protobuf", "google.type"),
+    ],
+)
+def test_a_library_that_is_missing_is_told_with_its_extra(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch, payload: str, library: str
+) -> None:
+    monkeypatch.setitem(sys.modules, library, None)
+    monkeypatch.delitem(sys.modules, "trilith.ingest.kafka.avro", raising=False)
+    with pytest.raises(SourceSpecError, match=r"pip install 'trilith\[registry\]'"):
+        opened(cluster, f"http://{refusing()}", [], payload=payload)

@@ -1,0 +1,201 @@
+"""Messages of Avro and Protobuf: what their values mean."""
+
+from __future__ import annotations
+
+import base64
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+
+from tests.ingest.kafka.mock_cluster import mock_cluster
+from tests.ingest.kafka.registry import compiled, fake_registry, logical, record
+from tests.ingest.kafka.schema_topics import (
+    AT,
+    AVRO,
+    EVERYTHING,
+    PROTOBUF,
+    SHOP,
+    USER,
+    Topics,
+    reasons,
+    rows,
+    zigzag,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture(scope="module")
+def topics() -> Iterator[Topics]:
+    with mock_cluster() as cluster, fake_registry() as registry:
+        yield Topics(cluster, registry)
+
+
+@pytest.fixture(scope="module")
+def shop(topics: Topics) -> Any:
+    return compiled(shop=SHOP, user=USER)
+
+
+def test_values_of_avro_are_those_that_json_has(topics: Topics) -> None:
+    write = topics.registry.avro(record("All", **{name: one[0] for name, one in AVRO.items()}))
+    message = write({name: one[1] for name, one in AVRO.items()})
+    assert rows(topics.read("avro", [message])) == [{name: one[2] for name, one in AVRO.items()}]
+
+
+def test_what_lies_within_avro_has_a_dotted_name_also_by_a_reference(topics: Topics) -> None:
+    user = record(
+        "shop.User", id="long", home=record("Place", city="string"), work=["null", "Place"]
+    )
+    schema = record(
+        "shop.Click",
+        user="User",
+        items={"type": "array", "items": record("Item", id="string", price="float")},
+        params={"type": "map", "values": ["float", "string"]},
+    )
+    click = {
+        "user": {"id": 7, "home": {"city": "Ulm"}, "work": None},
+        "items": [{"id": "a", "price": 0.1}, {"id": "b", "price": 2.0}],
+        "params": {"page": "cart", "depth": 0.3},
+    }
+    message = topics.registry.avro(schema, {"shop.User": user})(click)
+    expected = {
+        "user.id": 7,
+        "user.home.city": "Ulm",
+        "user.work.city": None,
+        "items.price": [0.1, 2.0],
+        "params.depth": 0.3,
+        "params.other": None,
+        "kafka.key": "k",
+    }
+    source = topics.source("avro", [message], [*expected, "user.age"], key=b"k")
+    assert rows(list(source.read(source.partitions()[0], 0))) == [{**expected, "user.age": None}]
+    # By the schema, though no record has them.
+    known = source.known_columns()
+    assert {"user.work.city", "params.other"} <= {*known}
+    assert "user.age" not in known
+
+
+def test_values_of_protobuf_are_those_that_json_has(topics: Topics, shop: Any) -> None:
+    write = topics.registry.protobuf(shop("shop.Click"))
+    found = rows(topics.read("protobuf", [write(EVERYTHING), write({})], PROTOBUF))
+    assert found == [{name: one[at] for name, one in PROTOBUF.items()} for at in (0, 1)]
+    known = topics.source("protobuf", [write({})], [*PROTOBUF, "user.age"]).known_columns()
+    assert {*PROTOBUF, "user.age"} - {*known} == {"user.age"}
+
+
+def test_a_field_of_proto2_is_missing_unless_it_says_a_default(topics: Topics) -> None:
+    old = "message Old { optional int32 a = 1; optional int32 b = 2 [default = 5]; }"
+    write = topics.registry.protobuf(compiled(old=f'syntax = "proto2"; {old}')("Old"))
+    assert rows(topics.read("protobuf", [write({})])) == [{"a": None, "b": 5}]
+
+
+def test_the_message_index_says_which_type_a_message_is_of(topics: Topics, shop: Any) -> None:
+    first, second = (topics.registry.protobuf(shop(f"shop.Outer.{n}")) for n in ("First", "Second"))
+    one = first({"a": 1})
+    beyond = [one[:5] + index for index in (b"\x02\x08", b"\x02\x01", zigzag(1 << 40), b"\x04\x02")]
+    chunks = topics.read("protobuf", [one, second({"b": "x"}), *beyond], ["a", "b"])
+    assert rows(chunks) == [{"a": 1, "b": None}, {"a": None, "b": "x"}]
+    assert Counter(reasons(chunks).values()) == {
+        "of a type of message that its schema does not have": 4
+    }
+
+
+@pytest.mark.parametrize("payload", ["avro", "protobuf"])
+def test_each_message_is_read_by_its_own_version_and_each_is_asked_for_once(
+    topics: Topics, payload: str
+) -> None:
+    registry = topics.registry
+    if payload == "avro":
+        old = registry.avro(record("V", id="int"))
+        new = registry.avro(record("V", shop="string", id="string"))
+    else:
+        old, new = (
+            registry.protobuf(compiled(v=f'syntax = "proto3"; message V {{ {fields} }}')("V"))
+            for fields in ("int32 id = 1;", "string shop = 2; string id = 3;")
+        )
+    values = [old({"id": 1}), None, new({"id": "x", "shop": "s"}), b'{"id": 3}', old({"id": 4})]
+    source = topics.source(payload, values, ["id", "shop"])
+    registry.asked.clear()
+    chunks = list(source.read(source.partitions()[0], 0))
+    assert [(str(row["id"]), row["shop"]) for row in rows(chunks)] == [
+        ("1", None),
+        ("x", "s"),
+        ("3", None),
+        ("4", None),
+    ]
+    assert (sum(chunk.skipped for chunk in chunks), reasons(chunks)) == (1, {})
+    assert len(registry.asked) == 2
+
+
+@pytest.mark.parametrize("imports", [["user"], ["inner"], ["user", "other"]])
+def test_a_schema_with_only_one_public_import_stands_for_that_file(
+    topics: Topics, imports: list[str]
+) -> None:
+    def register(name: str, file: Any, *public: str) -> dict[str, Any]:
+        file.dependency.extend(public)
+        file.public_dependency.extend(range(len(public)))
+        schema = {
+            "schemaType": "PROTOBUF",
+            "schema": base64.b64encode(file.SerializeToString()).decode(),
+            "references": [{"name": one, "subject": one, "version": 1} for one in public],
+        }
+        return topics.registry.register(name, schema)
+
+    user = compiled(user=USER)("people.User")
+    register("user", FileDescriptorProto.FromString(user.DESCRIPTOR.file.serialized_pb))
+    register("inner", FileDescriptorProto(), "user")
+    register("other", FileDescriptorProto(message_type=[{"name": "Other"}]))
+    schema_id = register("wrapper", FileDescriptorProto(), *imports)["id"]
+    message = b"\0" + schema_id.to_bytes(4, "big") + b"\0" + user(id=7).SerializeToString()
+    chunks = topics.read("protobuf", [message])
+    if len(imports) == 1:
+        assert rows(chunks) == [{"id": 7, "home_city": ""}]
+    else:
+        assert reasons(chunks) == {0: "of a type of message that its schema does not have"}
+
+
+def test_a_column_that_only_the_newest_version_has_is_known(topics: Topics) -> None:
+    old = topics.registry.avro(record("V", id="int"))({"id": 1})
+    new = topics.registry.avro(record("V", id="int", shop="int"))({"id": 1, "shop": 2})
+    known = topics.source("avro", [old] * 8_200 + [new], ["id", "shop", "town"]).known_columns()
+    assert known == ["id", "shop"]
+
+
+def test_a_number_among_timestamps_is_not_taken_for_microseconds(topics: Topics) -> None:
+    timed = topics.registry.avro(record("V", at=logical("long", "timestamp-millis")))({"at": AT})
+    plain = topics.registry.avro(record("V", at="long"))({"at": 1_704_276_672_500})
+    found = [row["at"] for row in rows(topics.read("avro", [timed, plain]))]
+    assert found == ["2024-01-03 10:11:12.5", "1704276672500"]
+
+
+@pytest.mark.parametrize("payload", ["avro", "protobuf"])
+def test_a_header_may_name_the_schema(topics: Topics, shop: Any, payload: str) -> None:
+    from confluent_kafka.schema_registry import header_schema_id_serializer
+
+    settings = {"schema.id.serializer": header_schema_id_serializer}
+    write = (
+        topics.registry.avro(record("Headed", b="string"), **settings)
+        if payload == "avro"
+        else topics.registry.protobuf(shop("shop.Outer.Second"), **settings)
+    )
+    headers: list[tuple[str, bytes]] = []
+    message = write({"b": "x"}, headers)
+    assert len(message) < 5
+    assert rows(topics.read(payload, [message], headers=headers)) == [{"b": "x"}]
+
+
+def test_what_debezium_says_of_a_deleted_row_is_passed_over(topics: Topics) -> None:
+    row = ["null", record("Row", id="long")]
+    source = record("Source", table="string")
+    write = topics.registry.avro(record("Envelope", after=row, source=source, op="string"))
+    values = [
+        write({"after": after, "source": {"table": "t"}, "op": op})
+        for op, after in (("c", {"id": 1}), ("d", None))
+    ]
+    chunks = topics.read("avro", values, ["after.id"])
+    assert (rows(chunks), sum(chunk.skipped for chunk in chunks)) == ([{"after.id": 1}], 1)

@@ -1,0 +1,267 @@
+"""A sink writes in transactions: what a killed one had on the way never counts beside what the next one sends."""
+
+from __future__ import annotations
+
+import json
+import logging
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pytest
+
+from tests.conditions import until
+from tests.ingest.kafka.broker import ANSWER_S, broker, make_topic, produce
+from tests.ingest.kafka.mock_cluster import FETCH, MockCluster, mock_cluster
+from trilith.ingest.errors import SinkError
+from trilith.ingest.kafka import sink as kafka_sink
+from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.sink import KafkaSink
+from trilith.ingest.kafka.source import KafkaSource, KafkaView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+pytestmark = pytest.mark.system
+
+confluent_kafka = pytest.importorskip("confluent_kafka")
+PRODUCE, FIND_COORDINATOR, INIT_PRODUCER_ID = 0, 10, 22
+TOO_LARGE, NOT_COORDINATOR, NOT_AUTHORIZED = 10, 15, 53
+
+
+@pytest.fixture
+def cluster() -> Iterator[MockCluster]:
+    with mock_cluster() as made:
+        made.make_topic("examples")
+        yield made
+
+
+def records(first: int, last: int, text: str = "") -> pa.RecordBatch:
+    return pa.record_batch({"id": list(range(first, last)), "text": [text] * (last - first)})
+
+
+def ids(servers: str) -> list[int]:
+    read = KafkaSource(KafkaTopic(servers, "examples"), KafkaView(columns=("id",), follow=False))
+    chunks = list(read.read("examples/0", 0))
+    return [row["id"] for chunk in chunks for row in chunk.columns.to_pylist()]
+
+
+class Forgetful:
+    """A producer whose errors get lost on their way out of the library, as a fatal one does now and then."""
+
+    def __init__(self, producer) -> None:
+        self._producer = producer
+
+    def __getattr__(self, name: str):
+        found = getattr(self._producer, name)
+
+        def call(*arguments):
+            try:
+                return found(*arguments)
+            except (confluent_kafka.KafkaException, SystemError):
+                raise SystemError("returned NULL without setting an exception") from None
+
+        return call if name in ("flush", "commit_transaction") else found
+
+
+@pytest.mark.parametrize("loses_errors", [False, True])
+def test_a_sink_that_was_replaced_can_write_no_more(loses_errors: bool) -> None:
+    with broker() as servers:
+        make_topic(servers, "examples", 1)
+        topic = KafkaTopic(servers, "examples")
+        old = KafkaSink(topic, "joiner")
+        old.append(records(0, 3), 1)
+        new = KafkaSink(topic, "joiner")
+        if loses_errors:
+            old._producer = Forgetful(old._producer)
+        with pytest.raises(SinkError, match="fenced by a newer instance"):
+            old.append(records(3, 6), 2)
+        new.append(records(3, 6), 2)
+        assert ids(servers) == list(range(6))
+        # Whoever was refused sees what is there, and goes on from that.
+        old.append(records(3, 6), 2)
+        old.append(records(6, 7), 3)
+        assert ids(servers) == list(range(7))
+
+
+@pytest.mark.parametrize(
+    ("request_", "codes"),
+    [(INIT_PRODUCER_ID, [NOT_AUTHORIZED]), (FIND_COORDINATOR, [NOT_COORDINATOR] * 100)],
+)
+def test_a_broker_without_transactions_is_told_of_and_written_to(
+    cluster: MockCluster,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    request_: int,
+    codes: list[int],
+) -> None:
+    monkeypatch.setattr(kafka_sink, "_ANSWER_S", 1.5)
+    cluster.answer(request_, codes)
+    topic = KafkaTopic(cluster.servers, "examples")
+    with caplog.at_level(logging.WARNING):
+        sink = KafkaSink(topic, "joiner")
+    assert "written without transactions" in caplog.text
+    sink.append(records(0, 5), 1)
+    assert KafkaSink(topic, "joiner").last_sequence == 1
+    assert ids(cluster.servers) == list(range(5))
+
+
+class SlowCoordinator:
+    """Times out init_transactions of all sinks while is_away. commits: the number of transactions committed."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.is_away, self.commits = False, 0
+        coordinator = self
+
+        class Producer(confluent_kafka.Producer):
+            def init_transactions(self, timeout_s: float) -> None:
+                if coordinator.is_away:
+                    code = confluent_kafka.KafkaError._TIMED_OUT
+                    error = confluent_kafka.KafkaError(code, "timed out", retriable=True)
+                    raise confluent_kafka.KafkaException(error)
+                super().init_transactions(timeout_s)
+
+            def commit_transaction(self, timeout_s: float) -> None:
+                super().commit_transaction(timeout_s)
+                coordinator.commits += 1
+
+        monkeypatch.setattr(kafka_sink, "client", lambda _, settings: Producer(settings))
+
+
+def test_transactions_start_once_a_slow_coordinator_responds(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    coordinator = SlowCoordinator(monkeypatch)
+    coordinator.is_away = True
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
+    sink.append(records(0, 1), 1)
+    assert coordinator.commits == 0
+    coordinator.is_away = False
+
+    def is_committed() -> bool:
+        sink.append(records(sink.last_sequence, sink.last_sequence + 1), sink.last_sequence + 1)
+        return coordinator.commits > 0
+
+    until(is_committed)
+    assert ids(cluster.servers) == list(range(sink.last_sequence))
+
+
+def test_a_timeout_does_not_turn_transactions_off(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    coordinator = SlowCoordinator(monkeypatch)
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
+    coordinator.is_away = True
+    # The sink opens a new client after this error.
+    cluster.answer(PRODUCE, [TOO_LARGE])
+    with pytest.raises(SinkError, match="timed out"):
+        sink.append(records(0, 1), 1)
+    coordinator.is_away = False
+    sink.append(records(0, 1), 1)
+    assert (coordinator.commits, ids(cluster.servers)) == (1, [0])
+
+
+def test_a_sink_does_not_write_past_an_open_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    coordinator = SlowCoordinator(monkeypatch)
+    with broker() as servers:
+        make_topic(servers, "examples", 1)
+        topic = KafkaTopic(servers, "examples")
+        mortal = MortalSink(topic, "joiner")
+        mortal.append(records(0, 1), 1)
+        mortal.dies_at = 2
+        with pytest.raises(CrashError):
+            mortal.append(records(1, 5), 2)
+        coordinator.is_away = True
+        with pytest.raises(SinkError, match="a transaction is still open"):
+            KafkaSink(topic, "joiner")
+
+
+@pytest.mark.parametrize("situation", ["whole", "followed by others", "partly expired"])
+def test_an_append_far_longer_than_a_search_step_is_not_sent_again(
+    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch, situation: str
+) -> None:
+    monkeypatch.setattr(kafka_sink, "_FIRST_STEP", 8)
+    topic = KafkaTopic(cluster.servers, "examples")
+    sink = KafkaSink(topic, "joiner")
+    sink.append(records(0, 5), 1)
+    sink.append(records(5, 60), 2)
+    if situation == "followed by others":
+        produce(cluster.servers, "examples", [b'{"id": -1}'] * 50)
+    elif situation == "partly expired":
+        cluster.delete_before("examples", 0, 30)
+    assert KafkaSink(topic, "joiner").last_sequence == 2
+
+
+def test_settings_that_rule_transactions_out_are_kept(
+    cluster: MockCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = {"enable.idempotence": "false"}
+    KafkaSink(KafkaTopic(cluster.servers, "examples", settings), "joiner").append(records(0, 3), 1)
+    assert "written without transactions" in caplog.text
+    assert ids(cluster.servers) == [0, 1, 2]
+
+
+def test_records_of_a_batch_that_is_too_large_are_sent_one_by_one(cluster: MockCluster) -> None:
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
+    cluster.answer(PRODUCE, [TOO_LARGE])
+    sink.append(records(0, 5), 1)
+    sink.append(records(5, 9), 2)
+    # The broker of this test keeps what was in the transaction that came to nothing.
+    assert sorted(set(ids(cluster.servers))) == list(range(9))
+    assert sink.last_sequence == 2
+
+
+def test_a_record_that_is_too_large_by_itself_is_left_out_and_told(
+    cluster: MockCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    topic = KafkaTopic(cluster.servers, "examples")
+    sink = KafkaSink(topic, "joiner")
+    large = pa.record_batch({"id": [0, 1, 2], "text": ["", "x" * 2_000_000, ""]})
+    sink.append(large, 1)
+    assert "1 records are larger than a message may be" in caplog.text
+    sink.append(records(3, 5), 2)
+    assert ids(cluster.servers) == [0, 2, 3, 4]
+
+
+def test_a_sink_begins_while_messages_are_deleted(cluster: MockCluster) -> None:
+    produce(cluster.servers, "examples", [json.dumps({"id": 0}).encode()] * 20)
+    cluster.answer(FETCH, [1, 1])
+    cluster.delete_before("examples", 0, 10)
+    topic: Any = KafkaTopic(cluster.servers, "examples")
+    assert KafkaSink(topic, "joiner").last_sequence == 0
+
+
+class CrashError(Exception):
+    """The process ends here."""
+
+
+class MortalSink(KafkaSink):
+    """Ends before a record of the next append is sent, once the broker has those before it, or after the last one."""
+
+    dies_at = -1
+
+    def _produce(self, value: bytes, number: bytes) -> None:
+        if int.from_bytes(number[8:12], "little") == self.dies_at:
+            self._producer.flush(ANSWER_S)
+            raise CrashError
+        super()._produce(value, number)
+
+    def append(self, records: pa.RecordBatch, sequence: int) -> None:
+        super().append(records, sequence)
+        if records.num_rows == self.dies_at:
+            raise CrashError
+
+
+def test_a_crash_anywhere_in_an_append_loses_and_doubles_nothing() -> None:
+    with broker() as servers:
+        make_topic(servers, "examples", 1)
+        topic = KafkaTopic(servers, "examples")
+        for sequence, dies_at in enumerate(range(5), 1):
+            # As a joiner does: what its store has is sent, and sent again after a crash.
+            part = records(4 * sequence, 4 * sequence + 4)
+            mortal = MortalSink(topic, "joiner")
+            assert mortal.last_sequence == sequence - 1
+            mortal.dies_at = dies_at
+            with pytest.raises(CrashError):
+                mortal.append(part, sequence)
+            KafkaSink(topic, "joiner").append(part, sequence)
+        assert ids(servers) == list(range(4, 24))

@@ -1,0 +1,124 @@
+"""Damaged logs: a torn tail is cut off, anything else is found and named, and never read as records."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pytest
+
+from tests.ingest.log.logs import numbered, read, writer
+from trilith.ingest.errors import CorruptSegmentError, NewerSegmentError
+from trilith.ingest.log.reader import LogCursor, LogReader
+from trilith.ingest.log.segment import segments
+from trilith.ingest.log.watermark import NAME
+from trilith.ingest.log.writer import LogSettings
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def whole_log(folder: Path) -> bytes:
+    """A log of one segment with 20 records, a frame each; the segment's bytes."""
+    with writer(folder, LogSettings()) as log:
+        for n in range(20):
+            log.append(numbered(n), "one", n + 1)
+    return segments(folder)[0].path.read_bytes()
+
+
+def test_a_torn_tail_is_cut_off_wherever_it_is_torn(tmp_path: Path) -> None:
+    data = whole_log(tmp_path)
+    path = segments(tmp_path)[0].path
+    rng = np.random.default_rng(1)
+    for size in sorted(rng.integers(600, len(data), 30).tolist(), reverse=True):
+        # What is written and not yet durable may be lost in part; the watermark was behind it.
+        path.write_bytes(data[:size] + bytes(int(rng.integers(0, 100))))
+        (tmp_path / NAME).unlink()
+        left = read(tmp_path)
+        assert left == list(range(len(left)))
+        with writer(tmp_path, LogSettings()) as log:
+            assert (log.end, log.last_sequence("one")) == (len(left), len(left))
+            log.append(numbered(len(left)), "one", len(left) + 1)
+        assert read(tmp_path) == list(range(len(left) + 1))
+
+
+def test_no_flipped_byte_is_read_as_a_record(tmp_path: Path) -> None:
+    data = whole_log(tmp_path)
+    path = segments(tmp_path)[0].path
+    for at in np.random.default_rng(2).integers(0, len(data), 300).tolist():
+        damaged = bytearray(data)
+        damaged[at] ^= 1 << at % 8
+        path.write_bytes(damaged)
+        with pytest.raises(CorruptSegmentError, match=str(path)) as caught:
+            read(tmp_path)
+        assert caught.value.position <= at
+
+
+def test_after_damage_a_writer_goes_on_in_a_new_segment(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    data = bytearray(whole_log(tmp_path))
+    path, mark = segments(tmp_path)[0].path, (tmp_path / NAME).read_bytes()
+    for at in (len(data) // 2, len(data) - 10):
+        (tmp_path / NAME).write_bytes(mark)
+        damaged = bytearray(data)
+        damaged[at] ^= 1
+        path.write_bytes(damaged)
+        with writer(tmp_path, LogSettings()) as log:
+            assert log.end == 20
+            assert f"{path} is damaged at byte" in caplog.text
+            log.append(numbered(20))
+        assert [one.first for one in segments(tmp_path)] == [0, 20]
+        log_reader = LogReader(tmp_path)
+        cursor, found = LogCursor(log_reader, 0), []
+        end = log_reader.present_end()
+        with pytest.raises(CorruptSegmentError):
+            found += [n for _, records in cursor.batches(end) for n in records["n"].to_pylist()]
+        assert cursor.skip_lost() == 1
+        rest = [n for _, records in cursor.batches(end) for n in records["n"].to_pylist()]
+        assert rest[-1] == 20
+        for one in segments(tmp_path)[1:]:
+            one.path.unlink()
+
+
+def test_segments_alone_are_a_log(tmp_path: Path) -> None:
+    data = whole_log(tmp_path / "log")
+    copy = tmp_path / "copy"
+    copy.mkdir()
+    (copy / segments(tmp_path / "log")[0].path.name).write_bytes(data)
+    assert read(copy) == list(range(20))
+    with writer(copy, LogSettings()) as log:
+        assert log.append(numbered(20), "one", 21)
+    assert read(copy) == list(range(21))
+
+
+def test_a_foreign_file_is_no_segment(tmp_path: Path) -> None:
+    for content in (b"", b"hello", os.urandom(5_000), bytes(5_000)):
+        (tmp_path / f"{0:020}.log").write_bytes(content)
+        with pytest.raises(CorruptSegmentError, match="is damaged at byte 0"):
+            LogReader(tmp_path)
+        with pytest.raises(CorruptSegmentError, match="is damaged at byte 0"):
+            writer(tmp_path)
+
+
+def test_a_newer_format_is_told_from_damage(tmp_path: Path) -> None:
+    data = bytearray(whole_log(tmp_path))
+    data[4] = 9
+    path = segments(tmp_path)[0].path
+    path.write_bytes(data)
+    with pytest.raises(NewerSegmentError, match="format 9, and this program reads 1"):
+        writer(tmp_path)
+    assert path.read_bytes() == data
+
+
+def test_an_index_that_makes_no_sense_is_not_believed(tmp_path: Path) -> None:
+    with writer(tmp_path, LogSettings()) as log:
+        for n in range(0, 100_000, 10_000):
+            log.append(numbered(n, 10_000))
+    index = segments(tmp_path)[0].index
+    good = index.read_bytes()
+    assert len(good) >= 3 * 16
+    for content in (b"", good[:20], os.urandom(160), np.arange(20, dtype="<u8").tobytes()):
+        index.write_bytes(content)
+        assert read(tmp_path, 77_777) == list(range(77_777, 100_000))

@@ -1,0 +1,128 @@
+"""Entries of maps are reached by name like members, however a format holds them."""
+
+from __future__ import annotations
+
+import csv
+import json
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pyarrow.feather as feather
+import pyarrow.parquet as pq
+import pytest
+
+from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.stored_columns import names_within
+from trilith.ingest.sources.text_members import with_members
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.ingest.sources.reader import Reader
+
+# Four records with what was sent along; the last two have no price.
+SENT: list[dict[str, Any] | None] = [
+    {"page": "/lamp", "price": 12},
+    {"page": "/vase", "price": 7},
+    {"page": "/rug"},
+    None,
+]
+EXPECTED = {"sent.page": ["/lamp", "/vase", "/rug", None], "sent.price": [12, 7, None, None]}
+TYPED = pa.struct([("string_value", pa.string()), ("int_value", pa.int64())])
+
+
+def as_typed(value: str | int) -> dict[str, Any]:
+    """As Google Analytics and OpenTelemetry write a value of any type."""
+    return {"int_value" if isinstance(value, int) else "string_value": value}
+
+
+def as_entries(sent: dict[str, Any] | None) -> list[dict[str, Any]] | None:
+    """As a list of key and value."""
+    if sent is None:
+        return None
+    return [{"key": key, "value": as_typed(value)} for key, value in sent.items()]
+
+
+def read(reader: Reader, path: Path) -> dict[str, list[Any]]:
+    """All values of a file, by column."""
+    [file] = find_files(str(path))
+    assert set(EXPECTED) <= set(reader.columns(file)) or isinstance(
+        reader, ParquetReader | ArrowReader
+    )
+    [chunk] = reader.read(file, 0)
+    found: dict[str, list[Any]] = chunk.columns.to_pydict()
+    return found
+
+
+@pytest.mark.parametrize(
+    "kept", [as_entries, json.dumps, str, lambda sent: json.dumps(as_entries(sent))]
+)
+def test_json_lines_reach_lists_of_key_and_value_and_objects_kept_as_text(
+    kept: Any, tmp_path: Path
+) -> None:
+    path = tmp_path / "events.jsonl"
+    path.write_text("".join(json.dumps({"sent": sent and kept(sent)}) + "\n" for sent in SENT))
+    assert read(JsonLinesReader(select=list(EXPECTED)), path) == EXPECTED
+
+
+@pytest.mark.parametrize("kept", [json.dumps, str, lambda sent: json.dumps(as_entries(sent))])
+def test_a_csv_field_with_an_object_has_members(kept: Any, tmp_path: Path) -> None:
+    path = tmp_path / "events.csv"
+    with path.open("w", newline="") as file:
+        csv.writer(file).writerows(
+            [["id", "sent"], *([i, sent and kept(sent)] for i, sent in enumerate(SENT))]
+        )
+    reader = with_members(lambda select: DelimitedReader(select=select), list(EXPECTED))
+    assert read(reader, path) == EXPECTED
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        pa.array(
+            [as_entries(sent) for sent in SENT],
+            pa.list_(pa.struct([("key", pa.string()), ("value", TYPED)])),
+        ),
+        pa.array(
+            [sent and [(key, as_typed(value)) for key, value in sent.items()] for sent in SENT],
+            pa.map_(pa.string(), TYPED),
+        ),
+        pa.array([None if sent is None else json.dumps(sent) for sent in SENT], pa.string()),
+    ],
+    ids=["entries", "map", "text"],
+)
+def test_stored_columns_reach_entries_with_their_types(column: Any, tmp_path: Path) -> None:
+    table = pa.table({"id": [1, 2, 3, 4], "sent": column})
+    pq.write_table(table, tmp_path / "events.parquet")
+    feather.write_feather(table, tmp_path / "events.arrow")
+    for name, reader in (("events.parquet", ParquetReader), ("events.arrow", ArrowReader)):
+        assert read(reader(select=list(EXPECTED)), tmp_path / name) == EXPECTED
+    [batch] = table.to_batches()
+    # What the first rows lack may turn up later.
+    assert {*EXPECTED, "sent.coupon"} <= set(names_within(batch, ["sent.coupon", "id.coupon"]))
+    assert "id.coupon" not in names_within(batch, ["id.coupon"])
+
+
+def test_members_of_entries_are_lists_as_ever(tmp_path: Path) -> None:
+    path = tmp_path / "events.jsonl"
+    path.write_text(json.dumps({"sent": as_entries(SENT[0])}) + "\n")
+    found = read_columns(path, ["sent.key", "sent.value.int_value"])
+    assert found == {"sent.key": [["page", "price"]], "sent.value.int_value": [[None, 12]]}
+
+
+def test_a_key_may_have_dots_and_the_last_entry_of_a_key_counts(tmp_path: Path) -> None:
+    path = tmp_path / "events.jsonl"
+    entries = [{"name": "http.method", "value": method} for method in ("GET", "PUT")]
+    path.write_text(json.dumps({"tags": entries}) + "\n")
+    assert read_columns(path, ["tags.http.method"]) == {"tags.http.method": ["PUT"]}
+
+
+def read_columns(path: Path, select: list[str]) -> dict[str, list[Any]]:
+    """Some columns of a file of JSON lines."""
+    [file] = find_files(str(path))
+    [chunk] = JsonLinesReader(select=select).read(file, 0)
+    found: dict[str, list[Any]] = chunk.columns.to_pydict()
+    return found

@@ -1,0 +1,211 @@
+"""The offline tables of feature stores, laid out as Feast, Databricks and SageMaker do: a job needs only their path."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+from unittest.mock import ANY
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from tests.cluster.fleet.local.operated import result
+from tests.e2e.jobs import write_job
+from tests.more import more
+from trilith.base.clock import ManualClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ingest.sources.columnar import ParquetReader
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.stream.events import recognise
+from trilith.job import load_job, resolve
+from trilith.job.errors import JobFileError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+BEGIN = datetime(2026, 3, 1, 22, tzinfo=UTC)
+IDS = ("driver_id", "profile.city", "attrs.os", "region", "day", "created")
+FEATURES = [
+    *({"name": one.replace(".", "_"), "kind": "categorical", "column": one} for one in IDS),
+    {"name": "tags", "kind": "multi_valued"},
+    {"name": "rate", "kind": "numeric"},
+]
+
+
+def stats(begin: int, end: int, unit: Any = "us", zone: str = "UTC") -> pa.Table:
+    """Rows of a feature view, one a minute."""
+    rows = [
+        {
+            "driver_id": 1_000 + n % 7,
+            "event_timestamp": BEGIN + timedelta(minutes=n),
+            "created": BEGIN + timedelta(days=2 + n // 100),
+            "day": (BEGIN + timedelta(minutes=n)).date(),
+            "region": ("eu/west", "us east", None)[n % 3],
+            "rate": n % 10 / 8,
+            "tags": ["a", "b", "c"][: n % 4],
+            "profile": {"city": f"c{n % 5}", "age": n % 40},
+            "attrs": {"os": f"o{n % 4}"},
+            "click": n % 5 == 0,
+        }
+        for n in range(begin, end)
+    ]
+    kinds: Any = {
+        "driver_id": pa.int64(),
+        "event_timestamp": pa.timestamp(unit, zone),
+        "created": pa.timestamp(unit, zone),
+        "day": pa.date32(),
+        "region": pa.string(),
+        "rate": pa.float32(),
+        "tags": pa.list_(pa.string()),
+        "profile": pa.struct([("city", pa.string()), ("age", pa.int32())]),
+        "attrs": pa.map_(pa.string(), pa.string()),
+        "click": pa.bool_(),
+    }
+    return pa.Table.from_pylist(rows, pa.schema(kinds))
+
+
+def plan_of(folder: Path, path: Path, order_by: str | None = None, **changes: Any) -> Any:
+    keys = {
+        "source": {"format": "parquet", "path": str(path), "order_by": order_by},
+        "features": FEATURES,
+        "event_time": {"column": "event_timestamp"},
+        "label": {"column": "click"},
+    }
+    return resolve(load_job(write_job(folder, **{**keys, **changes})))
+
+
+def learned(plan: Any) -> dict[str, Any]:
+    with LocalRun(plan, clock=ManualClock(), serve=False) as run:
+        return result(run, run.run())
+
+
+def keys_read(plan: Any) -> list[int]:
+    chunks = (one for name in plan.source.partitions() for one in plan.source.read(name, 0))
+    return sorted(key for chunk in chunks for key in chunk.columns["driver_id"].to_pylist())
+
+
+def feast(folder: Path) -> Path:
+    delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
+    for begin in (0, 100):
+        rows = stats(begin, begin + 100, "ns", "Europe/Berlin")
+        delta.write_deltalake(str(folder), rows, partition_by=["day", "region"], mode="append")
+    return folder
+
+
+def databricks(folder: Path) -> Path:
+    """Clustered by its key, with columns under made-up names, and a feed of changes among its files."""
+    delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
+    settings = {"delta.columnMapping.mode": "name", "delta.enableChangeDataFeed": "true"}
+    rows = stats(0, 200).sort_by("driver_id")
+    delta.write_deltalake(str(folder), rows, partition_by=["region"], configuration=settings)
+    return folder
+
+
+def sagemaker(folder: Path) -> Path:
+    """Times are text; files of rows that were written anew are still there; an entity was deleted. Its path ends with data."""
+    pytest.importorskip("pyiceberg", reason="pyiceberg is not installed")
+    from pyiceberg.catalog.memory import InMemoryCatalog
+
+    plain = stats(0, 200)
+    added = [(name, pa.timestamp("us", "UTC")) for name in ("write_time", "api_invocation_time")]
+    fields: Any = plain.schema.set(1, pa.field("event_timestamp", pa.string()))
+    schema = pa.schema([*fields, *added, ("is_deleted", pa.bool_())])
+    rows = [
+        {**row, "event_timestamp": f"{row['event_timestamp']:%FT%TZ}", "is_deleted": False}
+        for row in plain.to_pylist()
+    ]
+    gone = {"driver_id": 999, "event_timestamp": f"{BEGIN:%FT%TZ}", "is_deleted": True}
+    catalog = InMemoryCatalog("here", warehouse=folder.as_uri())
+    catalog.create_namespace("d")
+    table = catalog.create_table("d.stats", schema=schema)
+    with table.update_spec() as spec:
+        spec.add_identity("day")
+    table.append(pa.Table.from_pylist(rows[:50], schema))
+    table.overwrite(pa.Table.from_pylist([gone, *rows], schema))
+    return folder / "d" / "stats" / "data"
+
+
+@pytest.fixture(scope="module")
+def offline_store(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return sagemaker(tmp_path_factory.mktemp("sagemaker"))
+
+
+@pytest.fixture(scope="module")
+def of_one_file(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    folder = tmp_path_factory.mktemp("plain")
+    pq.write_table(stats(0, 200), folder / "stats.parquet")
+    found = learned(plan_of(folder, folder / "stats.parquet"))
+    assert found["examples"] == 200
+    return found
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("write", "order_by"), [(feast, None), *more([(databricks, "event_timestamp")])]
+)
+def test_a_delta_table_teaches_what_one_file_of_its_rows_does(
+    tmp_path: Path, of_one_file: dict[str, Any], write: Any, order_by: str | None
+) -> None:
+    assert learned(plan_of(tmp_path, write(tmp_path / "stats"), order_by)) == of_one_file
+
+
+@pytest.mark.system
+def test_so_does_that_of_sagemaker_by_the_path_that_it_tells(
+    tmp_path: Path, of_one_file: dict[str, Any], offline_store: Path
+) -> None:
+    # A digest also says where the stream stands, and the deleted entity has a place in it.
+    assert learned(plan_of(tmp_path, offline_store)) == {**of_one_file, "digest": ANY}
+    marked = [*FEATURES, {"name": "is_deleted", "kind": "categorical"}]
+    assert keys_read(plan_of(tmp_path, offline_store, features=marked))[:2] == [999, 1_000]
+
+
+@pytest.mark.more
+def test_the_next_run_learns_what_was_appended(tmp_path: Path) -> None:
+    delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
+    table = feast(tmp_path / "stats")
+    assert learned(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 200
+    delta.write_deltalake(str(table), stats(200, 250), mode="append")
+    assert learned(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 250
+
+
+def test_a_member_that_no_struct_has_is_refused(tmp_path: Path, offline_store: Path) -> None:
+    features = [{"name": "city", "kind": "categorical", "column": "profile.cty"}]
+    with pytest.raises(JobFileError, match=r"profile\.cty, did you mean profile\.city"):
+        plan_of(tmp_path, offline_store.parent, features=features)
+
+
+def test_a_table_that_was_moved_is_read_where_it_is(tmp_path: Path) -> None:
+    written = sagemaker(tmp_path / "bucket").parent
+    before = plan_of(tmp_path, written)
+    keys = keys_read(before)
+    # With only its log copied, the files are still those that the log names.
+    shutil.copytree(written / "metadata", tmp_path / "copy" / "metadata")
+    apart = plan_of(tmp_path, tmp_path / "copy")
+    assert keys_read(apart) == keys
+    shutil.move(written / "data", tmp_path / "copy")
+    shutil.rmtree(written)
+    for earlier in (before, apart):
+        moved = plan_of(tmp_path, tmp_path / "copy")
+        assert recognise(moved.source, earlier.source.partitions()) == []
+        assert moved.source.partitions() == earlier.source.partitions()
+        assert keys_read(moved) == keys
+
+
+def test_who_has_read_the_folder_data_as_plain_files_goes_on(
+    tmp_path: Path,
+    offline_store: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    plain = FileSource(find_files(str(offline_store)), ParquetReader()).partitions()
+    source = plan_of(tmp_path, offline_store).source
+    assert recognise(source, plain) == []
+    assert {*source.partitions()} < {*plain}
+    monkeypatch.setitem(sys.modules, "pyiceberg.table.metadata", None)
+    assert len(keys_read(plan_of(tmp_path, offline_store))) == 251
+    assert "is read as plain files" in caplog.text
+    assert "trilith[iceberg]" in caplog.text

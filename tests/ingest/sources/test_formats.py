@@ -1,0 +1,292 @@
+"""Laws that hold for every file format, wherever its files lie."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import TYPE_CHECKING
+
+import fsspec
+import pyarrow as pa
+import pyarrow.feather as feather
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from tests.ingest.sources.formats import READERS, compressed, opened, write
+from tests.ingest.sources.reading import files, flat, read
+from tests.worker.streams import consistent
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.sources.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.missing_columns import missing_columns
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from trilith.ingest.stream.events import EventChunk, Source
+
+
+def ending_in(path: Path, error: str) -> Callable[[Source], list[EventChunk]]:
+    def run(source: Source) -> list[EventChunk]:
+        chunks: list[EventChunk] = []
+        with pytest.raises(SourceError, match=error):
+            chunks.extend(source.read(path.name, 0))
+        for chunk in chunks:
+            consistent(chunk)
+        return chunks
+
+    return run
+
+
+@pytest.mark.parametrize("name", READERS)
+@given(n=st.integers(1, 40), begin=st.integers(0, 40), chunk_rows=st.integers(1, 12))
+@settings(
+    max_examples=25,
+    suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
+)
+def test_reading_from_an_offset_is_the_tail_of_reading_everything(
+    name: str, tmp_path: Path, n: int, begin: int, chunk_rows: int
+) -> None:
+    path = tmp_path / f"{n}.{name}"
+    write(path, n)
+    rows, rejected = flat(read(opened(path, 100)))
+    begin = min(begin, n)
+    chunks = read(opened(path, chunk_rows), begin)
+    assert flat(chunks) == (
+        [row for row in rows if row[0] >= begin],
+        [r for r in rejected if r.offset >= begin],
+    )
+    if chunks:
+        assert chunks[0].span.begin == begin
+        assert chunks[-1].span.end == n
+        assert all(chunk.span.end - chunk.span.begin <= chunk_rows for chunk in chunks)
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_a_position_beyond_the_end_is_an_error(name: str, tmp_path: Path) -> None:
+    path = tmp_path / f"x.{name}"
+    write(path, 10)
+    with pytest.raises(SourceError, match="only 10 records"):
+        read(opened(path, 4), 11)
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_a_missing_file_is_an_error(name: str, tmp_path: Path) -> None:
+    with pytest.raises(SourceError, match="no such file or folder"):
+        opened(tmp_path / f"x.{name}", 4)
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_an_empty_file_has_no_records(name: str, tmp_path: Path) -> None:
+    path = tmp_path / f"x.{name}"
+    for data in (b"", compressed(path, b"")):
+        path.write_bytes(data)
+        assert read(opened(path, 4)) == []
+        with pytest.raises(SourceError, match="only 0 records"):
+            read(opened(path, 4), 1)
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_a_file_with_a_header_only_has_no_records(name: str, tmp_path: Path) -> None:
+    path = tmp_path / f"x.{name}"
+    write(path, 0)
+    assert read(opened(path, 4)) == []
+
+
+@pytest.mark.parametrize("name", ["csv.gz", "csv.zst", "jsonl.gz"])
+def test_what_lies_before_a_truncation_is_read(name: str, tmp_path: Path) -> None:
+    path = tmp_path / f"x.{name}"
+    numbers = [i * 2_654_435_761 % 2**32 for i in range(60_000)]
+    lines = [json.dumps({"a": x}) if "jsonl" in name else f"{x}" for x in numbers]
+    head = [] if "jsonl" in name else ["a"]
+    whole = compressed(path, "\n".join([*head, *lines, ""]).encode())
+    path.write_bytes(whole[: len(whole) // 2])
+    chunks = ending_in(path, "truncated or damaged from here on")(opened(path, 1_000))
+    found = [int(str(a)) for chunk in chunks for a in chunk.columns["a"].to_pylist()]
+    assert len(found) > 10_000
+    assert found == numbers[: len(found)]
+
+
+@pytest.mark.parametrize("name", ["parquet", "arrow"])
+def test_a_truncated_columnar_file_is_an_error(name: str, tmp_path: Path) -> None:
+    path = tmp_path / f"x.{name}"
+    write(path, 1_000)
+    path.write_bytes(path.read_bytes()[:-100])
+    assert ending_in(path, "not a whole file")(opened(path, 100)) == []
+
+
+def test_a_file_that_is_not_compressed_as_named_is_an_error(tmp_path: Path) -> None:
+    path = tmp_path / "x.csv.gz"
+    path.write_text("a,b\n1,2\n")
+    assert ending_in(path, "damaged")(files(path, DelimitedReader())) == []
+
+
+def test_a_folder_or_a_glob_is_one_partition_per_file(tmp_path: Path) -> None:
+    for name in ("b.csv", "a.csv", "c.tsv", "_SUCCESS", ".hidden"):
+        (tmp_path / name).write_text("a,b\n1,2\n")
+    assert files(tmp_path, DelimitedReader()).partitions() == ["a.csv", "b.csv", "c.tsv"]
+    assert files(tmp_path / "*.csv", DelimitedReader()).partitions() == ["a.csv", "b.csv"]
+    with pytest.raises(SourceError, match="no file matches"):
+        files(tmp_path / "*.txt", DelimitedReader())
+    (tmp_path / "empty").mkdir()
+    with pytest.raises(SourceError, match="holds no files"):
+        files(tmp_path / "empty", DelimitedReader())
+
+
+def test_other_file_systems_are_read(tmp_path: Path) -> None:
+    memory = fsspec.filesystem("memory")
+    write(tmp_path / "x.csv", 10)
+    write(tmp_path / "x.parquet", 10)
+    write(tmp_path / "x.arrow", 10)
+    for name in ("csv", "parquet", "arrow"):
+        memory.pipe(f"/formats/x.{name}", (tmp_path / f"x.{name}").read_bytes())
+        source = opened(f"memory://formats/x.{name}", 4)
+        assert flat(read(source)) == flat(read(opened(tmp_path / f"x.{name}", 4)))
+    with pytest.raises(SourceSpecError, match="nope"):
+        files("nope://x", DelimitedReader())
+
+
+def test_columnar_files_keep_their_types_and_select(tmp_path: Path) -> None:
+    write(tmp_path / "x.parquet", 10)
+    write(tmp_path / "x.arrow", 10)
+    for source in (
+        files(tmp_path / "x.parquet", ParquetReader(select=["a"])),
+        files(tmp_path / "x.arrow", ArrowReader(select=["a"])),
+    ):
+        assert all(chunk.columns.schema.field("a").type == pa.int64() for chunk in read(source))
+        assert read(source)[0].columns.schema.names == ["a"]
+    with pytest.raises(SourceError, match="no column z; it has a, b"):
+        read(files(tmp_path / "x.arrow", ArrowReader(select=["z"])))
+
+
+def test_arrow_columns_outlive_the_reader(tmp_path: Path) -> None:
+    write(tmp_path / "x.arrow", 10)
+    chunks = list(files(tmp_path / "x.arrow", ArrowReader()).read("x.arrow", 0))
+    assert [a for chunk in chunks for a in chunk.columns["a"].to_pylist()] == list(range(10))
+
+
+@pytest.mark.parametrize(
+    "name", ["exp [v2]", "what? now", "a::b", "50% of #1", "données à trier", "*", " ", "~", os.fsdecode(b"caf\xe9")]
+)  # fmt: skip
+def test_a_path_that_exists_is_no_pattern(name: str, tmp_path: Path) -> None:
+    folder = tmp_path / name
+    folder.mkdir()
+    (tmp_path / "vother").mkdir()
+    write(folder / "[x].csv", 3)
+    write(folder / "y.csv", 4)
+    assert files(folder, DelimitedReader()).partitions() == ["[x].csv", "y.csv"]
+    assert files(folder / "[x].csv", DelimitedReader()).partitions() == ["[x].csv"]
+    assert files(f"file://{folder}/y.csv", DelimitedReader()).partitions() == ["y.csv"]
+    assert files(folder / "?.csv", DelimitedReader()).partitions() == ["y.csv"]
+    (found,) = files(folder / "y.csv", DelimitedReader()).read("y.csv", 0)
+    assert found.span.end == 4
+
+
+def test_names_of_any_bytes_become_text_that_can_be_stored(tmp_path: Path) -> None:
+    path = tmp_path / os.fsdecode(b"caf\xe9.csv")
+    write(path, 3)
+    source = files(path, DelimitedReader(select=["z"]))
+    assert source.partitions() == [r"caf\xe9.csv"]
+    with pytest.raises(SourceError) as caught:
+        read(source)
+    str(caught.value).encode()
+
+
+@pytest.mark.parametrize("name", READERS)
+def test_columns_that_no_file_has_are_found_before_reading(name: str, tmp_path: Path) -> None:
+    for i, n in enumerate((0, 10)):
+        write(tmp_path / f"{i}.{name}", n)
+    (tmp_path / f"2.{name}").write_bytes(b"\xff\x00" * 10)
+    found = find_files(str(tmp_path))
+    assert missing_columns(found, READERS[name](100), ["a", "b"])[0] == []
+    missing, known = missing_columns(found, READERS[name](100), ["a", "z"])
+    assert missing == ["z"]
+    assert {"a", "b"} <= set(known)
+
+
+def test_a_json_member_is_looked_for_in_all_the_text(tmp_path: Path) -> None:
+    lines = [json.dumps({"a": i, "u": {"id": 1}}) for i in range(100_000)]
+    (tmp_path / "1.jsonl").write_text("\n".join(lines))
+    (tmp_path / "2.jsonl").write_text("\n".join([*lines, json.dumps({"später": 1})]))
+    wanted = ["a", "u.id", "später", "nowhere", "u.nothing"]
+    missing, _ = missing_columns(find_files(str(tmp_path)), JsonLinesReader(), wanted)
+    assert missing == ["nowhere", "u.nothing"]
+
+
+@pytest.mark.parametrize("name", ["parquet", "arrow"])
+def test_members_of_stored_structs_have_dotted_names(name: str, tmp_path: Path) -> None:
+    path = tmp_path / f"x.{name}"
+    table = pa.table(
+        {
+            "user": [{"id": 1, "home": {"city": "Ulm"}}, None],
+            "shown": [[{"id": 7}, {"id": 8}], None],
+            "user.name": ["x", "y"],
+        }
+    )
+    if name == "parquet":
+        pq.write_table(table, path)
+    else:
+        feather.write_feather(table, str(path))
+    reader = ParquetReader if name == "parquet" else ArrowReader
+    names = ["user.home.city", "shown.id", "user.name", "user.nothing", "user"]
+    (chunk,) = read(files(path, reader(select=names)))
+    assert chunk.columns.to_pydict() == {
+        "user.home.city": ["Ulm", None],
+        "shown.id": [[7, 8], None],
+        "user.name": ["x", "y"],
+        "user.nothing": [None, None],
+        "user": [{"id": 1, "home": {"city": "Ulm"}}, None],
+    }
+
+
+@pytest.mark.parametrize("suffix", ["csv", "jsonl"])
+@pytest.mark.parametrize(
+    ("kind", "advice"),
+    [("csv.gz", "ends with .gz"), ("csv.zst", "ends with .zst"), ("parquet", "format: parquet")],
+)
+def test_a_file_that_is_known_to_be_no_text_is_called_what_it_is(
+    tmp_path: Path, suffix: str, kind: str, advice: str
+) -> None:
+    write(tmp_path / f"a.{kind}", 5)
+    (tmp_path / f"a.{kind}").rename(tmp_path / f"b.{suffix}")
+    with pytest.raises(SourceError, match=advice):
+        read(opened(tmp_path / f"b.{suffix}"))
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "arrow"])
+def test_a_table_may_name_a_column_twice_if_nobody_reads_it(tmp_path: Path, suffix: str) -> None:
+    numbers = pa.array([1, 2])
+    table = pa.Table.from_arrays([numbers, numbers, numbers], names=["a", "b", "b"])
+    path = tmp_path / f"x.{suffix}"
+    if suffix == "parquet":
+        pq.write_table(table, path)
+    else:
+        feather.write_feather(table, str(path))
+    reader = ParquetReader if suffix == "parquet" else ArrowReader
+    assert flat(read(files(path, reader(select=["a"]))))[0] == [(0, {"a": 1}), (1, {"a": 2})]
+    for select in (["a", "b"], None):
+        with pytest.raises(SourceError, match="names a column twice: b"):
+            read(files(path, reader(select=select)))
+
+
+@pytest.mark.parametrize(
+    ("begins", "told"),
+    [
+        (b"\x1f\x8b\x08", "give it a name that ends with .gz"),
+        (b"PK\x03\x04", "save its sheet as CSV"),
+        (b"PAR1\x15", "set source.format: parquet"),
+        (b"Obj\x01", "is an Avro file"),
+        (b"SQLite format 3\0", "export the table as CSV"),
+    ],
+)
+def test_what_is_no_text_is_called_by_its_name(tmp_path: Path, begins: bytes, told: str) -> None:
+    file = tmp_path / "clicks.csv"
+    file.write_bytes(begins + bytes(range(256)))
+    for reader in (DelimitedReader(), JsonLinesReader()):
+        with pytest.raises(SourceError, match=told):
+            list(reader.read(find_files(str(file))[0], 0))

@@ -1,0 +1,50 @@
+"""A pass over a source: the same records under other partition names, with the same skips."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from tests.worker.streams import UNTIMED, ListSource, consistent
+from trilith.ingest.sources.passes import SourcePass, skips_in_pass
+from trilith.worker.stream.reader import StreamReader
+from trilith.worker.stream.skip_ranges import drop_skipped
+
+if TYPE_CHECKING:
+    from trilith.ps.store.manifest import Skips
+
+
+def test_a_pass_reads_the_same_records_under_names_of_its_own() -> None:
+    source = ListSource({"a": 7, "b": 5}, [3], frozenset({2}))
+    again = SourcePass(source, 2)
+    assert again.partitions() == ["a#2", "b#2"]
+    for name in ("a", "b"):
+        for begin in (0, 4):
+            plain, twice = list(source.read(name, begin)), list(again.read(f"{name}#2", begin))
+            assert len(plain) == len(twice)
+            for one, other in zip(plain, twice, strict=True):
+                consistent(other)
+                assert other.span == replace(one.span, partition=f"{name}#2")
+                assert np.array_equal(other.offsets, one.offsets)
+                assert other.columns is one.columns or other.columns.equals(one.columns)
+                assert {r.partition for r in other.rejected} <= {f"{name}#2"}
+
+
+def test_a_skip_of_a_partition_holds_in_every_pass() -> None:
+    skips: Skips = {"a": ((2, 4),), "a#2": ((3, 6),)}
+    assert skips_in_pass(skips, 0) == skips
+    found: dict[str, list[int]] = {}
+    for number in (1, 2):
+        source = SourcePass(ListSource({"a": 7, "b": 5}), number)
+        stream = StreamReader(source, UNTIMED, columns=("value",), batch_size=4)
+        batches = stream.read(source.partitions(), ())
+        for one in drop_skipped(batches, skips_in_pass(skips, number)):
+            for place in one.places.tolist():
+                name, offset = one.source_of(place)
+                found.setdefault(name, []).append(offset)
+    assert found == {
+        "a#1": [0, 1, 4, 5, 6], "b#1": [0, 1, 2, 3, 4],
+        "a#2": [0, 1, 6], "b#2": [0, 1, 2, 3, 4],
+    }  # fmt: skip

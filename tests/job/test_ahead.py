@@ -1,0 +1,171 @@
+"""trilith warm-up: a folder of kernels is made of a job's file alone, and whoever has it compiles nothing."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.conditions import until
+from tests.e2e.jobs import write_job
+from tests.e2e.processes import ROOT, start
+from tests.e2e.shop import FEATURES, USER, described, shop_job, train
+from tests.e2e.test_closed_loop import LOOP
+from tests.more import more
+from tests.web import DEADLINE_S, Web
+from trilith import Client
+from trilith.base.jit.decorators import CALLS
+from trilith.base.jit.signatures import all_kernels, signatures_of
+from trilith.job.ahead.job_alone import plan_alone
+from trilith.job.errors import JobFileError
+from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.opening import open_location
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+__all__ = ["start"]
+
+SHOP = {
+    **LOOP,
+    "features": [*FEATURES, {"name": "user_x_brand", "kind": "cross", "of": ["user", "brand"]}],
+    "statistics": "auto",
+    "serve": {
+        **LOOP["serve"],
+        "http": "127.0.0.1:0",
+        "notice": "0s",
+        "impressions": {"item": "item"},
+        "recommend": {"item": "item"},
+    },
+    "store": {"url": "store"},
+}
+ITEMS = [described(item) for item in range(4)]
+# Not forked as other commands are: a process reads TRILITH_KERNELS as it imports its kernels.
+TRILITH = [sys.executable, "-m", "trilith"]
+
+
+def warm_up(*arguments: object) -> dict:
+    command = [*TRILITH, "warm-up", "--json", *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+@contextmanager
+def served(job: Path, said: Path, **environment: str):
+    """Its HTTP and its gRPC, once it is ready; it has to end in order."""
+    command = [*TRILITH, "serve", job, "--plain"]
+    with (
+        said.open("w") as log,
+        subprocess.Popen(command, stderr=log, cwd=job.parent, env=os.environ | environment) as one,
+    ):
+        try:
+            until(lambda: "Ctrl-C stops" in said.read_text() or one.poll() is not None)
+            assert one.poll() is None, said.read_text()
+            web = Web(re.search(r"answering HTTP at (\S+)", said.read_text())[1])
+            until(lambda: web.status("/readyz") == 200)
+            target = re.search(r"serving small on (\S+:\d+)", said.read_text())[1]
+            with Client([target], timeout_s=DEADLINE_S) as client:
+                yield web, client
+            one.send_signal(signal.SIGTERM)
+            assert one.wait(DEADLINE_S) == 0, said.read_text()
+        finally:
+            one.kill()
+
+
+def show_and_click(web: Web, client: Client) -> list[str]:
+    """What is recommended: nothing before it was shown, joined, learned and synced."""
+    answer = web.ask("/v1/predict", {"context": {"user": "u1"}, "candidates": ITEMS}).body
+    click = {"request_id": answer["request_id"], "item": "i1", "action": "click"}
+    assert web.ask("/v1/feedback", click).status == 200
+    assert len(client.predict({"user": 2}, ITEMS).probabilities) == len(ITEMS)
+    return web.ask("/v1/recommend", {"context": {"user": "u3"}, "k": 2}).body.get("items")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("kind", "is_image"),
+    [("fm", False), *more([("logistic", False), ("dcn", False), ("deepfm", True)])],
+)
+def test_a_job_with_its_folder_compiles_nothing(tmp_path: Path, kind: str, is_image: bool) -> None:
+    """is_image: all kernels, for other processors as well, which takes minutes; --native has those of the usual cache."""
+    job = write_job(tmp_path, **SHOP, model={"kind": kind})
+    made = warm_up(*([] if is_image else [job, "--native"]), "--out", tmp_path / "made")
+    assert made["kernels"] == made["added"] > 90
+    assert (made["target"] in ("x86-64-v3", "generic")) == is_image
+    assert {one.name for one in tmp_path.iterdir()} == {"job.yaml", "made"}
+    # Other times of files, and another place.
+    folder = shutil.copytree(tmp_path / "made", tmp_path / "kernels", copy_function=shutil.copyfile)
+    shutil.rmtree(tmp_path / "made")
+    files = sorted(folder.iterdir())
+    said, cache = tmp_path / "said", tmp_path / "cache"
+    environment = {"TRILITH_KERNELS": str(folder), "NUMBA_CACHE_DIR": str(cache)}
+    if is_image:  # and another installation
+        ignored = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(ROOT / "trilith", tmp_path / "lib" / "trilith", ignore=ignored)
+        environment["PYTHONPATH"] = str(tmp_path / "lib")
+    for _ in range(2 if is_image else 1):  # the second goes on from the store
+        with served(job, said, **environment) as (web, client):
+            until(lambda: show_and_click(web, client), "items are recommended")
+        assert "TRILITH_KERNELS" not in said.read_text()
+    assert Catalog(open_location(str(tmp_path / "store"))).newest_whole().holds_model
+    # Whatever numba compiled would be there.
+    assert not cache.exists()
+    assert sorted(folder.iterdir()) == files
+
+
+@pytest.mark.system
+def test_kernels_are_compiled_for_all_calls_that_a_process_has_made(tmp_path: Path) -> None:
+    """This covers training and all earlier tests of this process. Declare a missing call with `called_with`."""
+    train(shop_job(tmp_path, features=[USER], model={"kind": "logistic"}))
+    kernels = all_kernels()
+    assert CALLS.keys() <= {*kernels.values()}
+    assert kernels["model.kernels.fids.fids_of_words"].signatures
+    for name, kernel in kernels.items():
+        assert {*kernel.signatures} <= {*signatures_of(name)}, name
+
+
+def test_a_plan_needs_no_data_store_broker_or_secret(tmp_path: Path) -> None:
+    sasl = {"username": "shop", "password": "${NO_PASSWORD}"}
+    job = write_job(
+        tmp_path,
+        source={"format": "kafka", "servers": "${NO_BROKER}", "topic": "clicks", "sasl": sasl},
+        label={"column": "click"},
+        model={"kind": "${NO_KIND:-fm}"},
+        store={"url": "${NO_STORE}", "checkpoint_every": "${NO_INTERVAL}"},
+        init_from={"store": "${NO_OTHER_STORE}"},
+        serve={
+            "listen": "127.0.0.1:${NO_PORT}",
+            "tokens": [{"env": "NO_TOKEN"}, {"file": "no.token"}],
+            "tls": {"cert": "no.crt", "key": "no.key"},
+        },
+    )
+    assert plan_alone(job).shards[0].tables[0].width > 1
+    assert list(tmp_path.iterdir()) == [job]
+
+
+def test_a_job_over_a_base_gets_all_kernels(tmp_path: Path) -> None:
+    assert plan_alone(write_job(tmp_path, base={"job": "not-there.yaml"})) is None
+
+
+def test_a_variable_that_says_what_is_learned_is_asked_for(tmp_path: Path) -> None:
+    features = [{"name": "user", "kind": "${NO_KIND}"}]
+    with pytest.raises(JobFileError, match="environment variable that is not set; set it"):
+        plan_alone(write_job(tmp_path, features=features))
+
+
+@pytest.mark.system
+def test_a_bad_job_and_a_folder_that_cannot_be_made_end_with_their_codes(start, tmp_path) -> None:
+    job = write_job(tmp_path, model={"kind": "forest"})
+    code, out, _ = start("warm-up", job, "--json").end()
+    assert (code, json.loads(out)["error"]) == (2, "JobFileError")
+    code, _, said = start("warm-up", "--out", job / "kernels").end()
+    assert (code, "cannot be written" in said) == (1, True)

@@ -1,0 +1,199 @@
+"""What train and validate say of a job's data before anything is learned from it."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+import pyarrow as pa
+import pytest
+from typer.testing import CliRunner
+
+from tests.e2e.jobs import write_job
+from trilith.cli.app import app
+from trilith.job import load_job, resolve
+from trilith.job.data_notes import ids
+from trilith.job.data_notes.glance import Glance, first_records
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+pytestmark = pytest.mark.system
+
+HOUR_S = 3_600
+
+
+def outputs(
+    folder: Path, lines: list[str], event_time: dict[str, Any] | None = None, **source: Any
+) -> list[str]:
+    """What train and validate print of a log with the columns ts, user and click."""
+    (folder / "log.csv").write_text("\n".join(["ts,user,click", *lines]) + "\n")
+    job = write_job(
+        folder,
+        source={"format": "csv", "path": "log.csv", **source},
+        event_time=event_time or {"column": "ts"},
+        label={"column": "click"},
+        features=[{"name": "user", "kind": "categorical"}],
+        admin="off",
+    )
+    commands = (["job", "validate", str(job)], ["train", str(job), "--plain", "--no-report"])
+    return [CliRunner().invoke(app, command).output for command in commands]
+
+
+def records(n: int, time: str = "%Y-%m-%d %H:%M") -> list[str]:
+    """A record an hour."""
+    begin = datetime(2024, 1, 28, tzinfo=UTC).timestamp()
+    moments = (datetime.fromtimestamp(begin + i * HOUR_S, UTC) for i in range(n))
+    return [f"{when.strftime(time)},u{i % 7},{int(i % 3 == 0)}" for i, when in enumerate(moments)]
+
+
+def test_a_log_with_its_newest_record_first_is_told_with_the_setting_that_sorts_it(
+    tmp_path: Path,
+) -> None:
+    note = "has its newest record first: set source.order_by: ts"
+    assert all(note in output for output in outputs(tmp_path, records(200)[::-1]))
+    assert not any(note in output for output in outputs(tmp_path, records(200)))
+    assert not any(note in each for each in outputs(tmp_path, records(200)[::-1], order_by="ts"))
+
+
+def test_order_by_sorts_by_the_time_that_training_reads(tmp_path: Path) -> None:
+    """Times of mails sort otherwise as text: the first letters are those of the day of the week."""
+    in_order = records(200, "%a, %d %b %Y %H:%M:%S GMT")
+    quoted = [f'"{line[:29]}"{line[29:]}' for line in in_order]
+    (tmp_path / "log.csv").write_text("\n".join(["ts,user,click", *quoted]) + "\n")
+    digests = []
+    for lines in (quoted, sorted(quoted)):
+        outputs(tmp_path, lines, order_by="ts")
+        figures = tmp_path / "figures.json"
+        command = ["train", str(tmp_path / "job.yaml"), "--quiet", "--digest", "--no-report"]
+        result = CliRunner().invoke(app, [*command, "--json", str(figures)])
+        assert result.exit_code == 0, result.output
+        digests.append(json.loads(figures.read_text())["digest"])
+    assert digests[0] == digests[1]
+
+
+def test_ids_that_only_look_the_same_are_told(tmp_path: Path) -> None:
+    lines = records(9)
+    lines[1:3] = [lines[1].replace(",u", ", u"), lines[2].replace(",u", ",e\u0301")]
+    for output in outputs(tmp_path, lines):
+        assert "user has blanks around ' u1', which is another id than 'u1'" in output
+        assert "user has accents as signs of their own" in output
+
+
+def id_notes(folder: Path, users: list[Any], **changes: Any) -> str:
+    """Return the notes about the IDs of a JSON-lines file."""
+    lines = (
+        json.dumps({"ts": 1_700_000_000 + at, "user": user, "item": 1, "click": at % 2})
+        for at, user in enumerate(users)
+    )
+    (folder / "log.jsonl").write_text("\n".join(lines) + "\n")
+    settings = {
+        "source": {"format": "jsonl", "path": "log.jsonl"},
+        "event_time": {"column": "ts"},
+        "label": {"column": "click"},
+        "features": [{"name": "user", "kind": "categorical"}],
+    }
+    job = load_job(write_job(folder, **settings | changes))
+    plan = resolve(job)
+    return "\n".join(
+        ids.check(Glance(job, plan.examples, [*first_records(plan.source)], plan.source))
+    )
+
+
+USERS = [f"u{at % 50}" for at in range(100)]
+
+
+@pytest.mark.parametrize(
+    ("user", "code"),
+    [
+        ("Floor\u00a0Lamp", "U+00A0"),
+        ("lamp\u202f", "U+202F"),
+        ("la\u200bmp", "U+200B"),
+        ("la\u200dmp", "U+200D"),
+        ("\ufeff12", "U+FEFF"),
+        ("\u200e12", "U+200E"),
+        ("\u202a12\u202c", "U+202A"),
+        ("la\u00admp", "U+00AD"),
+        ("lamp\r", "U+000D"),
+    ],
+)
+def test_an_invisible_character_is_reported(tmp_path: Path, user: str, code: str) -> None:
+    assert f"user has the invisible character {code}" in id_notes(tmp_path, [*USERS, user])
+
+
+@pytest.mark.parametrize("user", ["1.23457E+11", "1E+15", "1,234"])
+def test_an_id_that_a_spreadsheet_formatted_is_reported(tmp_path: Path, user: str) -> None:
+    assert f"formatted numbers such as '{user}'" in id_notes(tmp_path, [*USERS, user])
+
+
+def test_ids_within_lists_are_checked(tmp_path: Path) -> None:
+    tags = [{"name": "user", "kind": "multi_valued"}]
+    slates = {"explode": {"columns": ["user"]}}
+    for changes in ({"features": tags}, slates):
+        notes = id_notes(tmp_path, [["a", "b\u200b"], ["undefined", 7]], **changes)
+        assert "U+200B" in notes
+        assert "'undefined' in 1 of 4 sampled values" in notes
+
+
+@pytest.mark.parametrize(
+    "user",
+    ["undefined", "(not set)", "[object Object]", str(UUID(int=0)), "{{user_id}}", "guest", 0, -1],
+)
+def test_a_placeholder_is_reported_unless_it_counts_as_missing(tmp_path: Path, user: Any) -> None:
+    users = USERS + [user] * 20
+    assert f"'{user}' in 20 of 120 sampled values" in id_notes(tmp_path, users)
+    assert not id_notes(tmp_path, users, missing=[str(user)])
+
+
+def test_validate_reports_an_id_once_wherever_its_samples_have_it(tmp_path: Path) -> None:
+    lines = [line.replace(",u6,", ",undefined,") for line in records(40)]
+    lines[-1] = lines[-1].replace(",u", ",\u200bu")
+    validated, trained = outputs(tmp_path, lines, order_by="ts")
+    assert validated.count("U+200B") == validated.count("has placeholders") == 1
+    assert "has placeholders" in trained
+
+
+def test_ordinary_ids_are_not_reported(tmp_path: Path) -> None:
+    family, persian = "\U0001f468\u200d\U0001f467", "\u0645\u06cc\u200c\u0634\u0648\u062f"
+    assert not id_notes(tmp_path, [*USERS, 0, "guest", "null", None, "a b", family, persian])
+    assert not id_notes(tmp_path, ["unknown"] * 50 + ["f", "m"])
+    assert not id_notes(tmp_path, USERS + ["popular"] * 50)
+
+
+def test_one_user_with_most_of_the_history_is_reported(tmp_path: Path) -> None:
+    features = [{"name": name, "kind": "categorical"} for name in ("user", "item")]
+    features.append({"name": "before", "kind": "history", "of": "item", "by": "user"})
+    assert "'kiosk' in 50" in id_notes(tmp_path, USERS + ["kiosk"] * 50, features=features)
+
+
+def test_a_job_learns_from_the_files_of_a_delta_table_that_count(tmp_path: Path) -> None:
+    """What looks at the first records must not list the folder for itself."""
+    write_deltalake = pytest.importorskip(
+        "deltalake", reason="needs trilith[delta]"
+    ).write_deltalake
+    rows = range(60)
+    table = pa.table(
+        {
+            "id": [str(i) for i in rows],
+            "ts": [1_710_406_800 + i for i in rows],
+            "user": [f"u{i % 7}" for i in rows],
+            "click": [i % 3 == 0 for i in rows],
+        }
+    )
+    for _ in range(2):
+        write_deltalake(str(tmp_path / "clicks"), table, mode="overwrite")
+    job = write_job(
+        tmp_path,
+        source={"format": "parquet", "path": "clicks"},
+        event_time={"column": "ts"},
+        label={"column": "click"},
+        features=[{"name": "user", "kind": "categorical"}],
+        admin="off",
+    )
+    figures = tmp_path / "figures.json"
+    for command in (["job", "validate", job], ["train", job, "--no-report", "--json", figures]):
+        result = CliRunner().invoke(app, [str(part) for part in command])
+        assert result.exit_code == 0, result.output
+    assert json.loads(figures.read_text())["examples"] == len(rows)

@@ -1,0 +1,70 @@
+"""The events section of a job file, and the service it opens."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.e2e.jobs import job_text
+from tests.ingest.log.logs import read
+from trilith.base.clock import SystemClock
+from trilith.ingest.errors import EventsStartError
+from trilith.ingest.events_service.client import EventsClient
+from trilith.job import parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.job.open_events import open_events
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.ingest.events_service.settings import EventsServiceSection
+
+TOKEN = "a-token-of-the-test"  # noqa: S105
+
+
+def planned(folder: Path, section: Any) -> EventsServiceSection | None:
+    return resolve(parse_job(job_text(events=section), file="job.yaml", folder=folder)).events
+
+
+@pytest.mark.system
+def test_a_job_opens_the_service_that_it_describes(tmp_path: Path) -> None:
+    assert planned(tmp_path, None) is None
+    (tmp_path / "token").write_text(TOKEN, encoding="utf-8")
+    section = {"listen": "127.0.0.1:0", "tokens": [{"file": "token"}], "keep": {"age": "1h"}}
+    plan = planned(tmp_path, section)
+    assert plan is not None
+    assert (plan.folder, plan.keep.age_s) == (tmp_path / "events", 3_600)
+    with (
+        open_events(plan, SystemClock()) as server,
+        EventsClient(server.address, token=TOKEN) as client,
+    ):
+        client.append("clicks", {"n": 1})
+    assert read(tmp_path / "events" / "clicks") == [1]
+
+
+@pytest.mark.parametrize(
+    ("section", "message"),
+    [
+        ({"listen": "0.0.0.0:8600"}, r"events\.listen: .*add events\.tokens"),
+        ({"listen": "127.0.0.1:86000"}, r"events\.listen: .*ports end at 65535"),
+        ({"sync_every": 0}, r"events\.sync_every: found 0"),
+    ],
+)
+def test_what_cannot_work_is_refused_at_its_key(
+    tmp_path: Path, section: dict[str, object], message: str
+) -> None:
+    with pytest.raises(JobFileError, match=message):
+        planned(tmp_path, section)
+
+
+@pytest.mark.system
+def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+    plan = planned(tmp_path, {"tls": {"cert": "a.crt", "key": "a.key"}})
+    assert plan is not None
+    with pytest.raises(EventsStartError, match=r"a\.crt cannot be read"):
+        open_events(plan, SystemClock()).start()
+    plan = planned(tmp_path, {"tokens": [{"file": "shop.token"}]})
+    assert plan is not None
+    with pytest.raises(EventsStartError, match=r"shop\.token cannot be read .*events of the job"):
+        open_events(plan, SystemClock())

@@ -1,0 +1,229 @@
+"""A job file that changed since its store was written: taken up by name, or refused by name."""
+
+from __future__ import annotations
+
+import math
+import threading
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.e2e.jobs import job_text
+from trilith.base.clock import ManualClock
+from trilith.base.errors import IncompatibleModelError, SpecError
+from trilith.cluster.coordinator.recovery import check_plan
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import parse_job, resolve
+from trilith.job.plan import with_options
+from trilith.ps.store.resume import ResumeSpec
+from trilith.serving.client import PredictClient
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.job.plan import Plan
+    from trilith.serving.requests import FeatureValue
+
+pytestmark = pytest.mark.system
+
+USER = {"name": "user", "kind": "categorical", "column": "user_id"}
+ITEM = {"name": "item", "kind": "categorical", "column": "item_id"}
+PRICE = {"name": "price", "kind": "bucketised", "column": "item_price", "boundaries": [10, 50]}
+TAGS = {"name": "tags", "kind": "multi_valued", "column": "item_tags", "separator": "|"}
+AGE = {"name": "age", "kind": "numeric", "column": "user_age", "missing": 30, "scale": 50}
+CENTS = {"name": "cents", "kind": "numeric", "column": "item_price", "missing": 0}
+HOUR = {"name": "hour", "kind": "hour_of_day", "ttl": "1h"}
+BOTH = {"name": "both", "kind": "cross", "of": ["user", "price"]}
+FEATURES: list[dict[str, Any]] = [USER, ITEM, PRICE, TAGS, AGE, CENTS, HOUR, BOTH]
+DEEP = {"kind": "deepfm", "dim": 4, "hidden": [8]}
+
+
+def plan_of(store: Path, features: list[dict[str, Any]], **changes: Any) -> Plan:
+    settings = {"model": DEEP, "admin": "off", "store": {"url": str(store)}, **changes}
+    return resolve(parse_job(job_text(features=features, **settings)))
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """What the unchanged job has learned."""
+    folder = tmp_path_factory.mktemp("changed") / "store"
+    run_on(plan_of(folder, FEATURES))
+    return folder
+
+
+def run_on(plan: Plan, reset: tuple[str, ...] = ()) -> list[str]:
+    """Learn to the end; what was said."""
+    said: list[str] = []
+    with LocalRun(
+        plan,
+        clock=ManualClock(1),
+        serve=False,
+        say=said.append,
+        go_on_from=ResumeSpec(reset=reset),
+    ) as run:
+        run.run(threading.Event())
+    return said
+
+
+def with_changes(name: str, **changes: Any) -> list[dict[str, Any]]:
+    """The features, with other settings for one; None takes a setting away."""
+    changed = []
+    for feature in FEATURES:
+        merged = {**feature, **changes} if feature["name"] == name else feature
+        changed.append({key: value for key, value in merged.items() if value is not None})
+    return changed
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "told"),
+    [
+        ("user", {"column": "item_id"}, "column is item_id in the job, user_id in the store"),
+        ("user", {"slot": 77}, "slot is 77 in the job, 1 in the store"),
+        ("price", {"boundaries": [5, 80.5]}, "buckets is [5, 80.5] in the job, [10, 50] in"),
+        ("price", {"boundaries": None, "buckets": "log2"}, "buckets is log2 in the job"),
+        ("tags", {"separator": ","}, "separator is ',' in the job, '|' in the store"),
+        ("tags", {"pooling": "mean"}, "pooling is mean in the job, sum in the store"),
+        ("age", {"scale": 100}, "scale is 100 in the job, 50 in the store"),
+        ("age", {"transform": "sqrt"}, "transform is sqrt in the job, none in the store"),
+        ("age", {"kind": "categorical", "missing": None, "scale": None}, "kind is categorical"),
+        ("hour", {"utc_offset_hours": 2}, "utc_offset_hours is 2 in the job, 0 in the store"),
+        ("both", {"of": ["price", "user"]}, "of is price, user in the job, user, price in"),
+        ("both", {"of": ["user", "item"]}, "of is user, item in the job, user, price in"),
+    ],
+)
+def test_another_meaning_is_refused_by_name_unless_it_begins_afresh(
+    store: Path, name: str, changes: dict[str, Any], told: str
+) -> None:
+    plan = plan_of(store, with_changes(name, **changes))
+    with pytest.raises(IncompatibleModelError) as refused:
+        check_plan(plan, ResumeSpec())
+    assert f"feature {name}: " in refused.value.differences[0]
+    assert told in refused.value.differences[0]
+    # A cross changes with its members; nothing else does.
+    others = refused.value.differences[1:]
+    is_member = name in BOTH["of"]
+    assert [line.partition(" is a cross of")[0] for line in others] == ["feature both:"] * is_member
+    assert check_plan(plan, ResumeSpec(reset=(name, "both"))).plan is not plan
+
+
+def test_a_feature_of_another_table_is_refused(store: Path) -> None:
+    plan = plan_of(store, with_changes("item", table="items"), tables={"items": {}})
+    with pytest.raises(IncompatibleModelError, match="feature item: table is items in the job"):
+        check_plan(plan, ResumeSpec())
+
+
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        ("user", {"ttl": "1h", "learning_rate": 0.5, "slot": 1}),
+        ("tags", {"separator": None}),
+        ("age", {"missing": 20}),
+    ],
+)
+def test_what_changes_no_meaning_is_taken_as_it_is(
+    store: Path, name: str, changes: dict[str, Any]
+) -> None:
+    assert check_plan(plan_of(store, with_changes(name, **changes)), ResumeSpec()).changes == ()
+
+
+def test_order_names_and_slots_follow_the_store(store: Path) -> None:
+    new = {"name": "segment", "kind": "categorical", "column": "user_segment"}
+    uid = {**USER, "name": "uid", "slot": 1}
+    both = {**BOTH, "of": ["uid", "price"]}
+    fitted = check_plan(plan_of(store, [new, both, CENTS, PRICE, AGE, uid]), ResumeSpec())
+    assert fitted.changes == (
+        "features reordered: both, cents, price, age; the store knows them by name, nothing changes",
+        "features added: segment (slot 5); what was learned of the others is kept",
+        "feature renamed: user is uid now, and keeps its rows",
+        (
+            "features removed: item, tags, hour; rows stay reserved until they are dropped "
+            "(--reset default.2 --reset default.4 --reset default.7)"
+        ),
+    )
+    layout = fitted.plan.examples.features.layout
+    assert {field.name: field.slot for field in layout.fields} == {
+        "price": 3,
+        "both": 8,
+        "segment": 5,
+        "uid": 1,
+    }
+    assert layout.numbers == ("age", "cents")
+    [table] = fitted.plan.shards[0].tables
+    kept = {policy.slot: policy.ttl_s for policy in table.slots}
+    assert {slot: kept[slot] for slot in (2, 4, 7)} == {2: None, 4: None, 7: 3_600}
+
+
+def test_a_slot_with_rows_of_another_meaning_is_refused(store: Path) -> None:
+    other = {"name": "segment", "kind": "categorical", "column": "user_segment", "slot": 1}
+    plan = plan_of(store, [ITEM, other])
+    with pytest.raises(
+        IncompatibleModelError, match="feature segment: has slot 1, where rows of user are"
+    ):
+        check_plan(plan, ResumeSpec())
+    assert check_plan(plan, ResumeSpec(reset=("user",))).changes
+
+
+@pytest.mark.parametrize(
+    ("model", "told"),
+    [
+        ({**DEEP, "dim": 8}, "table default: width is 9 in the job, 5 in the store"),
+        ({"kind": "logistic"}, "table default: width is 1 in the job, 5 in the store"),
+        ({"kind": "fm", "dim": 4}, "dense variable mlp.0.weight is in the store, not in the job"),
+        ({**DEEP, "hidden": [9]}, "dense variable mlp.0.weight: shape is [26, 9] in the job"),
+    ],
+)
+def test_another_model_is_refused(store: Path, model: dict[str, Any], told: str) -> None:
+    with pytest.raises(IncompatibleModelError) as refused:
+        check_plan(plan_of(store, FEATURES, model=model), ResumeSpec())
+    assert any(line.startswith(told) for line in refused.value.differences)
+
+
+def test_crosses_that_feed_the_deep_layers_are_no_raw_inputs(tmp_path: Path) -> None:
+    model = {"kind": "dcn", "dim": 4, "hidden": [8], "structure": "stacked"}
+    run_on(plan_of(tmp_path, FEATURES, model=model))
+    parallel = plan_of(tmp_path, FEATURES, model={**model, "structure": "parallel"})
+    with pytest.raises(IncompatibleModelError, match=r"mlp\.0\.weight: nothing that it reads"):
+        check_plan(parallel, ResumeSpec())
+
+
+def test_a_reset_feature_begins_afresh_and_all_others_go_on(tmp_path: Path) -> None:
+    run_on(plan_of(tmp_path, FEATURES))
+    changed = with_changes("age", scale=100)
+    said = run_on(plan_of(tmp_path, changed), reset=("age", "user"))
+    assert any("but for age, user: begun afresh" in line for line in said)
+    assert check_plan(plan_of(tmp_path, changed), ResumeSpec()).changes == ()
+    with pytest.raises(SpecError, match="there is no 'ages' to reset"):
+        check_plan(plan_of(tmp_path, changed), ResumeSpec(reset=("ages",)))
+
+
+def test_replicas_answer_by_the_features_of_the_store(tmp_path: Path) -> None:
+    asked: dict[str, FeatureValue] = {
+        "user_id": 3,
+        "item_id": 5,
+        "item_price": 20.0,
+        "user_age": 40,
+        "item_tags": "a|b",
+    }
+    answers = []
+    run_on(plan_of(tmp_path, FEATURES[:6]))
+    for features in (FEATURES[:6], FEATURES[5::-1]):
+        with LocalRun(plan_of(tmp_path, features), clock=ManualClock(1), serve=True) as run:
+            run.start_servers()
+            with PredictClient(run.addresses, timeout_s=60.0) as client:
+                answers.append(client.predict({}, [asked]).probabilities.tolist())
+    assert answers[0] == answers[1]
+
+
+@pytest.mark.parametrize("kind", ["logistic", "deepfm"])
+def test_a_job_that_gives_its_bias_begins_there_and_goes_on(tmp_path: Path, kind: str) -> None:
+    """By example too, where a kernel adds up the logit."""
+    model = {"kind": kind} if kind == "logistic" else DEEP
+    plan = plan_of(tmp_path, [USER], model=model, train={"initial_bias": -3, "batch_size": 64})
+    first: list[float] = []
+    for examples in (64, 128):
+        plan = with_options(plan, max_examples=examples, keep_going=False)
+        with LocalRun(
+            plan, clock=ManualClock(1), serve=False, on_batch=lambda *seen: first.append(seen[2][0])
+        ) as run:
+            assert run.run(threading.Event()).examples == examples
+    assert first[0] == pytest.approx(1 / (1 + math.exp(3)), abs=0.002)

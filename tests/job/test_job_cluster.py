@@ -1,0 +1,161 @@
+"""The cluster section of job files."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from typer.testing import CliRunner
+
+from tests.e2e.jobs import job_text, write_job
+from trilith.cli.app import app
+from trilith.job import job_schema, parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.job.facts import cluster_facts
+from trilith.job.open_source import NoSource
+from trilith.job.operator_sections import ClusterSection, NeedsSection, RolesSection
+from trilith.job.resolve_runtime import Spread
+
+if TYPE_CHECKING:
+    from trilith.job.plan import Plan
+
+STORE = {"url": "/shared/store"}
+JOIN = {"labels": {"click": {"window": "1m"}}}
+
+
+def plan_of(spread: Spread | None = None, **changes: Any) -> Plan:
+    return resolve(
+        parse_job(job_text(**changes), folder=Path("/jobs")), source=NoSource(), spread=spread
+    )
+
+
+def problem_of(spread: Spread | None = None, **changes: Any) -> str:
+    with pytest.raises(JobFileError) as caught:
+        plan_of(spread, **changes)
+    assert len(caught.value.problems) == 1
+    return str(caught.value)
+
+
+def test_without_a_cluster_section_train_decides() -> None:
+    plan = plan_of(Spread(), store=STORE, train={"shards": 3, "standbys": 1})
+    assert plan.cluster == ClusterSection(shards=3, standbys=1)
+    assert len(plan.shards) == 3
+
+
+def test_a_cluster_section_in_full() -> None:
+    needs = {"num_cpus": 2, "memory": "1GiB", "custom": {"ssd": 0.5}}
+    section = {
+        "shards": 2,
+        "standbys": 1,
+        "workers": 4,
+        "replicas": 3,
+        "staleness": 0,
+        "resources": {"shard": needs, "worker": {"num_cpus": 0.5}},
+        "standby_apart": "required",
+        "replicas_apart": "required",
+        "start_timeout": "2m",
+    }
+    plan = plan_of(Spread(), store=STORE, train={"shards": 5}, cluster=section)
+    assert plan.cluster == ClusterSection(
+        shards=2,
+        standbys=1,
+        workers=4,
+        replicas=3,
+        staleness=0,
+        resources=RolesSection(
+            NeedsSection(2.0, 1 << 30, {"ssd": 0.5}), NeedsSection(num_cpus=0.5)
+        ),
+        standby_apart="required",
+        replicas_apart="required",
+        start_timeout_s=120.0,
+    )
+    assert plan.cluster.resources.shard.bundle() == {
+        "CPU": 2.0,
+        "memory": float(1 << 30),
+        "ssd": 0.5,
+    }
+    assert (len(plan.shards), len(plan.serve.servers)) == (2, 3)
+
+
+def test_a_spread_replaces_the_numbers_of_the_section() -> None:
+    section = {"shards": 2, "standbys": 1, "workers": 4, "replicas": 3}
+    plan = plan_of(Spread(3, 0, 1, 0), store=STORE, cluster=section)
+    cluster = plan.cluster
+    assert (cluster.shards, cluster.standbys, cluster.workers, cluster.replicas) == (3, 0, 1, 0)
+    assert len(plan.shards) == 3
+    assert plan.serve.servers == ()
+
+
+def test_in_one_process_the_section_changes_nothing() -> None:
+    section = {"shards": 2, "replicas": 3}
+    plan = plan_of(train={"grain": "example"}, cluster=section)
+    assert (len(plan.shards), plan.serve.replicas) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        (
+            {"store": None},
+            "store: is missing; on a cluster, processes are replaced from the block",
+        ),
+        (
+            {"store": {"url": "memory://x"}},
+            "store.url: found memory://x, which is in the memory of one",
+        ),
+        ({"train": {"grain": "example"}}, "train.grain: found example; .* without --cluster"),
+        (
+            {"cluster": {"start_timeout": 0}},
+            "cluster.start_timeout: found 0; set it above 0",
+        ),
+        ({"cluster": {"shards": 0}}, "cluster.shards: found 0"),
+        ({"cluster": {"standby_apart": "never"}}, "'required' or 'preferred'"),
+        ({"cluster": {"worker": 1}}, "unknown key, did you mean workers?"),
+        (
+            {"cluster": {"resources": {"shard": {"custom": {"CPU": 2}}}}},
+            "cluster.resources.shard.custom.CPU: is not a custom resource; give it as num_cpus",
+        ),
+        ({"cluster": {"resources": {"shard": {"memory": "much"}}}}, "such as 500MB"),
+        (
+            {"cluster": {"replicas": 1}, "events": {"listen": "127.0.0.1:0"}},
+            "events.listen: found 127.0.0.1:0; on a cluster .* give it a port",
+        ),
+        (
+            {"cluster": {"replicas": 1}, "events": {}, "join": {**JOIN, "path": "other"}},
+            "join.path: leads elsewhere than events.path, /jobs/events",
+        ),
+    ],
+)
+def test_a_job_that_cannot_run_on_a_cluster_is_refused(changes: dict[str, Any], said: str) -> None:
+    problem = problem_of(Spread(), **{"store": STORE, **changes})
+    assert re.search(said, problem), problem
+
+
+@pytest.mark.parametrize(
+    ("spread", "replicas"), [(None, 6), (Spread(), 6), (Spread(replicas=1), 3)]
+)
+def test_there_are_so_many_replicas_of_each_part(spread: Spread | None, replicas: int) -> None:
+    section = None if spread is None else {"replicas": 2}
+    plan = plan_of(spread, store=STORE, serve={"parts": 3, "replicas": 2}, cluster=section)
+    assert (plan.serve.parts, plan.serve.replicas, len(plan.serve.servers)) == (
+        3,
+        replicas,
+        replicas,
+    )
+    assert f"{replicas} replica(s), each with 1/3 of the rows" in cluster_facts(plan)
+
+
+@pytest.mark.system
+def test_the_schema_and_validate_show_the_section(tmp_path: Path) -> None:
+    assert "cluster" in job_schema()["properties"]
+    job = write_job(tmp_path, store={"url": "kept"}, cluster={"shards": 2, "workers": 3})
+    result = CliRunner().invoke(app, ["job", "validate", str(job)])
+    assert result.exit_code == 0, result.output
+    assert "2 shard(s), 0 standby(s) each, 3 worker(s), 1 replica(s)" in result.output
+
+
+def test_validate_says_why_a_job_cannot_run_on_a_cluster() -> None:
+    assert "it needs a store" in cluster_facts(plan_of())
+    assert "by example" in cluster_facts(plan_of(train={"grain": "example"}))

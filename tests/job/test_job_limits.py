@@ -1,0 +1,174 @@
+"""A job file costs little to read, whatever is in it, and no message shows a secret of it."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.e2e.jobs import job_text
+from trilith.job import job_schema, load_job, parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.job.facts import store_facts
+from trilith.job.open_source import NoSource
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+_SECRET = "hunter2hunter2"  # noqa: S105
+
+
+def refusal(text: str, **environment: str) -> str:
+    with pytest.raises(JobFileError) as caught:
+        resolve(parse_job(text, file="bad.yaml", environment=environment), source=NoSource())
+    return str(caught.value)
+
+
+def _bomb(levels: int) -> str:
+    lines = ["a0: &a0 [lol, lol, lol, lol, lol, lol, lol, lol, lol, lol]"]
+    lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, levels)]
+    return "\n".join(lines)
+
+
+def _long_texts() -> str:
+    """Few values, and 9 GB of text."""
+    return f"a: &a {'x' * 1_000_000}\n" + "\n".join(f"b{n}: [{'*a, ' * 999}]" for n in range(9))
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (_bomb(10), "expands to more than 32 MiB"),
+        (_long_texts(), "expands to more than 32 MiB"),
+        (f"job: {'[' * 3_000}{']' * 3_000}", "nested more than 32 deep"),
+        ("\n".join(" " * n + "a:" for n in range(3_000)), "nested more than 32 deep"),
+        (f"job: {'9' * 5_000}", "bad.yaml:1: job: has a number of 5,000 characters"),
+        (f"job: 0.{'9' * 5_000}", "a number of 5,002 characters"),
+        (f'features:\n  - {{name: "C{{1..{"9" * 5_000}}}"}}', "must run upwards"),
+        (
+            "features:\n" + "\n".join(f'  - {{name: "F{n}_{{1..10000}}"}}' for n in range(7)),
+            "at most 65,536",
+        ),
+    ],
+    ids=["values", "texts", "brackets", "indentation", "digits", "decimals", "range", "features"],
+)
+def test_a_file_that_would_take_all_memory_is_refused(text: str, said: str) -> None:
+    assert said in refusal(text)
+
+
+@pytest.mark.parametrize("text", ['job: "\\ud83d"', "job: ${NAME}", 'job: x\n"\\ud83d": 1'])
+def test_half_of_a_surrogate_pair_is_refused_where_it_stands(text: str) -> None:
+    assert "has half of a surrogate pair" in refusal(text, NAME="bytes \udcff")
+
+
+def test_an_endless_file_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "job.yaml").symlink_to("/dev/zero")
+    with pytest.raises(JobFileError, match="has more than 2 MiB"):
+        load_job(tmp_path / "job.yaml")
+
+
+def _unbounded(schema: Any, path: str = "") -> Iterator[str]:
+    """The places of a schema that allow numbers without end."""
+    if isinstance(schema, dict):
+        if schema.get("type") in ("integer", "number") and not (
+            {"maximum", "exclusiveMaximum"} & schema.keys()
+        ):
+            yield path
+        for key, value in schema.items():
+            yield from _unbounded(value, f"{path}/{key}")
+    elif isinstance(schema, list):
+        for value in schema:
+            yield from _unbounded(value, path)
+
+
+def test_every_number_of_a_job_file_has_an_upper_bound() -> None:
+    # Optimizers check their own, each with a sentence that says the range.
+    assert [path for path in _unbounded(job_schema()) if "/optimizer/" not in path] == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"train": {"batch_size": 10**12}}, "train.batch_size: found 1000000000000"),
+        ({"train": {"passes": 10**9}}, "train.passes: found 1000000000"),
+        ({"serve": {"grace": "3000d"}}, 'serve.grace: found "3000d"; it should be at most 1h'),
+        ({"serve": {"grace": "9" * 400 + "d"}}, "at most 100 years"),
+        (
+            {"store": {"url": "x", "compact_after": {"memory": "5000TiB"}}},
+            'store.compact_after.memory: found "5000TiB"; it should be at most 1TiB',
+        ),
+        ({"store": {"url": "x", "keep": {"bytes": "9" * 400 + "B"}}}, "at most 1048576TiB"),
+        ({"model": {"kind": "deepfm", "hidden": [65_536] * 3}}, "at most 4,294,967,296 are"),
+        (
+            {"model": {"kind": "fm", "dim": 4_095}, "train": {"batch_size": 1 << 20}},
+            "train.batch_size: found 1,048,576; a batch of this model would take",
+        ),
+        ({"model": {"kind": "dcn", "cross_layers": 10**9}}, "model.cross_layers: found"),
+    ],
+    ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
+)
+def test_a_number_beyond_all_machines_is_refused(changes: dict[str, Any], said: str) -> None:
+    message = refusal(job_text(**changes))
+    assert message.startswith("bad.yaml:1: ")
+    assert said in message
+
+
+@pytest.mark.parametrize(
+    "admin",
+    [
+        '{token: "hunter2hunter2 geheim"}',
+        "{token: [hunter2hunter2]}",
+        "{token: {hunter2hunter2: }}",
+        "{token:hunter2hunter2}",
+        "{token hunter2hunter2}",
+        '"token: hunter2hunter2"',
+        "{token: *hunter2hunter2}",
+        "{token: ${TOKEN}, port: 1}",
+        "[${TOKEN}]",
+        "${TOKEN}",
+        "{listen: ${TOKEN}}",
+        "{tokens: hunter2hunter2}",
+        "{tokens: [hunter2hunter2]}",
+        "{tokens: [{hunter2hunter2: 1}]}",
+        "{tokens: [{env: hunter2hunter2}]}",
+        "{tokens: [{env: hunter2-hunter2}]}",
+        "{tokens: [{env: [hunter2hunter2]}]}",
+        "{tokens: [{token: hunter2hunter2}]}",
+        "{tokens: [{env: TOKEN, calls_per_s: ${TOKEN}}]}",
+        "{listen: '${NONE:-hunter2hunter2}'}",
+    ],
+)
+def test_no_mistake_about_a_token_shows_it(admin: str) -> None:
+    text = "\n".join(f"{key}: {json.dumps(value)}" for key, value in json.loads(job_text()).items())
+    message = refusal(f"{text}\nadmin: {admin}\n", TOKEN=_SECRET)
+    assert "bad.yaml:7: " in message
+    assert "hunter2" not in message
+
+
+@pytest.mark.parametrize(
+    "store",
+    [
+        "s3://AKIA:hunter2/hunter2@bucket/x",
+        ["s3://AKIA:hunter2@bucket/x"],
+        {"url": ["s3://AKIA:hunter2@bucket/x"]},
+        {"url": "s3:/AKIA:hunter2@bucket/x"},
+        {"url": "s3//AKIA:${TOKEN}@bucket/x"},
+        {"url": "s3://AKIA:hunter2@bucket/x", "keep": {"age": "s3://AKIA:hunter2@bucket/x"}},
+    ],
+    ids=str,
+)
+def test_no_mistake_about_a_store_shows_its_password(store: object) -> None:
+    message = refusal(job_text(store=store), TOKEN=_SECRET)
+    assert "bad.yaml:1: store" in message
+    assert "hunter2" not in message
+
+
+def test_the_facts_of_a_store_have_no_password() -> None:
+    text = job_text(store={"url": "s3://AKIA:${TOKEN}@bucket/x"})
+    plan = resolve(parse_job(text, environment={"TOKEN": _SECRET}), source=NoSource())
+    assert plan.store is not None
+    assert _SECRET in plan.store.url
+    assert store_facts(plan).startswith("s3://***@bucket/x, ")
+    assert _SECRET not in repr(plan)

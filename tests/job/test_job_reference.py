@@ -1,0 +1,102 @@
+"""Every key of a job file is described, with examples that can be written there."""
+
+from __future__ import annotations
+
+import json
+import sys
+from dataclasses import fields, is_dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, get_args
+
+import pytest
+from pydantic import BaseModel, TypeAdapter
+from pydantic.fields import FieldInfo
+from typer.testing import CliRunner
+
+from trilith.cli.app import app
+from trilith.job import job_schema
+from trilith.job.document import parse_document
+from trilith.job.reference import reference, written
+from trilith.job.settings import JobSettings
+from trilith.ps.optimizers import OPTIMIZERS, optimizer_from_mapping
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def keys_of(section: Any) -> dict[str, FieldInfo]:
+    if issubclass(section, BaseModel):
+        return section.model_fields
+    names = vars(sys.modules[section.__module__])
+    return {
+        one.name: FieldInfo.from_annotated_attribute(
+            eval(one.type, names) if isinstance(one.type, str) else one.type,  # noqa: S307
+            one,
+        )
+        for one in fields(section)
+        if one.metadata  # the others are not for job files
+    }
+
+
+def sections(annotation: Any) -> Iterator[type]:
+    """The sections of a job file that a type refers to, and those within them."""
+    if isinstance(annotation, type) and (
+        is_dataclass(annotation) or issubclass(annotation, BaseModel)
+    ):
+        yield annotation
+        for field in keys_of(annotation).values():
+            yield from sections(field.annotation)
+    for inner in get_args(annotation):
+        yield from sections(inner)
+
+
+KEYS = {
+    f"{section.__name__}.{name}": field
+    for section in sections(JobSettings)
+    for name, field in keys_of(section).items()
+    if len(get_args(field.annotation)) != 1  # a kind is described by its section
+}
+
+
+@pytest.mark.parametrize("field", KEYS.values(), ids=KEYS)
+def test_every_key_is_described_with_examples_that_it_takes(field: FieldInfo) -> None:
+    assert field.description, "say what the key means: key(description, example)"
+    assert field.description.endswith(".")
+    assert field.examples, "give an example: key(description, example)"
+    adapter = TypeAdapter[Any](field.rebuild_annotation())
+    for example in field.examples:
+        adapter.validate_json(json.dumps(example), strict=True)
+        text = f"key: {written(example)}"
+        if "${" not in text:
+            assert parse_document(text, "job", Path(), {}).root == {"key": example}
+
+
+def test_every_setting_of_an_optimizer_has_an_example_that_it_takes() -> None:
+    part = next(one for one in reference(job_schema()) if one.place == "tables.NAME.optimizer")
+    assert part.kinds.keys() == OPTIMIZERS.keys()
+    for kinds, keys in part.keys.items():
+        for key in keys:
+            for kind in kinds:
+                text = f"{{kind: {kind}, {key.name}: {key.example}}}"
+                optimizer_from_mapping(parse_document(text, "job", Path(), {}).root)
+
+
+@pytest.mark.parametrize(
+    ("asked", "told"),
+    [
+        ("train.max_jump", "train.max_jump  (duration or null; default 30d)"),
+        ("ttl", "features.ttl  (duration or null; default null)"),
+        ("features[user].ttl", "features.ttl  (duration or null; default null)"),
+        ("tables.default.optimizer", "tables.optimizer"),
+        ("serve", "serve"),
+    ],
+)
+def test_a_key_is_found_as_a_person_names_it(asked: str, told: str) -> None:
+    found = CliRunner().invoke(app, ["job", "reference", asked])
+    assert (found.exit_code, found.stdout.splitlines()[0]) == (0, told)
+
+
+def test_an_unknown_key_is_refused_with_the_nearest() -> None:
+    found = CliRunner().invoke(app, ["job", "reference", "train.batch_sise"])
+    assert found.exit_code == 2
+    assert "batch_size?" in found.stderr

@@ -1,0 +1,78 @@
+"""A feature that knows what it is to predict is told before anything is learned."""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from typer.testing import CliRunner
+
+from tests.e2e.jobs import write_job
+from trilith.cli.app import app
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+pytestmark = pytest.mark.system
+
+RECORDS = 600
+
+
+def output(folder: Path, *command: str, feature: dict[str, Any], **job: Any) -> str:
+    """What a command prints of a log in which `paid` is the price of what was bought, and missing else."""
+    draws = random.Random(4)  # noqa: S311
+    lines = ["user,event,paid,price,weekend"]
+    for number in range(RECORDS):
+        price, bought = draws.randrange(1, 90), draws.random() < 0.3
+        event, paid = ("purchase", str(price)) if bought else ("view", "")
+        lines.append(
+            f"u{number % 9},{event},{paid},{price},{int(draws.random() < 0.3 + 0.6 * bought)}"
+        )
+    (folder / "log.csv").write_text("\n".join(lines) + "\n")
+    (folder / "its_functions.py").write_text("def same(values):\n    return values\n")
+    features = [{"name": "user", "kind": "categorical"}, feature]
+    label = {"column": "event", "positive_if": "== purchase"}
+    source = {"format": "csv", "path": "log.csv"}
+    path = write_job(folder, source=source, features=features, label=label, admin="off", **job)
+    result = CliRunner().invoke(app, [*command, str(path)])
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+COMPUTED = {"kind": {"function": "its_functions:same", "of": {"event": "text"}}}
+READS = "reads event, the label, which no request can know: leave it out"
+
+
+@pytest.mark.parametrize("command", [("job", "validate"), ("train", "--plain", "--no-report")])
+def test_a_feature_that_reads_the_label_is_told(command: tuple[str, ...], tmp_path: Path) -> None:
+    event = {"name": "what", "kind": "categorical", "column": "event"}
+    assert f"feature what {READS}" in output(tmp_path, *command, feature=event)
+    kind = {"name": "what", "kind": "categorical", "column": "kind"}
+    told = output(tmp_path, *command, feature=kind, computed=COMPUTED)
+    assert "feature what reads kind, which is computed of event, the label" in told
+
+
+def test_what_is_known_only_afterwards_is_told_and_what_only_helps_is_not(tmp_path: Path) -> None:
+    note = "decides the label in all samples"
+    for column, is_told in (("paid", True), ("price", False), ("weekend", False)):
+        for kind in ("numeric", "bucketised"):
+            buckets = {"buckets": "log2"} if kind == "bucketised" else {}
+            feature = {"name": column, "kind": kind, **buckets}
+            assert (note in output(tmp_path, "job", "validate", feature=feature)) == is_told
+
+
+def test_texts_of_several_values_that_are_never_split_are_told(tmp_path: Path) -> None:
+    note = "reads texts such as 'a0|b0' as one value each: set separator: '|' if | separates them"
+    lines = [f"a{number}|b{number},{number % 2}" for number in range(10)]
+    (tmp_path / "log.csv").write_text("\n".join(["tags,click", *lines]) + "\n")
+    for separator, is_told in ((";", True), ("|", False)):
+        path = write_job(
+            tmp_path,
+            source={"format": "csv", "path": "log.csv"},
+            features=[{"name": "tags", "kind": "multi_valued", "separator": separator}],
+            label={"column": "click"},
+            admin="off",
+        )
+        result = CliRunner().invoke(app, ["job", "validate", str(path)])
+        assert (note in result.output) == is_told, result.output

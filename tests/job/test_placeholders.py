@@ -1,0 +1,40 @@
+"""Records that share a placeholder such as "undefined" have nothing else in common."""
+
+from __future__ import annotations
+
+from uuid import UUID
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from tests.e2e.shop import BEFORE, ITEM, USER, query, records, shop_job, stored, train
+from trilith.base.clock import SystemClock
+from trilith.model.fids import fid
+from trilith.model.missing import USUAL_MISSING
+from trilith.model.slates import slate_keys
+
+PLACEHOLDERS = ["undefined", "(not set)", "[object Object]", str(UUID(int=0))]
+
+
+def test_a_placeholder_forms_no_slate() -> None:
+    columns = pa.record_batch({"request": [*PLACEHOLDERS, "r1"] * 2})
+    assert len(np.unique(slate_keys(columns, ["request"], USUAL_MISSING))) == 9
+
+
+@pytest.mark.system
+def test_a_placeholder_has_no_history_or_attributes_and_marks_no_duplicate(tmp_path) -> None:
+    users = [*PLACEHOLDERS, "anna"]
+    shown = [
+        {**one, "user": user, "event": user, "country": "SE", "click": 1}
+        for one, user in zip(records(10), users * 2, strict=True)
+    ]
+    country = {"name": "country", "kind": "categorical", "attribute_of": "user"}
+    source = {"format": "jsonl", "path": "log.jsonl", "unique": "event"}
+    job = shop_job(tmp_path, shown, features=[USER, ITEM, BEFORE, country], source=source)
+    assert train(job)[1].examples == 9
+    predictor = stored(job).predictor(SystemClock())
+    batch = predictor.batch_of(query(predictor, {"item": "i0"}, [{"user": one} for one in users]))
+    assert batch.columns["before"].lengths.tolist() == [0, 0, 0, 0, 1]
+    countries = batch.columns["country"].fids & np.uint64(2**48 - 1)
+    assert countries.tolist() == [fid(0, None)] * 4 + [fid(0, "SE")]

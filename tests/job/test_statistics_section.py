@@ -1,0 +1,92 @@
+"""What a job measures of its ids: chosen by name, learned from and served."""
+
+from __future__ import annotations
+
+from itertools import chain, combinations
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.conditions import until
+from tests.e2e.jobs import job_text, write_job
+from tests.e2e.serving import serving
+from trilith.job import load_job, parse_job, resolve
+from trilith.job.errors import JobFileError
+from trilith.serving.client import PredictClient
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.job.plan import Plan
+    from trilith.model.features.statistics import Statistics
+
+RATINGS = {
+    "source": {"format": "csv", "path": "ratings.csv"},
+    "event_time": {"column": "at", "unit": "s"},
+    "label": {"column": "rating", "positive_if": ">= 4"},
+    "features": [{"name": name, "kind": "categorical"} for name in ("user", "film")],
+    "statistics": {"of": ["film"], "mean": ["rating", "hours"], "windows": ["30d", "365d"]},
+}
+LABELS = [{"column": "click"}, {"column": "purchase", "positive_if": "> 0"}]
+OUTCOMES = ("views", "click", "purchase")
+
+
+def plan_of(statistics: Any, **changes: Any) -> Plan:
+    return resolve(parse_job(job_text(statistics=statistics, **changes)))
+
+
+def measured(**settings: Any) -> Statistics:
+    section = {"of": ["user", "item"], "windows": ["1m", "1h"], **settings}
+    model = {"kind": "deepfm", "dim": 2, "hidden": [2]}
+    found = plan_of(section, labels=LABELS, model=model).examples.features.statistics
+    assert found is not None
+    return found
+
+
+def test_each_outcome_has_inputs_of_its_own_and_a_store_counts_all() -> None:
+    whole = measured()
+    each = {name: measured(count=[name]) for name in OUTCOMES}
+    assert all(each[name].inputs for name in OUTCOMES)
+    for names in chain.from_iterable(combinations(OUTCOMES, n) for n in (1, 2, 3)):
+        found = measured(count=names)
+        assert {*found.inputs} == {one for name in names for one in each[name].inputs}
+        assert found.tally == whole.tally
+    assert found.inputs == whole.inputs
+
+
+def test_what_is_no_outcome_is_refused_with_those_there_are() -> None:
+    with pytest.raises(JobFileError) as caught:
+        measured(count=["views", "clck"])
+    assert "statistics.count[1]: found clck" in str(caught.value)
+    assert "did you mean click?; allowed: views, click, purchase" in str(caught.value)
+
+
+@pytest.mark.system
+def test_a_job_that_measures_clicks_alone_learns_and_answers() -> None:
+    plan = plan_of({"of": ["item"], "windows": ["1h"], "count": ["click"]})
+    assert plan.examples.features.layout.numbers == (
+        "item click count 1h",
+        "item click rate 1h",
+        "item click since",
+    )
+    with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
+        answer = client.predict({"user_id": 3}, [{"item_id": 1}, {"item_id": 2}])
+        assert len(answer.probabilities) == 2
+
+
+@pytest.mark.system
+def test_a_job_learns_from_mean_ratings_and_requests_carry_none(tmp_path: Path) -> None:
+    lines = ["at,user,film,rating,hours"]
+    for n in range(600):
+        film = n % 7
+        hours = "" if n % 2 else "many" if n % 100 == 0 else film / 4
+        lines.append(f"{1_700_000_000 + 3_600 * n},{n % 11},{film},{1 + film % 5},{hours}")
+    (tmp_path / "ratings.csv").write_text("\n".join(lines) + "\n")
+    plan = resolve(load_job(write_job(tmp_path, **RATINGS)))
+    assert "film rating mean 30d" in plan.examples.features.layout.numbers
+    with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
+        last_us = (1_700_000_000 + 3_600 * 599) * 1_000_000
+        until(lambda: client.get_model().newest_event_ts_us == last_us, "all is served")
+        until(lambda: run.progress().examples == 594, "six records are no examples")
+        liked, not_liked = client.predict({"user": 3}, [{"film": 4}, {"film": 0}]).probabilities
+        assert liked > 0.6 > 0.4 > not_liked

@@ -1,0 +1,79 @@
+"""Compiling before it matters: a server's first answers wait for no compiler."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.e2e.jobs import job_text
+from trilith.ingest.kernels import joining
+from trilith.job import parse_job, resolve
+from trilith.job.warmup import Duty, warm_up
+from trilith.model.features import Histories
+from trilith.model.features.statistics import Statistics
+from trilith.serving.server.answers import ModelAnswers
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+@pytest.mark.parametrize(
+    ("duty", "answers"), [("everything", 1), ("replica", 1), ("training", 0), ("worker", 0)]
+)
+def test_who_answers_requests_tries_that_out_before_it_follows_the_job(
+    duty: Duty, answers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A replica takes in no weights while it tries itself out, and the compiler may take a minute."""
+    rehearsed: list[ModelAnswers] = []
+    rehearse = ModelAnswers.rehearse
+
+    def count(service: ModelAnswers) -> None:
+        rehearse(service)
+        rehearsed.append(service)
+
+    monkeypatch.setattr(ModelAnswers, "rehearse", count)
+    warm_up(resolve(parse_job(job_text())), duty=duty)
+    assert len(rehearsed) == answers
+
+
+def test_completing_examples_is_tried_out_before_any_are_learned(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """By what was counted of their ids, and by what somebody acted on before."""
+    completed: list[str] = []
+
+    def noting(kind: Any) -> None:
+        complete = kind.complete
+
+        def noted(self: Any, *args: Any, **options: Any) -> Any:
+            completed.append(kind.__name__)
+            return complete(self, *args, **options)
+
+        monkeypatch.setattr(kind, "complete", noted)
+
+    noting(Statistics)
+    noting(Histories)
+    features = [
+        {"name": "user", "kind": "categorical", "column": "user_id"},
+        {"name": "item", "kind": "categorical", "column": "item_id"},
+        {"name": "before", "kind": "history", "of": "item", "by": "user"},
+    ]
+    warm_up(resolve(parse_job(job_text(features=features, statistics="auto"))), duty="worker")
+    assert {"Statistics", "Histories"} == set(completed)
+
+
+def test_a_job_that_joins_has_the_joiner_compiled_before_it_answers(tmp_path: Path) -> None:
+    changes: dict[str, Any] = {
+        "events": {"path": str(tmp_path / "events")},
+        "join": {"labels": {"click": {"window": "10m"}}},
+        "source": {"format": "log", "path": str(tmp_path / "events" / "examples")},
+        "label": {"column": "click"},
+    }
+    plan = resolve(parse_job(job_text(**changes)), follow=True)
+    steps: list[str] = []
+    warm_up(plan, steps.append)
+    assert "compiling the joiner" in steps
+    kernels: Any = joining
+    for name in ("set_due", "take_due", "count_due", "choose_actions"):
+        assert getattr(kernels, name).signatures, name

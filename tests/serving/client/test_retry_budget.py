@@ -1,0 +1,79 @@
+"""How often calls are sent again to servers that have too much to do."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any
+
+from trilith.serving.client.service_client import RetryBudget, RetrySettings, ServiceClient
+from trilith.serving.errors import BusyError
+
+CALLS = 2_000
+
+
+class Server:
+    """Refuses all calls while it is busy. asked: how many came."""
+
+    is_connected = True
+
+    def __init__(self, *, is_busy: bool) -> None:
+        self.is_busy = is_busy
+        self.asked = 0
+
+    def is_good(self) -> bool:
+        return True
+
+    def ask(self, _method: str, _request: object, _timeout_s: float) -> str:
+        self.asked += 1
+        if self.is_busy:
+            raise BusyError("full", "here")
+        return "answer"
+
+    def ask_soon(self, method: str, request: object, timeout_s: float) -> Future[str]:
+        answer: Future[str] = Future()
+        answer.set_result(self.ask(method, request, timeout_s))
+        return answer
+
+    def settle(self, call: Future[str], *, used: bool) -> None:
+        """Send no receipt."""
+
+    def close(self) -> None:
+        """It has no connection."""
+
+
+def call(*servers: Server) -> int:
+    """Ask them CALLS times; how many calls were answered."""
+    unknown: Any = iter(servers)
+    names = [str(number) for number in range(len(servers))]
+    answered = 0
+    with ServiceClient(
+        names,
+        lambda *_: next(unknown),
+        timeout_s=60.0,
+        retry=RetrySettings(first_s=0.0, max_s=0.0),
+    ) as client:
+        for _ in range(CALLS):
+            with suppress(BusyError):
+                answered += client._call("Predict", None, None) == "answer"
+    return answered
+
+
+def test_servers_that_are_all_busy_are_asked_once_by_each_call() -> None:
+    one, two = Server(is_busy=True), Server(is_busy=True)
+    assert call(one, two) == 0
+    assert one.asked == two.asked == CALLS + RetryBudget.MOST
+
+
+def test_no_call_fails_while_one_server_has_time() -> None:
+    assert call(Server(is_busy=True), Server(is_busy=False)) == CALLS
+
+
+def test_answers_count_however_they_were_asked_for() -> None:
+    unknown: Any = Server(is_busy=False)
+    with ServiceClient("here", lambda *_: unknown, timeout_s=60.0) as client:
+        while client._budget.take():
+            pass
+        for _ in range(round(2 / RetryBudget.SHARE)):
+            assert client._finish(client._begin("Read", None)) == "answer"
+        assert client._budget.take()

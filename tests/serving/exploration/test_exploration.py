@@ -1,0 +1,224 @@
+"""What a server chooses to show: each once, by chance that a request decides, with the probability of having done so."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from tests.serving.world import CONTEXT, DEADLINE_S, make_world
+from trilith.base.clock import ManualClock
+from trilith.model.features import Categorical, FeatureSpec, MultiValued
+from trilith.model.models.registry import build_model
+from trilith.ps.block.merge import merge_blocks
+from trilith.ps.dense import DenseSpec
+from trilith.ps.messages import Push, RowGradients
+from trilith.ps.optimizers import AdaGrad, FtrlProximal, Kalman, Sgd
+from trilith.ps.shard import Shard
+from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.stream import Span
+from trilith.ps.table.spec import SlotPolicy, TableSpec
+from trilith.serving.client import PredictClient
+from trilith.serving.config import ImpressionSettings
+from trilith.serving.errors import ConfigError, RequestRefusedError
+from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Thompson, Ucb, choose
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.predict.query import Query
+from trilith.serving.replica.evidence import evidence_of
+from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.server.impressions import ImpressionSink
+from trilith.serving.server.server import PredictServer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.arrays import U64
+    from trilith.ps.optimizers import Optimizer
+    from trilith.serving.exploration.policies import Policy
+
+LOGITS = np.array([0.0, 0.3, -0.5, 0.2, -1.0])
+DEVIATIONS = np.array([0.5, 0.05, 1.0, 0.3, 0.02])
+SPEC = FeatureSpec((Categorical("user", "user", 1), MultiValued("tags", "tags", 2, pooling="mean")))
+
+
+@pytest.mark.parametrize("policy", [Thompson(), EpsilonGreedy(0.3)])
+def test_propensities_are_how_often_a_choice_is_made(policy: Policy) -> None:
+    """The second choice as well, given the first."""
+    slates = [choose(Explore(policy, 2), LOGITS, DEVIATIONS, str(i)) for i in range(2_000)]
+    told = {
+        tuple(slate.candidates[:k].tolist()): float(slate.propensities[k - 1])
+        for slate in slates
+        for k in (1, 2)
+    }
+    found = Counter(tuple(slate.candidates[:k].tolist()) for slate in slates for k in (1, 2))
+    for choices, propensity in told.items():
+        tries = len(slates) if len(choices) == 1 else found[choices[:1]]
+        deviation = np.sqrt(propensity * (1 - propensity) / tries)
+        assert abs(found[choices] / tries - propensity) < 4 * deviation + 0.002, choices
+
+
+@pytest.mark.parametrize("policy", [Thompson(), Ucb(2.0), EpsilonGreedy(0.5)])
+def test_a_slate_repeats_nothing_and_a_request_its_slate(policy: Policy) -> None:
+    for places in (1, 3, 9):
+        slate, again = (
+            choose(Explore(policy, places), LOGITS, DEVIATIONS, "request 7") for _ in range(2)
+        )
+        assert len(set(slate.candidates.tolist())) == len(slate.candidates) == min(places, 5)
+        assert slate.candidates.tolist() == again.candidates.tolist()
+        assert slate.scores.tolist() == again.scores.tolist()
+
+
+def test_confidence_bounds_prefer_what_is_little_known() -> None:
+    slate = choose(Explore(Ucb(2.0), 2), LOGITS, DEVIATIONS, "")
+    assert slate.candidates.tolist() == [2, 0]
+    assert slate.propensities.tolist() == [1.0, 1.0]
+    assert slate.greedy.tolist() == [False, False]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Ucb(-1.0),
+        lambda: Ucb(0.0),
+        lambda: EpsilonGreedy(1.1),
+        lambda: Explore(Thompson(), 0),
+    ],
+)
+def test_impossible_policies_are_refused(make: Callable[[], object]) -> None:
+    with pytest.raises(ConfigError):
+        make()
+
+
+def fids(*low: int, slot: int = 1) -> U64:
+    return np.array(low, np.uint64) | np.uint64(slot << 48)
+
+
+def shard_of(optimizer: Optimizer) -> Shard:
+    slots = (SlotPolicy(1, ttl_s=100), SlotPolicy(2))
+    table = TableSpec("embedding", 1, optimizer, slots=slots, serves_evidence=True)
+    return Shard(ShardSpec("clicks", (table,), (DenseSpec("linear", (1,), Sgd()),)))
+
+
+def teach(shard: Shard, wanted: U64, times: int) -> None:
+    """Gradients of 0.5, so many times each."""
+    begin = shard.positions().get("p", 0)
+    for offset in range(begin, begin + times):
+        counts = np.ones(len(wanted), np.uint32)
+        grads = np.full((len(wanted), 1), 0.5 * (-1) ** offset, np.float32)
+        rows = {"embedding": RowGradients(wanted, grads, counts)}
+        shard.push(Push((Span("p", offset, offset + 1),), 1_000_000, None, 0, rows))
+
+
+@pytest.mark.parametrize(
+    "optimizer", [FtrlProximal(), AdaGrad(), Kalman(redundancy=0.0, forgetting=0.0)]
+)
+def test_replicas_know_how_much_examples_have_said_of_each_row(optimizer: Optimizer) -> None:
+    """By blocks, and by a base."""
+    shard = shard_of(optimizer)
+    first = replica_of([shard.spec], ManualClock(0))
+    teach(shard, fids(1, 2), 1)
+    blocks = [shard.seal(0)]
+    teach(shard, fids(2), 7)
+    blocks.append(shard.seal(0))
+    for block in blocks:
+        first.apply(block)
+    other = replica_of([shard.spec], ManualClock(0))
+    other.apply(shard.export(0))
+    merged = replica_of([shard.spec], ManualClock(0))
+    merged.apply(merge_blocks(blocks))
+    for replica in (first, other, merged):
+        found = replica.read({evidence_of("embedding"): fids(1, 2, 3)})
+        # A quarter an example: the square of its gradient.
+        np.testing.assert_allclose(
+            found.rows[evidence_of("embedding")][:, 0], [0.25, 2.0, 0.0], rtol=1e-4
+        )
+        assert replica.stats().rows == 2
+
+
+def predictor_of(shard: Shard) -> Predictor:
+    replica = replica_of([shard.spec], ManualClock(0))
+    replica.apply(shard.seal(0))
+    return Predictor(
+        SPEC, lambda: build_model("logistic", SPEC.layout, {}), replica, ManualClock(0)
+    )
+
+
+def query(*tags: list[int], user: int = 1) -> Query:
+    candidates = pa.RecordBatch.from_pydict({"tags": pa.array(tags, pa.list_(pa.int64()))})
+    return Query(candidates, pa.RecordBatch.from_pydict({"user": [user]}), 0)
+
+
+def test_the_more_is_known_the_surer_is_an_answer() -> None:
+    """Log-odds vary by 2 before anything is known, half of it for each feature; a mean of values by less."""
+    shard = shard_of(Kalman(fields=2, redundancy=0.0, forgetting=0.0))
+    teach(shard, np.concatenate([fids(1), fids(5, slot=2)]), 12)
+    predictor = predictor_of(shard)
+    found = predictor.explore(query([5], [6], [5, 6], []), Explore(Ucb(1.0), 4), "")
+    known = 1 / (1 + 12 / 4)
+    assert found.deviations is not None
+    np.testing.assert_allclose(
+        found.deviations**2, [2 * known, known + 1, known + (known + 1) / 4, known], rtol=1e-3
+    )
+    with pytest.raises(ValueError, match="between 0 and 1"):
+        found.interval(80)
+    low, high = found.interval(0.8)
+    assert (low < found.probabilities).all()
+    assert (found.probabilities < high).all()
+    # Which of them is the best, the user has no say in: the last has nothing of its own that could be unknown.
+    assert found.slate is not None
+    assert found.slate.candidates.tolist() == [1, 2, 0, 3]
+
+
+@pytest.mark.system
+def test_without_evidence_only_epsilon_greedy_explores() -> None:
+    world = make_world()
+    with (
+        PredictServer(world.predictor, world.clock) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        items: list[dict[str, Any]] = [{"item_id": item} for item in range(5)]
+        with pytest.raises(RequestRefusedError, match="uncertainty: true"):
+            client.predict(CONTEXT, items, explore=Explore(Thompson()))
+        found = client.predict(CONTEXT, items, explore=Explore(EpsilonGreedy(0.0), 2))
+        assert found.slate is not None
+        assert found.slate.candidates.tolist() == (-found.probabilities).argsort()[:2].tolist()
+        with pytest.raises(ValueError, match=r"serve\.uncertainty"):
+            found.interval(0.8)
+        assert client.predict(CONTEXT, items).slate is None
+
+
+@pytest.mark.system
+def test_impressions_are_what_was_chosen_and_how_probably() -> None:
+    shard = shard_of(Kalman(fields=2))
+    teach(shard, fids(1), 3)
+    written = list[pa.RecordBatch]()
+    sink = ImpressionSink(ImpressionSettings(top=1), written.append)
+    tags: list[dict[str, Any]] = [{"tags": [tag]} for tag in range(6)]
+    with (
+        PredictServer(predictor_of(shard), ManualClock(0), impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        found = client.predict({"user": 1}, tags, explore=Explore(Thompson(), 3))
+        again = client.predict(
+            {"user": 1}, tags, explore=Explore(Thompson(), 3), request_id=found.request_id
+        )
+        client.predict({"user": 1}, tags, request_id="plain")
+    rows = [row for batch in written for row in batch.to_pylist()]
+    assert found.slate is not None
+    assert again.slate is not None
+    assert found.slate.candidates.tolist() == again.slate.candidates.tolist()
+    explored = [row for row in rows if row["request_id"] == found.request_id][:3]
+    assert [row["item"] for row in explored] == found.slate.candidates.tolist()
+    assert [row["position"] for row in explored] == [0, 1, 2]
+    for column, values in (
+        ("propensity", found.slate.propensities),
+        ("sampled_score", found.slate.scores),
+    ):
+        assert [row[column] for row in explored] == pytest.approx(values.tolist(), rel=1e-5)
+    assert all(row["greedy_score"] >= row["score"] for row in explored)
+    [plain] = [row for row in rows if row["request_id"] == "plain"]
+    assert plain["propensity"] == 1.0
+    assert "sampled_score" not in plain

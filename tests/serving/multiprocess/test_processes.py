@@ -1,0 +1,139 @@
+"""What the processes of one replica share: messages, the port, rows, and figures."""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pytest
+
+from tests.serving.world import MODEL, TABLE, TABLE_SPEC, block, fids_of
+from trilith.base.clock import ManualClock
+from trilith.base.rpc.listening import PortUnavailableError
+from trilith.serving.multiprocess.early_fork import fork_early, take_forked
+from trilith.serving.multiprocess.merged_metrics import MergedMetrics
+from trilith.serving.multiprocess.process_channel import ProcessChannel
+from trilith.serving.multiprocess.shared_model import AttachedRows, shared
+from trilith.serving.multiprocess.shared_port import SharedPort, is_answered
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import ServingTable, TableStores
+from trilith.serving.server.metrics import ServingMetrics
+
+if TYPE_CHECKING:
+    from trilith.serving.replica.shard_set import ShardSet
+
+
+def test_a_message_brings_arrays_and_files() -> None:
+    ours, end = ProcessChannel.pair()
+    theirs = ProcessChannel(end)
+    read, write = os.pipe()
+    sent = {"empty": np.empty(0), "numbers": np.arange(100_000, dtype=np.float32), "text": "ä"}
+    assert ours.send(sent, [write])
+    received, [file] = theirs.receive()
+    np.testing.assert_equal(received, sent)
+    received["numbers"][0] = 7  # seen by the receiver alone
+    os.write(file, b"x")
+    assert os.read(read, 1) == b"x"
+    ours.end()
+    with pytest.raises(EOFError):
+        theirs.receive()
+    with pytest.raises(OSError, match="pipe"):
+        theirs.send(1)
+    theirs.end()
+    for one in (read, write, file):
+        os.close(one)
+
+
+def test_a_slow_receiver_is_not_waited_for() -> None:
+    ours, end = ProcessChannel.pair()
+    with end:
+        sent = 0
+        while ours.send(sent, wait=False):
+            sent += 1
+            assert sent < 10_000
+        assert ProcessChannel(end).receive() == (0, [])
+    ours.end()
+
+
+@pytest.mark.system
+def test_a_process_in_which_something_runs_is_not_forked() -> None:
+    """Threads, and gRPC's are some, do not survive it: whoever holds a lock then would hold it for ever."""
+    over = threading.Event()
+    thread = threading.Thread(target=over.wait)
+    thread.start()
+    try:
+        assert not fork_early()
+        assert take_forked() is None
+    finally:
+        over.set()
+        thread.join()
+
+
+@pytest.mark.system
+def test_a_port_is_shared_by_the_processes_of_one_replica_only() -> None:
+    first = SharedPort("127.0.0.1", 0)
+    with pytest.raises(PortUnavailableError, match="another replica"):
+        SharedPort("127.0.0.1", first.port)
+    assert not is_answered("127.0.0.1", first.port)
+    first.announce()
+    assert is_answered("127.0.0.1", first.port)
+    # As while its process dies: its own children do not take it for its successor.
+    assert not is_answered("127.0.0.1", first.port, not_by=os.getpid())
+    first.release()
+    assert not is_answered("127.0.0.1", first.port)
+    SharedPort("127.0.0.1", first.port).release()
+
+
+def test_attached_rows_are_those_of_the_replica_and_change_with_them() -> None:
+    stores = {TABLE: TableStores(ServingTable(TABLE_SPEC, 7), shared=True)}
+    replica = Replica(MODEL, stores, ManualClock())
+    sets: list[ShardSet] = []
+    replica.when_changed(sets.append)
+    replica.apply(block(1))
+    there = AttachedRows()
+    told, files = shared(sets[-1])
+    attached = there.shard_set(told, files)
+    fids = fids_of(60)
+
+    def assert_equal() -> None:
+        found, missing = attached.read(TABLE, fids)
+        expected = replica.read({TABLE: fids})
+        np.testing.assert_array_equal(found, expected.rows[TABLE])
+        assert missing == expected.unknown[TABLE] == 20
+
+    assert_equal()
+    replica.apply(block(2))
+    assert_equal()
+    # An ordinary block needs no new memory, a base does.
+    told, _ = shared(sets[-1])
+    attached = there.shard_set(told, {})
+    assert attached.shards[0] is not None
+    assert attached.shards[0].version.epoch == 2
+    replica.apply(block(3, base=True))
+    told, files = shared(sets[-1])
+    attached = there.shard_set(told, files)
+    assert_equal()
+
+
+def test_counts_of_processes_add_up_and_survive_them() -> None:
+    replica = Replica(MODEL, {}, ManualClock())
+    merged = MergedMetrics(ServingMetrics(replica).registry)
+    servers = [ServingMetrics(replica) for _ in range(2)]
+    for number, server in enumerate(servers):
+        server.observe_call("Predict", "OK", 0.003)
+        server.observe_prediction(10, {"rows": 2})
+        merged.count(number, list(server.registry.collect()))
+    merged.end(1)
+    merged.count(1, list(servers[1].registry.collect()))
+
+    def value(name: str, **labels: str) -> float | None:
+        return merged.registry.get_sample_value(name, labels)
+
+    assert value("trilith_serving_requests_total", method="Predict", code="OK") == 3
+    assert value("trilith_serving_latency_seconds_bucket", method="Predict", le="0.005") == 3
+    assert value("trilith_serving_latency_seconds_bucket", method="Predict", le="0.001") == 0
+    assert value("trilith_serving_candidates_sum") == 30
+    assert value("trilith_serving_unknown_fids_total", table="rows") == 6
+    assert value("trilith_replica_ready") == 0

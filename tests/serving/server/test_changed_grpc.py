@@ -1,0 +1,108 @@
+"""A grpcio whose private parts are others than servers know: they answer all the same, and the log says so."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import pytest
+from grpc import _server
+
+from tests.serving.world import CONTEXT, DEADLINE_S, TWO, World
+from trilith.base.rpc import grpc_private
+from trilith.base.rpc.grpc_private import are_as_known
+from trilith.serving.client import PredictClient
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+pytestmark = pytest.mark.system
+
+
+def fail(*_: object) -> None:
+    raise ValueError("of another release")
+
+
+def hand_over_one_function(event: Any, state: Any, handler: Any, pool: Any) -> Any:
+    """gRPC's _handle_stream_unary, if it gave its pool nothing to look at."""
+    requests = _server._RequestIterator(state, event.call, handler.request_deserializer)
+    return pool.submit(
+        lambda: state.context.run(
+            _server._unary_response_in_pool,
+            event,
+            state,
+            handler.stream_unary,
+            lambda: requests,
+            handler.request_deserializer,
+            handler.response_serializer,
+        )
+    )
+
+
+# What there is instead of the private functions that servers call. None: it has another name.
+CHANGES: dict[str, dict[str, Callable[..., object] | None]] = {
+    "renamed": {"_possibly_finish_call": None},
+    "one more renamed": {"_abort": None},
+    "other arguments": {"_possibly_finish_call": lambda _state: (None, ())},
+    "other arguments of another": {"_abort": lambda _state, _call: None},
+    "raises": {"_possibly_finish_call": fail},
+    "never calls back": {"_abort": lambda *_: None},
+    "never returns": {"_abort": lambda *_: threading.Event().wait()},
+    "returns something else": {"_possibly_finish_call": lambda *_: None},
+    "does not end calls": {"_possibly_finish_call": lambda *_: (None, ())},
+}
+
+
+@pytest.fixture(autouse=True)
+def _first_server_of_a_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(grpc_private, "_PATIENCE_S", 0.2)
+    are_as_known.cache_clear()
+    yield
+    are_as_known.cache_clear()
+
+
+def expect_answers_and_a_warning(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    with (
+        caplog.at_level(logging.WARNING),
+        world.server() as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        for _ in range(3):
+            assert len(client.predict(CONTEXT, TWO).probabilities) == 2
+    said = [record.getMessage() for record in caplog.records]
+    assert len(said) == 1
+    assert said[0].startswith(f"grpcio {grpc.__version__} does not work as")
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_predictions_are_answered_though_private_functions_changed(
+    world: World, change: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    there = {**vars(_server), **CHANGES[change]}
+    others = {name: value for name, value in there.items() if value is not None}
+    monkeypatch.setattr(grpc_private, "_server", SimpleNamespace(**others))
+    expect_answers_and_a_warning(world, caplog)
+
+
+def test_predictions_are_answered_though_private_modules_moved(
+    world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(grpc_private, "_server", grpc_private._imported("grpc._moved"))
+    expect_answers_and_a_warning(world, caplog)
+
+
+def test_predictions_are_answered_though_grpc_hands_calls_over_in_another_way(
+    world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(_server, "_handle_stream_unary", hand_over_one_function)
+    expect_answers_and_a_warning(world, caplog)
+
+
+def test_this_grpc_is_known(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(grpc_private, "_PATIENCE_S", 60.0)
+    assert are_as_known(), caplog.text  # else see to base.rpc.grpc_private: servers are slower

@@ -1,0 +1,252 @@
+"""What clients may send or withhold without harm to the others: a real server, and gRPC calls as no client of ours makes them."""
+
+from __future__ import annotations
+
+import logging
+import math
+import socket
+import threading
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from tests.serving.world import CONTEXT, DEADLINE_S, TWO, World
+from trilith.base.rpc import grpc_server, intake, stream_window
+from trilith.base.rpc.backlog import Backlog
+from trilith.base.rpc.stream_window import LEAST
+from trilith.serving import predict_pb2_grpc as pb_grpc
+from trilith.serving.config import ServingConfig
+from trilith.serving.requests import named_request
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.serving.server.server import PredictServer
+
+pytestmark = pytest.mark.system
+
+PREDICT = "/trilith.serving.v1.Predict/Predict"
+REFLECT = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+# A string that is no UTF-8, a length beyond the end, and no field at all; and what is said of them.
+UNDECODABLE = {
+    b"\x0a\x01\xff": "model: no UTF-8 text",
+    b"\x32\xff\xff\xff\x0f": "candidates[0]: ",
+    b"\xff": "its first field: ",
+}
+
+# How a server that has too much to do refuses a call, and a stream.
+BUSY = (grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.UNAVAILABLE)
+
+
+@pytest.fixture(params=["private parts", "public way"])
+def either_way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Servers take calls in by gRPC's private parts, or by what they fall back to (see base.rpc.grpc_private)."""
+    monkeypatch.setattr(intake, "are_as_known", lambda: request.param == "private parts")
+
+
+def raw_channel(server: PredictServer) -> Any:
+    """A channel for bytes, which gRPC's types do not know of."""
+    return grpc.insecure_channel(server.target, [("grpc.max_send_message_length", -1)])
+
+
+@contextmanager
+def unfinished(server: PredictServer, method: str, count: int) -> Iterator[tuple[Any, list[Any]]]:
+    """So many calls whose headers are sent and whose requests never come, and their channel: what is sent on it
+    after arrives after.
+    """
+    over = threading.Event()
+
+    def never() -> Iterator[bytes]:
+        over.wait()
+        yield from ()
+
+    with raw_channel(server) as channel:
+        # Calls that wait for the connection go out in any order.
+        grpc.channel_ready_future(channel).result(DEADLINE_S)
+        call = channel.stream_stream(method)
+        try:
+            yield channel, [call(never(), timeout=DEADLINE_S) for _ in range(count)]
+        finally:
+            over.set()
+
+
+def predict_until_answered(channel: Any) -> None:
+    """Ask again while the server is busy; it must not stay so."""
+    end_s = time.monotonic() + DEADLINE_S
+    request = named_request(CONTEXT, TWO)
+    while True:
+        try:
+            answer = pb_grpc.PredictStub(channel).Predict(request, timeout=DEADLINE_S)
+        except grpc.RpcError as error:
+            busy: Any = error
+            if busy.code() not in BUSY or time.monotonic() > end_s:
+                raise
+        else:
+            assert len(answer.probabilities) == 2
+            return
+
+
+@pytest.mark.parametrize("body", UNDECODABLE)
+def test_a_request_that_cannot_be_decoded_is_the_callers_fault(
+    server: PredictServer, body: bytes
+) -> None:
+    with raw_channel(server) as channel, pytest.raises(grpc.RpcError) as refused:
+        channel.unary_unary(PREDICT)(body, timeout=DEADLINE_S)
+    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert f"bytes): {UNDECODABLE[body]}" in str(refused.value.details())
+    labels = {"method": "Predict", "code": "INVALID_ARGUMENT"}
+    found = server.metrics.registry.get_sample_value("trilith_serving_requests_total", labels)
+    assert found == 1.0
+
+
+@pytest.mark.usefixtures("either_way")
+def test_requests_that_cannot_be_decoded_cost_one_line_in_the_log_and_no_memory(
+    server: PredictServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    statm = Path("/proc/self/statm")
+    if not statm.exists():
+        pytest.skip("reads this process's memory from /proc")
+
+    def resident_bytes() -> int:
+        return int(statm.read_text().split()[1]) * 4_096
+
+    with (
+        caplog.at_level(logging.WARNING, "trilith.ps.net"),
+        raw_channel(server) as channel,
+    ):
+        call = channel.unary_unary(PREDICT)
+
+        def send(count: int) -> None:
+            for _ in range(count):
+                with pytest.raises(grpc.RpcError):
+                    call(b"\xff", timeout=DEADLINE_S)
+
+        send(300)
+        before = resident_bytes()
+        began_s = time.monotonic()
+        send(2_000)
+        took_s = time.monotonic() - began_s
+        grown = resident_bytes() - before
+    assert grown < 12 << 20, f"{grown / 2_000:.0f} bytes a request"
+    lines = [record for record in caplog.records if "cannot be decoded" in record.getMessage()]
+    assert 1 <= len(lines) <= 2 + took_s / 10
+
+
+@pytest.mark.usefixtures("either_way")
+def test_idle_streams_take_no_thread_of_predictions(world: World) -> None:
+    config = ServingConfig(threads=2, max_concurrent_requests=4)
+    with world.server(config) as server, unfinished(server, REFLECT, 50) as (channel, _):
+        predict_until_answered(channel)
+
+
+@pytest.mark.usefixtures("either_way")
+def test_requests_that_do_not_become_whole_stop_nobody(world: World) -> None:
+    config = ServingConfig(threads=2, max_concurrent_requests=4)
+    with world.server(config) as server, unfinished(server, PREDICT, 50) as (channel, _):
+        predict_until_answered(channel)
+
+
+@pytest.mark.usefixtures("either_way")
+def test_a_call_without_a_request_is_the_callers_fault(server: PredictServer) -> None:
+    with raw_channel(server) as channel:
+        call = channel.stream_stream(PREDICT)(iter(()), timeout=DEADLINE_S)
+        assert call.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert "no request" in call.details()
+
+
+@pytest.mark.usefixtures("either_way")
+def test_requests_under_way_have_no_more_than_so_many_bytes(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grpc_server, "_LARGEST_AT_ONCE", 2)
+    with (
+        world.server(ServingConfig(max_message_bytes=1_000)) as server,
+        raw_channel(server) as channel,
+    ):
+        room = server._server._intake.arrivals
+        held = [room.admit(bytes(1_000)) for _ in range(3)]
+        assert [one.has_room for one in held] == [True, True, False]
+        with pytest.raises(grpc.RpcError) as refused:
+            pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
+        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        for one in held:
+            room.leave(one)
+        predict_until_answered(channel)
+        assert room.admit(bytes(2_000)).has_room  # nothing was left behind
+
+
+@pytest.mark.usefixtures("either_way")
+def test_a_request_that_does_not_become_whole_is_ended(world: World) -> None:
+    with world.server() as server, unfinished(server, PREDICT, 100) as (_, calls):
+        # Where many are awaited, each has a second.
+        assert calls[0].code() is grpc.StatusCode.CANCELLED
+
+
+def test_a_small_message_that_unpacks_to_a_large_one_is_refused(server: PredictServer) -> None:
+    with raw_channel(server) as channel, pytest.raises(grpc.RpcError) as refused:
+        channel.unary_unary(PREDICT)(
+            bytes(64 << 20), timeout=DEADLINE_S, compression=grpc.Compression.Gzip
+        )
+    assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+@pytest.mark.usefixtures("either_way")
+def test_a_server_that_is_behind_refuses_predictions_at_once_and_nothing_else(
+    server: PredictServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with raw_channel(server) as channel:
+        predict_until_answered(channel)
+        monkeypatch.setattr(Backlog, "is_too_long", True)
+        with pytest.raises(grpc.RpcError) as refused:
+            pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
+        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        health: Any = health_pb2_grpc.HealthStub(channel)
+        assert health.Check(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S).status == 1
+        monkeypatch.setattr(Backlog, "is_too_long", False)
+        predict_until_answered(channel)
+
+
+def test_a_connection_that_floods_a_server_that_is_behind_is_refused_without_a_call(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = ServingConfig(max_concurrent_requests=64)
+    with world.server(config) as server, raw_channel(server) as channel:
+        predict_until_answered(channel)
+        monkeypatch.setattr(stream_window, "GONE_S", math.inf)  # however long this takes
+        monkeypatch.setattr(Backlog, "fullness", 1.1)
+        for _ in range(200):
+            with pytest.raises(grpc.RpcError, match="more to do"):
+                channel.unary_unary(PREDICT)(b"", timeout=DEADLINE_S)
+        monkeypatch.setattr(Backlog, "fullness", 0.6)
+        predict_until_answered(channel)
+        never = threading.Event()
+        calls = [
+            channel.stream_stream(PREDICT)(iter(never.wait, True), timeout=DEADLINE_S)
+            for _ in range(2 * LEAST)
+        ]
+        assert calls[-1].code() is grpc.StatusCode.UNAVAILABLE
+        assert "RST_STREAM" in calls[-1].details()
+        never.set()
+        monkeypatch.setattr(Backlog, "fullness", 0.0)
+        predict_until_answered(channel)
+
+
+def test_connections_beyond_a_bound_are_closed(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(grpc_server, "most_connections", lambda: 8)
+    with world.server() as server, ExitStack() as stack:
+        before = stack.enter_context(raw_channel(server))
+        predict_until_answered(before)
+        address = ("127.0.0.1", server.port)
+        idle = [stack.enter_context(socket.create_connection(address)) for _ in range(20)]
+        idle[-1].settimeout(DEADLINE_S)
+        with suppress(ConnectionResetError):
+            while idle[-1].recv(1_000):  # the server introduces itself before it closes
+                pass
+        predict_until_answered(before)

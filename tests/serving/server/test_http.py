@@ -1,0 +1,316 @@
+"""Predict over HTTP and JSON says what it says over gRPC, to the same callers, within the same limits."""
+
+from __future__ import annotations
+
+import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import replace
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from openapi_spec_validator import validate
+
+from tests.certificates import Authority
+from tests.conditions import until
+from tests.serving.world import CONTEXT, DEADLINE_S, NOW_US, TWO, block, make_world
+from tests.web import Web, number_formats
+from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tokens import TokenSource
+from trilith.serving.client import PredictClient
+from trilith.serving.config import ServingConfig
+from trilith.serving.errors import BusyError, ConfigError, RequestRefusedError, ServerStartError
+from trilith.serving.exploration.policies import EpsilonGreedy, Explore
+from trilith.serving.starting import http_url
+
+pytestmark = pytest.mark.system
+
+WITH_HTTP = ServingConfig(http_port=0)
+USUAL = {"context": CONTEXT, "candidates": TWO}
+
+
+@contextmanager
+def served(world=None, **settings):
+    with (world or make_world()).server(replace(WITH_HTTP, **settings)) as server:
+        yield server, Web(http_url(server))
+
+
+@contextmanager
+def held_up(world, monkeypatch):
+    """Predictions begin, and go on once the block has ended; gives what tells that one has begun."""
+    begun, go, predict = threading.Event(), threading.Event(), world.predictor.predict
+
+    def wait_then_predict(query):
+        begun.set()
+        go.wait(DEADLINE_S)
+        return predict(query)
+
+    monkeypatch.setattr(world.predictor, "predict", wait_then_predict)
+    try:
+        yield begun
+    finally:
+        go.set()
+
+
+@pytest.fixture(scope="module")
+def both():
+    with served() as (server, web), PredictClient(server.target, timeout_s=DEADLINE_S) as client:
+        yield web, client
+
+
+_IDS = st.one_of(
+    st.integers(0, 60),
+    st.integers(-(1 << 70), 1 << 70),
+    st.sampled_from(["3", "3.0", "ä", "", 3.0, 2.5, True, None]),
+)
+_CANDIDATES = st.fixed_dictionaries(
+    {"item_id": _IDS},
+    optional={"tags": st.lists(_IDS, max_size=3), "price": st.sampled_from([1, 2.5, "4", None])},
+)
+_ALIKE = st.fixed_dictionaries({"item_id": st.integers(0, 60), "price": st.sampled_from([1, 2.5])})
+
+
+@settings(max_examples=300)
+@given(_IDS, st.lists(_CANDIDATES, min_size=1, max_size=4) | st.lists(_ALIKE, min_size=1))
+def test_the_same_values_get_the_same_probabilities_as_over_grpc(both, user, candidates) -> None:
+    web, client = both
+    context = {"user_id": user, "position": 1}
+    wanted = client.predict(context, candidates, event_ts_us=NOW_US)
+    asked = {"context": context, "candidates": candidates, "event_ts_us": NOW_US}
+    answer = web.ask("/v1/predict", {**asked, "request_id": 7}).body
+    assert answer["probabilities"] == wanted.probabilities.tolist()
+    assert (answer["request_id"], answer["unknown_fids"]) == ("7", wanted.unknown_fids)
+    assert answer["version"]["shards"][0]["epoch"] == 1
+
+
+@pytest.mark.parametrize(
+    ("context", "candidates"),
+    [
+        ({"colour": "red", **CONTEXT}, TWO),
+        (CONTEXT, [{"item_id": 1}, {"item_id": 2, "colour": "red"}]),
+        ({"item_id": 1, **CONTEXT}, TWO),
+        ({"user_id": 3}, TWO),
+        (CONTEXT, [{"item_id": 1, "age": 3}, {"item_id": 2, "age": "old"}]),
+        (CONTEXT, []),
+    ],
+)
+def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -> None:
+    web, client = both
+    with pytest.raises(RequestRefusedError) as refused:
+        client.predict(context, candidates)
+    status, code, message = web.ask(
+        "/v1/predict", {"context": context, "candidates": candidates}
+    ).error
+    assert (status, code) == (400, "INVALID_ARGUMENT")
+    assert str(refused.value).endswith(f"{code}: {message}")
+
+
+@pytest.mark.parametrize(
+    ("body", "told"),
+    [
+        (b"", "the call has no request"),
+        (b"user=7", "JSON is malformed"),
+        (b'{"candidates": [{"item_id": "\xff"}]}', "cannot be decoded"),
+        (b'{"candidates": [{"item_id": "\\ud800"}]}', "cannot be decoded"),
+        (b'{"candidates": [{"item_id": %b}]}' % (b"[" * 100_000), "cannot be decoded"),
+        (b'{"candidates": [{"item_id": %b}]}' % (b"9" * 5_000), "cannot be decoded"),
+        ({"context": CONTEXT}, "missing required field `candidates`"),
+        ({**USUAL, "candidate": []}, "unknown field `candidate`"),
+        ({**USUAL, "candidates": {"item_id": 1}}, "Expected `array`, got `object`"),
+        ({**USUAL, "candidates": [{"item_id": {"int": 7}}]}, "feature 'item_id', candidate 0"),
+        ({**USUAL, "event_ts_us": -1}, "event_ts_us is -1"),
+        ({**USUAL, "event_ts_us": 1_800_000_000}, "looks like seconds"),
+        ({**USUAL, "event_ts_us": 1_800_000_000_000}, "looks like milliseconds"),
+        ({**USUAL, "event_ts_us": 1_800_000_000 * 10**9}, "looks like nanoseconds"),
+        ({**USUAL, "explore": {}}, "explore has no policy"),
+        ({**USUAL, "explore": {"thompson": {}, "ucb": {}}}, "several policies"),
+        ({**USUAL, "candidates": [{}] * 10_001}, "takes 10000 at once"),
+    ],
+    ids=lambda one: one if isinstance(one, str) else "",
+)
+def test_what_is_no_request_is_told_why(both, body, told) -> None:
+    status, code, message = both[0].ask("/v1/predict", body).error
+    assert (status, code) == (400, "INVALID_ARGUMENT")
+    assert told in message
+
+
+def test_what_php_and_windows_make_of_json_is_taken(both) -> None:
+    body = b'\xef\xbb\xbf{"context": [], "candidates": [{"position": 1, "item_id": 1}]}'
+    assert both[0].ask("/v1/predict", body).status == 200
+
+
+def test_a_request_that_explores_is_shown_what_grpc_shows(both) -> None:
+    web, client = both
+    candidates = [{"item_id": item} for item in range(9)]
+    explore = Explore(EpsilonGreedy(0.5), 3)
+    wanted = client.predict(CONTEXT, candidates, request_id="r", explore=explore).slate
+    asked = {**USUAL, "candidates": candidates, "request_id": "r"}
+    asked["explore"] = {"epsilon_greedy": {"epsilon": 0.5}, "places": 3}
+    choices = web.ask("/v1/predict", asked).body["choices"]
+    assert [one["candidate"] for one in choices] == wanted.candidates.tolist()
+
+
+def test_the_model_tells_its_features(both) -> None:
+    web, _ = both
+    features = {one["name"]: one for one in web.ask("/v1/model").body["features"]}
+    assert features["position"]["required"]
+    assert features["tags"]["multi_valued"]
+    assert web.ask("/v1/model?model=other").error[:2] == (404, "NOT_FOUND")
+    assert "no parameter 'name'" in web.ask("/v1/model?name=other").error[2]
+
+
+def test_another_path_or_verb_is_told_those_there_are(both) -> None:
+    web, _ = both
+    assert "POST /v1/predict" in web.unchecked("/predict").error[2]
+    answer = web.unchecked("/v1/predict")
+    assert (answer.status, answer.headers["Allow"]) == (405, "POST")
+
+
+def test_the_document_is_openapi(both) -> None:
+    validate(both[0].document)
+
+
+def test_every_number_of_the_document_has_64_bits(both) -> None:
+    assert set(number_formats(both[0].document["components"])) == {"int64", "double"}
+
+
+def test_a_web_page_may_call_only_a_service_with_tokens(both) -> None:
+    page = {"Origin": "https://shop.test"}
+    preflight = {**page, "Access_Control_Request_Method": "POST"}
+    denied = both[0].unchecked("/v1/predict", verb="OPTIONS", **preflight)
+    assert (denied.status, "serve.tokens" in denied.error[2]) == (403, True)
+    for answer in (denied, both[0].ask("/v1/predict", USUAL, **page)):
+        assert "Access-Control-Allow-Origin" not in answer.headers
+    with served(tokens=(TokenSource("a-shop-token"),)) as (_, web):
+        allowed = web.unchecked("/v1/predict", verb="OPTIONS", **preflight)
+        assert "Authorization" in allowed.headers["Access-Control-Allow-Headers"]
+        with_token = web.ask("/v1/predict", USUAL, Authorization="Bearer a-shop-token", **page)
+        answers = allowed, with_token, web.ask("/v1/predict", USUAL, **page)
+    assert [one.status for one in answers] == [200, 200, 401]
+    assert {one.headers["Access-Control-Allow-Origin"] for one in answers} == {"*"}
+
+
+def test_an_idle_connection_is_closed_after_the_configured_timeout() -> None:
+    with served(http_idle_timeout_s=0.05) as (_, web), closing(web.connect()) as connection:
+        assert web.send(connection, "/healthz").status == 200
+        assert connection.sock.recv(1) == b""
+
+
+def test_the_declared_charset_of_a_body_is_used(both) -> None:
+    body = '{"requestId": "Zoë", "candidates": [{"position": 1, "item_id": 1}]}'.encode("latin-1")
+    answer = both[0].ask("/v1/predict", body, Content_Type="text/plain; charset=ISO-8859-1")
+    assert answer.body["request_id"] == "Zoë"
+
+
+def test_it_lives_before_it_is_ready_and_answers_after_it_is_withdrawn() -> None:
+    world = make_world(ready=False)
+    with served(world) as (server, web):
+        assert (web.ask("/healthz").status, web.ask("/readyz").status) == (200, 503)
+        assert web.ask("/v1/predict", USUAL).error[:2] == (503, "UNAVAILABLE")
+        world.replica.apply(block(1))
+        assert web.ask("/readyz").status == 200
+        server.withdraw()
+        assert (web.ask("/healthz").status, web.ask("/readyz").status) == (200, 503)
+        answer = web.ask("/v1/predict", USUAL)
+        assert (answer.status, answer.headers["Connection"]) == (200, "close")
+    assert web.status("/healthz") is None
+
+
+def test_a_stop_finishes_the_call_under_way_and_waits_for_no_idle_client(
+    world, monkeypatch
+) -> None:
+    with (
+        served(world, grace_s=10 * DEADLINE_S) as (server, web),
+        closing(web.connect()) as idle,
+        ThreadPoolExecutor() as threads,
+    ):
+        web.send(idle, "/healthz")
+        with held_up(world, monkeypatch) as begun:
+            answer = threads.submit(web.unchecked, "/v1/predict", USUAL)
+            assert begun.wait(DEADLINE_S)
+            stopped = threads.submit(server.stop)
+            until(lambda: web.status("/healthz") is None)
+        assert answer.result().status == 200
+        assert stopped.result(DEADLINE_S)
+
+
+def test_calls_beyond_the_limit_are_refused_and_health_is_told_all_the_same(
+    world, monkeypatch
+) -> None:
+    with served(world, max_concurrent_requests=1) as (server, web), ThreadPoolExecutor() as threads:
+        with held_up(world, monkeypatch) as begun:
+            first = threads.submit(web.unchecked, "/v1/predict", USUAL)
+            assert begun.wait(DEADLINE_S)
+            second = web.ask("/v1/predict", USUAL)
+            assert web.ask("/readyz").status == 200
+        assert (second.status, second.headers["Retry-After"]) == (429, "1")
+        assert first.result().status == 200
+        labels = {"method": "Predict", "code": "RESOURCE_EXHAUSTED"}
+        counted = server.metrics.registry.get_sample_value("trilith_serving_requests_total", labels)
+        assert counted == 1
+
+
+def test_nothing_is_computed_after_the_deadline(both) -> None:
+    web, _ = both
+    assert web.ask("/v1/predict", USUAL, Timeout_Ms="0").error[:2] == (504, "DEADLINE_EXCEEDED")
+    assert web.ask("/v1/predict", USUAL, Timeout_Ms="60000").status == 200
+    assert "whole milliseconds" in web.ask("/v1/predict", USUAL, Timeout_Ms="1s").error[2]
+
+
+def test_a_defect_is_an_incident_in_the_log(world, monkeypatch, caplog) -> None:
+    with served(world) as (server, web):
+        monkeypatch.setattr(server.router, "decode", lambda _: 1 / 0)
+        status, _, message = web.ask("/v1/predict", USUAL).error
+    assert status == 500
+    assert message.split()[-1] in caplog.text
+
+
+def test_a_token_is_asked_for_and_its_calls_count_together_with_those_of_grpc() -> None:
+    with served(tokens=(TokenSource("a-shop-token", calls_per_s=0.001),)) as (server, web):
+        assert web.ask("/readyz").status == 200
+        assert web.ask("/v1/model").error == (
+            401,
+            "UNAUTHENTICATED",
+            "a token is needed, and none was sent",
+        )
+        assert web.ask("/v1/predict", USUAL, Authorization="Bearer ÿ").status == 401
+        web = Web(http_url(server), token="a-shop-token")  # noqa: S106
+        assert web.ask("/v1/predict", USUAL).status == 200
+        assert int(web.ask("/v1/predict", USUAL).headers["Retry-After"]) > 900
+        with PredictClient(server.target, token="a-shop-token") as client, pytest.raises(BusyError):  # noqa: S106
+            client.predict(CONTEXT, TWO)
+
+
+def test_tls_asks_for_the_clients_certificate_and_takes_a_renewed_one_of_its_own(tmp_path) -> None:
+    authority = Authority(tmp_path)
+    tls = Tls(*authority.sign("server", host="first.test"), authority.cert)
+    context = ssl.create_default_context(cafile=authority.cert)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+
+    def shown() -> str:
+        with closing(web.connect()) as connection:
+            assert web.send(connection, "/v1/predict", USUAL).status == 200
+            return connection.sock.getpeercert()["subjectAltName"][0][1]
+
+    with served(tls=tls) as (server, plain):
+        web = Web(http_url(server), context)
+        assert (plain.status("/healthz"), web.status("/healthz")) == (None, None)
+        context.load_cert_chain(*authority.sign("shop"))
+        assert shown() == "first.test"
+        authority.sign("server", host="second.test")
+        assert shown() == "second.test"
+
+
+def test_a_port_that_other_machines_reach_needs_tokens() -> None:
+    with pytest.raises(ConfigError, match="anybody there may ask it"):
+        ServingConfig(http_host="0.0.0.0", http_port=8080)  # noqa: S104  # nothing listens
+
+
+def test_a_port_that_is_taken_is_named(world) -> None:
+    with served() as (first, _):
+        second = world.server(replace(WITH_HTTP, http_port=first.http_port))
+        with pytest.raises(ServerStartError, match=r"address of HTTP .* in use"):
+            second.start()
+        second.stop(0)

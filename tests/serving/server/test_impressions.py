@@ -1,0 +1,113 @@
+"""What was shown is written once, as the model saw it, and never in a request's way."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pytest
+
+from tests.serving.world import DEADLINE_S, make_world
+from trilith.serving.client import PredictClient
+from trilith.serving.config import ImpressionSettings
+from trilith.serving.server.impressions import ImpressionSink
+from trilith.serving.server.server import PredictServer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.serving.prediction import Prediction
+
+pytestmark = pytest.mark.system
+
+CONTEXT = {"user_id": 7, "position": 5}
+
+
+def ask(
+    settings: ImpressionSettings,
+    requests: list[tuple[str, list[int]]],
+    append: Callable[[pa.RecordBatch], None] | None = None,
+) -> tuple[list[dict[str, Any]], list[Prediction], PredictServer]:
+    """What is written of some requests (id, items), and their answers."""
+    world, written = make_world(), list[pa.RecordBatch]()
+    sink = ImpressionSink(settings, append or written.append)
+    with (
+        PredictServer(world.predictor, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        answers = [
+            client.predict(CONTEXT, [{"item_id": item} for item in items], request_id=request)
+            for request, items in requests
+        ]
+    return [row for batch in written for row in batch.to_pylist()], answers, server
+
+
+def test_each_candidate_that_was_shown_is_a_record_best_first() -> None:
+    rows, [first, second], _ = ask(
+        ImpressionSettings(item="item_id", top=2), [("a", [1, 2, 3]), ("b", [4])]
+    )
+    best = first.probabilities.argsort()[::-1][:2]
+    assert [(row["request_id"], row["item"]) for row in rows] == [
+        ("a", best[0] + 1),
+        ("a", best[1] + 1),
+        ("b", 4),
+    ]
+    # It is a feature of this model: it stays as it was used.
+    assert {row["position"] for row in rows} == {5}
+    assert [row["user_id"] for row in rows] == [7, 7, 7]
+    assert rows[0]["score"] == pytest.approx(first.probabilities[best[0]])
+    assert rows[2]["score"] == pytest.approx(second.probabilities[0])
+    assert {row["propensity"] for row in rows} == {1.0}
+
+
+def test_a_request_without_an_id_gets_one() -> None:
+    [row], [answer], _ = ask(ImpressionSettings(), [("", [1])])
+    assert row["request_id"] == answer.request_id != ""
+    assert row["item"] == 0
+
+
+def test_the_sample_depends_on_the_request_alone() -> None:
+    requests = [(str(number), [1, 2]) for number in range(200)]
+    rows, _, _ = ask(ImpressionSettings(sample=0.5), requests)
+    again, _, _ = ask(ImpressionSettings(sample=0.5), requests)
+    chosen = {row["request_id"] for row in rows}
+    assert chosen == {row["request_id"] for row in again}
+    assert 60 < len(chosen) < 140
+    assert len(rows) == 2 * len(chosen)
+
+
+def test_a_stream_that_cannot_be_written_costs_no_answer_and_is_counted() -> None:
+    called = threading.Event()
+
+    def fail(records: pa.RecordBatch) -> None:
+        called.set()
+        raise OSError("no space left")
+
+    _, answers, server = ask(ImpressionSettings(), [("a", [1, 2, 3])], fail)
+    assert called.is_set()
+    assert len(answers[0].probabilities) == 3
+    dropped = server.metrics.registry.get_sample_value("trilith_serving_impressions_dropped_total")
+    assert dropped == 3
+
+
+def test_a_long_text_that_would_be_written_with_each_candidate_is_dropped_and_counted() -> None:
+    world, written = make_world(), list[pa.RecordBatch]()
+    sink = ImpressionSink(ImpressionSettings(), written.append)
+    with (
+        PredictServer(world.predictor, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        long: dict[str, Any] = {**CONTEXT, "country": "x" * 1_000_000}
+        short: dict[str, Any] = {**CONTEXT, "country": "x"}
+        for request, context, size in (
+            ("long", long, 3_000),
+            ("long, once", long, 1),
+            ("x" * 1_000_000, short, 1),
+            ("short", short, 3_000),
+        ):
+            answer = client.predict(context, [{"item_id": 1}] * size, request_id=request)
+            assert len(answer.probabilities) == size
+    assert {row["request_id"] for batch in written for row in batch.to_pylist()} == {"short"}
+    dropped = server.metrics.registry.get_sample_value("trilith_serving_impressions_dropped_total")
+    assert dropped == 3_002

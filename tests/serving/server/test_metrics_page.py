@@ -1,0 +1,34 @@
+"""The page of metrics in front of clients that say nothing."""
+
+from __future__ import annotations
+
+import socket
+import urllib.request
+from contextlib import ExitStack
+
+import pytest
+from prometheus_client import CollectorRegistry, Counter
+
+from trilith.serving.server.metrics import MetricsPage
+
+DEADLINE_S = 60.0
+
+
+@pytest.mark.system
+def test_connections_that_say_nothing_keep_nobody_from_the_page() -> None:
+    registry = CollectorRegistry()
+    Counter("seen", "Of a test.", registry=registry).inc()
+    page = MetricsPage("127.0.0.1", 0, registry)
+    try:
+        with ExitStack() as stack:
+            silent = [
+                stack.enter_context(socket.create_connection(("127.0.0.1", page.port)))
+                for _ in range(40)
+            ]
+            url = f"http://127.0.0.1:{page.port}/metrics"
+            with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:
+                assert b"seen_total 1.0" in answer.read()
+            silent[0].settimeout(DEADLINE_S)
+            assert silent[0].recv(1) == b""  # ended, for the later ones
+    finally:
+        page.close()

@@ -1,0 +1,245 @@
+"""Several models on one server: each request is answered by one of them, whatever is switched meanwhile."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import grpc
+import numpy as np
+import pytest
+
+from tests.serving.world import (
+    CONTEXT,
+    DEADLINE_S,
+    MODEL,
+    SEED,
+    SPEC,
+    TABLE,
+    TABLE_SPEC,
+    TWO,
+    World,
+    block,
+    make_model,
+)
+from trilith.model.features import Categorical, FeatureSpec
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.client import PredictClient
+from trilith.serving.config import ImpressionSettings
+from trilith.serving.errors import PredictError
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import TableStore
+from trilith.serving.requests import named_request
+from trilith.serving.server.impressions import ImpressionSink
+from trilith.serving.server.server import PredictServer
+from trilith.serving.server.traffic_split import TrafficSplit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    import pyarrow as pa
+
+    from trilith.serving.server.answers import ModelAnswers
+
+pytestmark = pytest.mark.system
+
+CANDIDATE = "candidate-2"
+
+
+def another(
+    world: World, name: str = CANDIDATE, *, epoch: int = 2, spec: FeatureSpec = SPEC
+) -> Predictor:
+    """A model of the same kind that has learned something else."""
+    replica = Replica(
+        f"{name}@1",
+        {TABLE: lambda: TableStore(TABLE_SPEC, seed=SEED)},
+        world.clock,
+        dense=make_model().dense_shapes(),
+    )
+    replica.apply(replace(block(epoch, base=True), model=f"{name}@1"))
+    return Predictor(spec, make_model, replica, world.clock, name=name)
+
+
+@dataclass(frozen=True)
+class Both:
+    """A server whose own model is MODEL, and a candidate that is prepared."""
+
+    server: PredictServer
+    client: PredictClient
+    candidate: ModelAnswers
+    expected: dict[str, np.ndarray[Any, Any]]
+
+
+@pytest.fixture
+def both(world: World) -> Iterator[Both]:
+    candidate = another(world)
+    with (
+        PredictServer(world.predictor, world.clock) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        other = server.prepare(candidate)
+        server.serve([other], TrafficSplit(MODEL))
+        expected = {
+            name: client.predict(CONTEXT, TWO, model=name).probabilities
+            for name in (MODEL, CANDIDATE)
+        }
+        assert not np.array_equal(expected[MODEL], expected[CANDIDATE])
+        yield Both(server, client, other, expected)
+
+
+def test_a_request_is_answered_by_the_model_that_it_names(both: Both) -> None:
+    client = both.client
+    for asked, name in (
+        ("", MODEL),
+        ("live", MODEL),
+        ("candidate", CANDIDATE),
+        (f"{CANDIDATE}@1", CANDIDATE),
+    ):
+        answer = client.predict(CONTEXT, TWO, model=asked)
+        assert answer.model == name
+        np.testing.assert_array_equal(answer.probabilities, both.expected[name])
+    with pytest.raises(PredictError, match=f"it serves '{MODEL}', '{CANDIDATE}'"):
+        client.predict(CONTEXT, TWO, model="x")
+    described = client.get_model("candidate")
+    assert described.name == CANDIDATE
+    assert [(one.name, one.label, one.share) for one in described.models] == [
+        (MODEL, "live", 1.0),
+        (CANDIDATE, "candidate", 0.0),
+    ]
+
+
+def test_gauges_tell_of_the_model_that_answers(both: Both) -> None:
+    def newest_event_s() -> float | None:
+        name = "trilith_replica_newest_event_timestamp_seconds"
+        return both.server.metrics.registry.get_sample_value(name)
+
+    own_s = newest_event_s()
+    later = block(3, base=True)
+    later = replace(later, model=f"{CANDIDATE}@1", event_ts_us=later.event_ts_us + 60_000_000)
+    both.candidate.replica.apply(later)
+    both.server.serve([both.candidate], TrafficSplit(CANDIDATE))
+    assert newest_event_s() == both.candidate.replica.version().newest_event_ts_us / 1e6 != own_s
+    both.server.serve([both.candidate], TrafficSplit(MODEL))
+    assert newest_event_s() == own_s
+
+
+def test_a_name_comes_before_a_label(world: World) -> None:
+    """A model that was called so when it was one may be the live one by now."""
+    with (
+        PredictServer(world.predictor, world.clock) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        server.serve([server.prepare(another(world, "candidate"))], TrafficSplit("candidate"))
+        assert client.predict(CONTEXT, TWO, model="candidate").model == "candidate"
+
+
+def test_requests_are_split_and_impressions_say_who_answered(world: World) -> None:
+    written: list[pa.RecordBatch] = []
+    sink = ImpressionSink(ImpressionSettings(), written.append)
+    split = TrafficSplit(MODEL, {CANDIDATE: 0.3})
+    with (
+        PredictServer(world.predictor, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        server.serve([server.prepare(another(world))], split)
+        answers = {
+            str(n): client.predict(CONTEXT, TWO[:1], request_id=str(n)).model for n in range(60)
+        }
+    assert answers == {one: split.choose(one, b"") for one in answers}
+    assert set(answers.values()) == {MODEL, CANDIDATE}
+    rows = [row for batch in written for row in batch.to_pylist()]
+    assert {row["request_id"]: row["model_name"] for row in rows} == answers
+    assert sum(server.metrics.answers_by_model().values()) == 60
+
+
+def test_impressions_have_what_every_model_reads(world: World) -> None:
+    """Whoever learns from them does so for all models, whichever answered."""
+    region = Categorical("user", "region", 1)
+    spec = FeatureSpec((region, *SPEC.features[1:]))
+    written: list[pa.RecordBatch] = []
+    sink = ImpressionSink(ImpressionSettings(), written.append)
+    with (
+        PredictServer(world.predictor, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        server.serve([server.prepare(another(world, spec=spec))], TrafficSplit(MODEL))
+        for name in (MODEL, CANDIDATE):
+            client.predict({**CONTEXT, "region": "north"}, TWO, model=name)
+    rows = [row for batch in written for row in batch.to_pylist()]
+    assert [(row["user_id"], row["region"]) for row in rows] == [(3, "north")] * 4
+
+
+def asking(ask: Callable[[int], Any], done: threading.Event, errors: list[Exception]) -> None:
+    number = 0
+    while not done.is_set():
+        number += 1
+        try:
+            ask(number)
+        except Exception as error:  # noqa: BLE001  # the test looks at them
+            errors.append(error)
+            return
+
+
+def test_models_are_added_promoted_and_removed_between_two_requests(
+    world: World, both: Both
+) -> None:
+    """Each answer is that of one model, and none fails: by the client, and by gRPC alone."""
+    server, done, errors = both.server, threading.Event(), list[Exception]()
+    seen: set[str] = set()
+    others = {CANDIDATE: both.candidate, "third": server.prepare(another(world, "third", epoch=3))}
+    expected = dict(both.expected)
+    server.serve(others.values(), TrafficSplit(MODEL))
+    expected["third"] = both.client.predict(CONTEXT, TWO, model="third").probabilities
+
+    def check(name: str, found: Any) -> None:
+        np.testing.assert_array_equal(np.asarray(found, np.float32), expected[name])
+        seen.add(name)
+
+    def ask_client(number: int) -> None:
+        answer = both.client.predict(CONTEXT, TWO, request_id=str(number))
+        check(answer.model, answer.probabilities)
+
+    with grpc.insecure_channel(server.target) as channel:
+        call = channel.unary_unary(
+            "/trilith.serving.v1.Predict/Predict",
+            pb.PredictRequest.SerializeToString,
+            pb.PredictResponse.FromString,
+        )
+
+        def ask_plainly(number: int) -> None:
+            request = named_request(CONTEXT, TWO)
+            request.request_id = f"plain {number}"
+            answer = call(request, timeout=DEADLINE_S)
+            check(answer.model, answer.probabilities)
+
+        threads = [
+            threading.Thread(target=asking, args=(ask, done, errors))
+            for ask in (ask_client, ask_plainly)
+        ]
+        for thread in threads:
+            thread.start()
+
+        def answers(name: str) -> int:
+            return server.metrics.answers_by_model().get(name, 0)
+
+        def promote(live: str, shares: dict[str, float]) -> None:
+            """Without the models that are not named. Wait until it has answered somebody."""
+            there = [one for name, one in others.items() if name == live or name in shares]
+            server.serve(there, TrafficSplit(live, shares))
+            before = answers(live)
+            while answers(live) == before and not errors:
+                done.wait(0.001)
+
+        try:
+            for _ in range(10):
+                promote(CANDIDATE, {MODEL: 0.5})
+                promote(MODEL, {CANDIDATE: 0.5})
+                promote("third", {MODEL: 0.0, CANDIDATE: 0.0})
+        finally:
+            done.set()
+            for thread in threads:
+                thread.join(DEADLINE_S)
+    assert not errors
+    assert seen == {MODEL, CANDIDATE, "third"}

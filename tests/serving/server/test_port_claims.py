@@ -1,0 +1,62 @@
+"""The replicas of one job share their ports with each other, and with nobody else."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import pytest
+
+from tests.ports import free_port
+from trilith.base.rpc.listening import PortUnavailableError, listeners
+from trilith.serving.config import ServingConfig
+from trilith.serving.multiprocess.shared_port import SharedPort
+from trilith.serving.server.port_claims import shared_within
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture
+def held():
+    with ExitStack() as stack:
+        yield stack
+
+
+def listen(config: ServingConfig, held: ExitStack) -> None:
+    for one in listeners(config.host, config.port, shared=True):
+        held.enter_context(one)
+
+
+def ports_of(config: ServingConfig) -> tuple[int, int | None, bool]:
+    return config.port, config.http_port, config.shares_port
+
+
+def test_each_run_gets_the_ports_of_the_one_before_and_another_job_none(held) -> None:
+    config = ServingConfig(port=free_port(), http_port=free_port())
+    before = held.enter_context(ExitStack())
+    for _ in range(3):
+        run = held.enter_context(ExitStack())
+        assert ports_of(shared_within("a", config, run)) == (config.port, config.http_port, True)
+        # Whether or not anybody listens yet.
+        assert ports_of(shared_within("b", config, held)) == (0, 0, False)
+        listen(config, run)
+        before.close()
+        before = run
+    before.close()
+    assert shared_within("b", config, held).port == config.port
+
+
+def test_a_port_that_a_stranger_would_share_is_not_taken_nor_kept_from_others(held) -> None:
+    config = ServingConfig(port=free_port(), http_port=free_port())
+    listen(ServingConfig(port=config.http_port), held)
+    assert ports_of(shared_within("a", config, held)) == (0, 0, False)
+    assert shared_within("b", ServingConfig(port=config.port), held).port == config.port
+
+
+def test_the_processes_of_another_replica_neither_join_a_shared_port_nor_are_joined(held) -> None:
+    config = shared_within("a", ServingConfig(port=free_port()), held)
+    listen(config, held)
+    with pytest.raises(PortUnavailableError, match="another replica answers there"):
+        SharedPort(config.host, config.port)
+    theirs = SharedPort(config.host, free_port())
+    held.callback(theirs.release)
+    assert shared_within("a", ServingConfig(port=theirs.port), held).port == 0

@@ -1,0 +1,229 @@
+"""The Predict service over real gRPC: answers, refusals, and faults that keep the server's secrets."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+
+from tests.serving.world import (
+    CONTEXT,
+    DEADLINE_S,
+    MODEL,
+    NOW_US,
+    SPEC,
+    TWO,
+    World,
+    block,
+    make_model,
+)
+from trilith.serving.client import PredictClient
+from trilith.serving.client.predict_client import RetrySettings
+from trilith.serving.config import ServingConfig
+from trilith.serving.errors import BusyError, PredictError, RequestRefusedError, ServerFaultError
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.server import answers
+from trilith.serving.server.server import PredictServer
+
+if TYPE_CHECKING:
+    from trilith.serving.predict.query import Query
+    from trilith.serving.prediction import Prediction
+    from trilith.serving.requests import FeatureValue
+
+pytestmark = pytest.mark.system
+
+
+def test_both_forms_give_the_same_answer_for_many_candidates(client: PredictClient) -> None:
+    n = 3_000
+    items: list[dict[str, FeatureValue]] = [
+        {"item_id": i % 60, "tags": ["a", "b"][: i % 3], "price": 0.5 * i} for i in range(n)
+    ]
+    named = client.predict(CONTEXT, items, request_id="r1", timeout_s=DEADLINE_S)
+    packed = client.predict_packed(
+        CONTEXT,
+        {
+            "item_id": np.arange(n) % 60,
+            "tags": [["a", "b"][: i % 3] for i in range(n)],
+            "price": 0.5 * np.arange(n),
+        },
+        timeout_s=DEADLINE_S,
+    )
+    assert named.probabilities.shape == (n,)
+    assert named.probabilities.dtype == np.float32
+    np.testing.assert_array_equal(named.probabilities, packed.probabilities)
+    assert ((named.probabilities >= 0) & (named.probabilities <= 1)).all()
+    assert named.version.model == MODEL
+    assert [s.epoch for s in named.version.shards] == [1]
+    assert named.staleness_s == pytest.approx(1.0)
+    assert named.version.newest_event_ts_us == NOW_US
+    assert named.unknown_fids["embedding"] > 0
+
+
+def test_an_explanation_adds_up_to_the_prediction(client: PredictClient) -> None:
+    candidate: dict[str, FeatureValue] = {"item_id": 70, "tags": ["a", "b"], "price": 3.5}
+    predicted = client.predict(CONTEXT, [candidate], event_ts_us=0)
+    found = client.explain(CONTEXT, candidate, event_ts_us=0)
+    explanation = found.explanation
+    assert found.probability == pytest.approx(float(predicted.probabilities[0]), abs=1e-6)
+    logit = explanation.baseline + sum(one.total for one in explanation.contributions)
+    assert logit == pytest.approx(explanation.logit, abs=1e-5)
+    assert {one.feature for one in explanation.contributions} == {one.name for one in SPEC.features}
+    assert (found.unknown_fids["user"], found.unknown_fids["item"]) == (0, 1)
+    assert found.version == predicted.version
+
+
+def test_a_prediction_does_not_wait_for_an_explanation(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Which takes as long as dozens of them; nor for those that wait for it, of which there is a most."""
+    monkeypatch.setattr(answers, "MOST_EXPLANATIONS", 1)
+    is_up, entered, go_on = threading.Event(), threading.Event(), threading.Event()
+
+    class Thorough(Predictor):
+        def explain(self, query: Query, label: str = "") -> Any:
+            if is_up.is_set():  # before, the server rehearses
+                entered.set()
+                assert go_on.wait(DEADLINE_S)
+            return super().explain(query, label)
+
+    predictor = Thorough(SPEC, make_model, world.replica, world.clock)
+    with (
+        PredictServer(predictor, world.clock, ServingConfig(threads=1)) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S, retry=RetrySettings(rounds=1)) as client,
+    ):
+        client.predict(CONTEXT, TWO, timeout_s=DEADLINE_S)
+        is_up.set()
+        explaining = threading.Thread(
+            target=lambda: client.explain(CONTEXT, {"item_id": 1}, timeout_s=DEADLINE_S)
+        )
+        explaining.start()
+        try:
+            assert entered.wait(DEADLINE_S)
+            assert client.predict(CONTEXT, TWO, timeout_s=DEADLINE_S / 2).probabilities.shape == (
+                2,
+            )
+            with pytest.raises(BusyError, match="explains as much as it can"):
+                client.explain(CONTEXT, {"item_id": 1})
+        finally:
+            go_on.set()
+            explaining.join(DEADLINE_S)
+
+
+def test_a_single_candidate_is_explained(client: PredictClient) -> None:
+    with pytest.raises(RequestRefusedError, match="user_id"):
+        client.explain(CONTEXT, {"user_id": 1})
+
+
+def test_the_model_describes_itself(client: PredictClient) -> None:
+    model = client.get_model()
+    assert model.ready
+    assert model.rows == 100
+    features = {feature.name: feature for feature in model.features}
+    assert list(features["tags"].types) == ["string", "int", "number", "bool"]
+    assert features["tags"].multi_valued
+    assert [name for name, feature in features.items() if feature.required] == ["position"]
+
+
+@pytest.mark.parametrize(
+    ("context", "candidates", "message"),
+    [
+        (CONTEXT, [{"itme": 1}], "feature 'itme', candidate 0"),
+        (CONTEXT, [{"item_id": 1}, {"item_id": [1, 2]}], "feature 'item_id', candidate 1"),
+        (CONTEXT, [{"price": "cheap"}], "is not a number; cheap was sent"),
+        (CONTEXT, [{"price": float("inf")}], "inf was sent"),
+        (CONTEXT, [], "there are no candidates"),
+    ],
+)
+def test_a_wrong_request_is_refused_by_name(
+    client: PredictClient, context: Any, candidates: Any, message: str
+) -> None:
+    with pytest.raises(RequestRefusedError, match=f"INVALID_ARGUMENT: .*{message}"):
+        client.predict(context, candidates)
+
+
+def test_another_model_is_not_found(client: PredictClient) -> None:
+    with pytest.raises(
+        RequestRefusedError, match=r"NOT_FOUND: this server has no model 'x'; it serves 'clicks'"
+    ):
+        client.predict(CONTEXT, [{"item_id": 1}], model="x")
+    assert client.predict(CONTEXT, [{"item_id": 1}], model=MODEL).probabilities.shape == (1,)
+
+
+def test_a_long_message_still_reaches_the_client(client: PredictClient) -> None:
+    with pytest.raises(RequestRefusedError, match=r"xxx\.\.\.$"):
+        client.predict(CONTEXT, [{"x" * 100_000: 1}])
+
+
+def test_more_candidates_than_allowed_are_refused(world: World) -> None:
+    with (
+        world.server(ServingConfig(max_candidates=2)) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+        pytest.raises(RequestRefusedError, match="takes 2 at once"),
+    ):
+        client.predict(CONTEXT, [{}] * 3)
+
+
+class FailingPredictor(Predictor):
+    """Fails for more than one candidate."""
+
+    def predict(self, query: Query) -> Prediction:
+        if query.size > 1:
+            raise RuntimeError("secret of the server")
+        return super().predict(query)
+
+
+def test_a_fault_is_logged_under_an_id_and_keeps_its_secrets(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    predictor = FailingPredictor(SPEC, make_model, world.replica, world.clock)
+    with (
+        PredictServer(predictor, world.clock) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        with pytest.raises(ServerFaultError, match=r"INTERNAL: .* under [0-9a-f]{32}") as fault:
+            client.predict(CONTEXT, TWO)
+        assert "secret" not in str(fault.value)
+        incident = str(fault.value)[-32:]
+        assert any(incident in record.getMessage() for record in caplog.records)
+        assert "secret of the server" in caplog.text
+        assert client.predict(CONTEXT, TWO[:1]).probabilities.shape == (1,)
+
+
+def test_concurrent_clients_get_answers_of_one_model_while_blocks_are_applied(
+    world: World,
+) -> None:
+    errors: list[Exception] = []
+    done = threading.Event()
+    answered = [0] * 3
+
+    def ask(number: int, target: str) -> None:
+        try:
+            with PredictClient(target, timeout_s=DEADLINE_S) as client:
+                while not done.is_set():
+                    items = [{"item_id": 7}, {"item_id": 7}]
+                    found = client.predict(CONTEXT, items).probabilities
+                    assert np.isfinite(found).all()
+                    assert found[0] == found[1]
+                    answered[number] += 1
+        except (PredictError, AssertionError) as error:
+            errors.append(error)
+
+    with world.server() as server:
+        threads = [
+            threading.Thread(target=ask, args=(i, server.target)) for i in range(len(answered))
+        ]
+        for thread in threads:
+            thread.start()
+        deadline = time.monotonic() + DEADLINE_S
+        epoch = 2
+        while epoch < 60 or (min(answered) < 3 and not errors and time.monotonic() < deadline):
+            world.replica.apply(block(epoch, base=epoch % 20 == 0))
+            epoch += 1
+        done.set()
+        for thread in threads:
+            thread.join(DEADLINE_S)
+    assert not errors
+    assert min(answered) >= 3

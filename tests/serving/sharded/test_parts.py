@@ -1,0 +1,303 @@
+"""A model in parts: answers are those of a replica that holds all of it, whatever its kind."""
+
+from __future__ import annotations
+
+import random
+import threading
+from functools import partial
+from typing import TYPE_CHECKING
+
+import grpc
+import numpy as np
+import pytest
+
+from tests.serving.parts import FM, SHARDS, PartChild, PartedModel, PartServers, apply
+from tests.serving.world import DEADLINE_S, NOW_US, SPEC, TABLE, wait_until_used
+from trilith.base.clock import ManualClock
+from trilith.model.heads import Head, HeadsLoss
+from trilith.model.models.registry import build_model
+from trilith.model.normalised import normalised
+from trilith.model.torch_adapter import TorchModel
+from trilith.serving import rows_pb2 as pb
+from trilith.serving import rows_pb2_grpc as pb_grpc
+from trilith.serving.client import PredictClient
+from trilith.serving.config import ServingConfig
+from trilith.serving.errors import ConfigError, PartAwayError, PartBusyError
+from trilith.serving.predict.query import QueryRules, read_query
+from trilith.serving.replica.freshness import ModelVersion, ShardVersion
+from trilith.serving.replica.shard_set import owner_of
+from trilith.serving.requests import packed_request
+from trilith.serving.server.server import PredictServer
+from trilith.serving.sharded.part import Part
+from trilith.serving.sharded.rows_service import RowsServer
+from trilith.serving.sharded.version_rules import OneVersion, SpreadingVersions, oldest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from trilith.base.arrays import U64
+    from trilith.model.model import Model
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.prediction import Prediction
+    from trilith.serving.replica.weights import ModelWeights
+
+
+def _torch() -> Model:
+    torch = pytest.importorskip("torch")
+
+    class Net(torch.nn.Module):  # type: ignore[misc, name-defined]
+        def __init__(self) -> None:
+            super().__init__()
+            width = 3 * len(SPEC.layout.fields) + SPEC.layout.dense_width
+            self.out = torch.nn.Linear(width, 1)
+
+        def forward(self, embeddings: dict[str, object], dense: object) -> object:
+            return self.out(torch.cat([*embeddings.values(), dense], dim=1))[:, 0]
+
+    return TorchModel(SPEC.layout, 3, Net(), 0.1)
+
+
+def _of_two_labels(experts: int | None = None) -> Model:
+    heads = Head("click"), Head("buy")
+    options = {"dim": 4, "hidden": [8], "experts": experts}
+    model = build_model("deepfm", SPEC.layout, options, [head.name for head in heads])
+    return normalised(model, SPEC.layout, 0.0, HeadsLoss(heads))
+
+
+KINDS: dict[str, Callable[[], Model]] = {
+    "logistic": partial(build_model, "logistic", SPEC.layout),
+    "fm": FM,
+    "deepfm": partial(build_model, "deepfm", SPEC.layout, {"dim": 4, "hidden": [8]}),
+    "dcn": partial(build_model, "dcn", SPEC.layout, {"dim": 4, "hidden": [8]}),
+    "heads": _of_two_labels,
+    "experts": partial(_of_two_labels, experts=2),
+    "torch": _torch,
+}
+
+
+@pytest.fixture(scope="module")
+def model() -> PartedModel:
+    return PartedModel(KINDS["fm"])
+
+
+def _asked(predictor: Predictor) -> Prediction:
+    """A prediction of known and unknown ids."""
+    request = packed_request(
+        {"user_id": 3, "position": 1, "country": "SE"},
+        {"item_id": list(range(0, 100, 3)), "price": [1.5] * 34},
+    )
+    return predictor.predict(read_query(request, QueryRules(predictor.fields, 100), NOW_US))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("own", [None, Part(2, 3)])
+def test_answers_are_those_of_a_whole_replica(kind: str, own: Part | None) -> None:
+    """Bit for bit, also where the replica that answers holds a part itself."""
+    model = PartedModel(KINDS[kind])
+    whole = apply(model.replica(), model.blocks(1))
+    with PartServers(model, 3) as servers:
+        servers.apply(model.blocks(1))
+        front = servers.front(model.blocks(1), own)
+        expected, found = (_asked(model.predictor(one)) for one in (whole, front))
+    assert found.probabilities.tobytes() == expected.probabilities.tobytes()
+    assert found.heads.keys() == expected.heads.keys()
+    assert (found.version, found.staleness_s) == (expected.version, expected.staleness_s)
+    assert found.unknown_fids == expected.unknown_fids
+    assert found.unknown_fids[TABLE] > 0
+
+
+def test_parts_have_each_row_once_also_from_a_base() -> None:
+    model = PartedModel(KINDS["fm"], rows=5_000)
+    parts = [Part(number, 4) for number in range(1, 5)]
+    fed = [apply(model.replica(part.buckets), model.blocks(1)) for part in parts]
+    seeded = [model.replica(part.buckets) for part in parts]
+    for replica in seeded:
+        replica.reshard(model.blocks(1, base=True), replica._published.shards.owner)
+    for replicas in (fed, seeded):
+        rows = [replica.stats().rows for replica in replicas]
+        assert sum(rows) == len(model.fids)
+        assert max(rows) < 1.1 * len(model.fids) / len(parts)
+
+
+@pytest.mark.parametrize("text", ["0/4", "5/4", "1/0", "half", "1/2000", ""])
+def test_a_part_that_cannot_be_is_refused(text: str) -> None:
+    with pytest.raises(ConfigError, match="part"):
+        Part.parse(text)
+
+
+@pytest.mark.system
+def test_rows_are_whole_and_no_older_than_the_answers_version(model: PartedModel) -> None:
+    """While parts apply blocks, each at its own pace."""
+    with PartServers(model, 2) as servers:
+        servers.apply(model.even_blocks(1))
+        front = servers.front(model.even_blocks(1))
+        asked, seen = {TABLE: model.fids}, set[float]()
+        shard_of = owner_of(SHARDS)(model.fids)
+        replicas = [front.held, *servers.replicas]
+        last = 60
+
+        def learn() -> None:
+            rng = random.Random(1)  # noqa: S311
+            behind = [replica for replica in replicas for _ in range(2, last + 1)]
+            rng.shuffle(behind)
+            epochs = dict.fromkeys(map(id, replicas), 1)
+            for replica in behind:
+                epochs[id(replica)] += 1
+                apply(replica, model.even_blocks(epochs[id(replica)]))
+
+        learner = threading.Thread(target=learn)
+        learner.start()
+        is_over = False
+        while not is_over:
+            is_over = not learner.is_alive()
+            found = front.read(asked)
+            rows = found.rows[TABLE]
+            assert (rows == rows[:, :1]).all()
+            at_least = np.array([shard.epoch for shard in found.version.shards])[shard_of]
+            assert (rows[:, 0] >= at_least).all()
+            seen.update(rows[:, 0].tolist())
+    assert {shard.epoch for shard in found.version.shards} == {last}
+    assert len(seen) > 1
+
+
+@pytest.mark.system
+def test_no_request_fails_while_a_copy_is_left(model: PartedModel) -> None:
+    """One of two is killed in the middle of anything; once both are away, the answer says which part."""
+    with PartServers(model, 2) as servers, PartChild() as child:
+        servers.apply(model.blocks(1))
+        front = servers.front(model.blocks(1), more={2: [child.target]})
+        expected = _asked(model.predictor(apply(model.replica(), model.blocks(1))))
+        predictor = model.predictor(front)
+        killer = threading.Thread(target=child.kill)
+        more = 50
+        while more:
+            assert _asked(predictor).probabilities.tobytes() == expected.probabilities.tobytes()
+            if not killer.is_alive():  # not begun, or done
+                more -= 1
+                if more == 25:
+                    killer.start()
+        servers.servers[1].stop(0.0)
+        with pytest.raises(PartAwayError, match="part 2/2 of the model cannot be read"):
+            _asked(predictor)
+
+
+@pytest.mark.system
+def test_a_part_without_room_is_busy_not_away(
+    model: PartedModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So that clients ask others at once, and come back to this server soon."""
+    config = ServingConfig(threads=1, max_concurrent_requests=1)
+    with PartServers(model, 1, config=config) as servers:
+        servers.apply(model.blocks(1))
+        front = servers.front(model.blocks(1))
+        [held] = servers.replicas
+        entered, go_on, read = threading.Event(), threading.Event(), held.read
+
+        def slow(fids: Mapping[str, U64]) -> ModelWeights:
+            entered.set()
+            assert go_on.wait(DEADLINE_S)
+            return read(fids)
+
+        monkeypatch.setattr(held, "read", slow)
+        first = threading.Thread(target=front.read, args=({TABLE: model.fids},))
+        first.start()
+        assert entered.wait(DEADLINE_S)
+        with pytest.raises(PartBusyError, match=r"part 1/1 .* RESOURCE_EXHAUSTED"):
+            front.read({TABLE: model.fids})
+        go_on.set()
+        first.join()
+
+
+@pytest.mark.system
+def test_a_server_opens_though_a_part_goes_while_it_tries_the_model_out(
+    model: PartedModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with PartServers(model, 1) as servers:
+        servers.apply(model.blocks(1))
+        front = servers.front(model.blocks(1))
+        server = PredictServer(model.predictor(front), ManualClock(NOW_US))
+        tries, rehearse = [PartAwayError("gone"), PartBusyError("full")], server._own.rehearse
+
+        def fail_twice(*, once: bool = False) -> None:
+            if tries:
+                raise tries.pop()
+            rehearse(once=once)
+
+        monkeypatch.setattr(server._own, "rehearse", fail_twice)
+        with server, PredictClient(server.target, timeout_s=DEADLINE_S) as client:
+            wait_until_used(client, server.target)
+        assert not tries
+
+
+@pytest.mark.system
+def test_a_server_of_another_part_or_model_is_not_read(model: PartedModel) -> None:
+    with PartServers(model, 2) as servers:
+        servers.apply(model.blocks(1))
+        servers.servers.reverse()
+        front = servers.front(model.blocks(1))
+        with pytest.raises(PartAwayError, match="holds part 2/2, not 1/2; correct the addresses"):
+            _asked(model.predictor(front))
+
+
+def _version(*shards: tuple[int, int], name: str = "m") -> ModelVersion:
+    """Of shards at (generation, epoch)."""
+    return ModelVersion(name, tuple(ShardVersion(i, g, e, e, e) for i, (g, e) in enumerate(shards)))
+
+
+def test_a_generation_has_a_while_to_spread() -> None:
+    clock = ManualClock()
+    rule = SpreadingVersions("m", clock, spreading_s=5.0)
+    old, new = _version((1, 9), (1, 9)), _version((1, 9), (2, 10))
+    assert rule.refusal(old) is None
+    assert rule.refusal(new) is None
+    clock.advance_s(4)
+    assert rule.refusal(old) is None
+    clock.advance_s(2)
+    assert "still at generation 1 of shard 1" in (rule.refusal(old) or "")
+    assert rule.refusal(new) is None
+    assert rule.refusal(_version((1, 9))) is None  # replicas change over to other shards
+    rule.pause(paused=True)
+    assert rule.refusal(old) is None
+    rule.pause(paused=False)
+    assert rule.refusal(new) is None
+    assert rule.refusal(old) is None
+    clock.advance_s(6)
+    assert rule.refusal(old) is not None
+    assert "job files differ" in (rule.refusal(_version((2, 10), name="other")) or "")
+
+
+def test_checkpoints_are_not_mixed() -> None:
+    rule = OneVersion(_version((1, 9), (1, 9)))
+    assert rule.refusal(_version((1, 9), (1, 9))) is None
+    assert "epoch 8 to 9, and this server 9" in (rule.refusal(_version((1, 8), (1, 9))) or "")
+
+
+def test_the_version_of_an_answer_is_the_oldest_of_each_shard() -> None:
+    versions = [_version((1, 9), (2, 3)), _version((2, 1), (1, 9)), _version((1, 9), (1, 8))]
+    assert oldest(versions) == _version((1, 9), (1, 8))
+    assert oldest([_version((1, 5), (1, 5)), _version((2, 4))]) == _version((2, 4))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("tables", "said"),
+    [
+        ([pb.WantedRows(table="other")], "no table 'other'"),
+        ([pb.WantedRows(table=TABLE, fids=b"123")], "3 bytes are no whole ids"),
+        ([pb.WantedRows(table=TABLE)] * 2, "is there twice"),
+    ],
+)
+def test_a_malformed_request_for_rows_is_refused(
+    model: PartedModel, tables: list[pb.WantedRows], said: str
+) -> None:
+    part = Part(1, 2)
+    replica = apply(model.replica(part.buckets), model.blocks(1))
+    with (
+        RowsServer(replica, part, ServingConfig()) as server,
+        grpc.insecure_channel(server.target) as channel,
+    ):
+        request = pb.ReadRowsRequest(part=1, parts=2, tables=tables)
+        with pytest.raises(grpc.RpcError, match=said) as refused:
+            pb_grpc.RowsStub(channel).Read(request, timeout=DEADLINE_S)
+        assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT

@@ -1,0 +1,169 @@
+"""Settings that learn side by side: each comes to what it comes to alone, and the table says which to choose."""
+
+from __future__ import annotations
+
+import json
+import threading
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from typer.testing import CliRunner
+
+from tests.e2e.jobs import TORCH, write_job
+from tests.e2e.pages import check_self_contained
+from tests.more import more
+from trilith.base.clock import SystemClock
+from trilith.cli.app import app
+from trilith.job import load_job, resolve
+from trilith.ps.stream import title_of
+from trilith.tools.compare.comparison import Setting, compare
+from trilith.tools.compare.contenders import contending, settings_of, variation
+from trilith.tools.compare.findings import findings
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from typer.testing import Result
+
+    from trilith.job.document import KeyPath
+
+pytestmark = pytest.mark.system
+
+MODELS = "model={kind: logistic},{kind: fm, dim: 2},{kind: deepfm, dim: 2, hidden: [4]}"
+WITH_TORCH = f"model={{kind: fm}},{json.dumps(TORCH)},{json.dumps({**TORCH, 'dim': 2})}"
+# Figures that tell how long a run took.
+_TIMES = ("elapsed_s", "examples_per_s")
+
+
+def run(*arguments: object) -> Result:
+    return CliRunner().invoke(app, [str(argument) for argument in arguments])
+
+
+def figures_of(found: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in found.items() if name not in _TIMES}
+
+
+@pytest.mark.parametrize("models", [MODELS, *more([WITH_TORCH])], ids=["built in", "torch"])
+def test_each_setting_has_the_figures_that_it_has_alone(tmp_path: Path, models: str) -> None:
+    """Bit for bit: metrics, windows, rows and the hash of all that was learned."""
+    changes = {
+        "source": {"format": "synthetic", "records": 6_000},
+        "train": {
+            "batch_size": 64,
+            "passes": 2,
+            "metrics": {"frozen": None, "group_by": ["device"]},
+        },
+    }
+    job, file, report = write_job(tmp_path, **changes), tmp_path / "c.json", tmp_path / "c.html"
+    result = run(
+        *("compare", job, "--vary", models, "--all", "--digest", "--quiet"),
+        *("--json", file, "--out", report),
+    )
+    assert result.exit_code == 0, result.output
+    check_self_contained(report.read_text(encoding="utf-8"))
+    compared = json.loads(file.read_text())["settings"]
+    assert len(compared) == 3
+    for one in compared:
+        write_job(tmp_path, **changes, model=one["changes"]["model"])
+        alone = run("train", job, "--digest", "--quiet", "--no-report", "--json", file)
+        assert alone.exit_code == 0, alone.output
+        assert figures_of(json.loads(file.read_text())) == figures_of(one["alone"])
+        assert one["compared"]["loss"] == pytest.approx(one["alone"]["log_loss"], abs=1e-12)
+
+
+def settings(tmp_path: Path, *dims: int) -> list[Setting]:
+    job = write_job(
+        tmp_path,
+        source={"format": "synthetic", "records": 70_000},
+        tables={"default": {"optimizer": {"kind": "ftrl", "alpha": 0.1}}},
+        train={"grain": "example", "batch_size": 1_024},
+    )
+    rate: KeyPath = ("tables", "default", "optimizer", "alpha")
+    changes = [{rate: 0.1 * 0.001**n} for n in dims]
+    return [
+        Setting(f"setting {n}", resolve(load_job(job, changes=c)))
+        for n, c in zip(dims, changes, strict=True)
+    ]
+
+
+def test_one_that_learns_nothing_is_stopped_at_the_same_record_each_time(tmp_path: Path) -> None:
+    seen = []
+    for _ in range(2):
+        found = compare(settings(tmp_path, 0, 1), SystemClock(), threading.Event(), keep_all=False)
+        table = findings(found)
+        assert table is not None
+        seen.append([(one.name, one.examples, one.loss, one.stopped) for one in table.contenders])
+    assert seen[0] == seen[1]
+    [best, hopeless] = seen[0]
+    assert best[:2] == ("setting 0", 70_000)
+    assert not best[3]
+    assert hopeless[3]
+    assert hopeless[1] < 70_000
+
+
+def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
+    stop = threading.Event()
+    found = compare(
+        settings(tmp_path, 0, 0),
+        SystemClock(),
+        stop,
+        keep_all=True,
+        on_look=lambda looks: stop.set() if min(look.examples for look in looks) else None,
+    )
+    assert all(one.error is None for one in found)
+    assert findings(found) is not None
+
+
+@pytest.mark.parametrize(
+    ("vary", "message"),
+    [
+        ("model.dims=2,4", "model.dims: unknown key, did you mean dim?"),
+        ("model.dim=2,many", 'model.dim: found "many"; it should be a whole number'),
+        ("model.dim", "--vary: model.dim: has no values; give some, as in model.dim=4,8"),
+        ("source.records=1,2", "source.records: is of the stream, which all models share"),
+        ("serve.listen=a,b", "serve.listen: makes no other model; vary what is learned"),
+        ("features[shop].ttl=1d,2d", "features: has no item shop; allowed: user, item"),
+        ("job.name=1,2", "job.name: makes no other model"),
+        ("model.kind=logistic,fm", "--vary 'model={kind: …},{kind: …}'"),
+    ],
+)
+def test_what_cannot_be_compared_is_refused_with_what_to_change(
+    tmp_path: Path, vary: str, message: str
+) -> None:
+    job = write_job(tmp_path, model={"kind": "fm", "dim": 2})
+    result = run("compare", job, "--vary", vary)
+    assert result.exit_code == 2
+    assert message in result.output
+
+
+def test_a_live_job_is_compared_on_its_history_from_nothing(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in ("past", "present"):
+        (tmp_path / f"{name}.csv").write_text("ts,user,click\n1,a,1\n2,b,0\n")
+    job = write_job(
+        tmp_path,
+        source={"format": "csv", "path": "present.csv", "follow": True},
+        stages={"history": {"format": "csv", "path": "past.csv"}},
+        init_from={"store": "other/store"},
+        store={"url": "own"},
+        model={"kind": "fm"},
+        event_time={"column": "ts"},
+        label={"column": "click"},
+        features=[{"name": "user", "kind": "categorical"}],
+    )
+    settings = settings_of(
+        contending([job], [variation("model.dim=2,4")]), max_examples=None, keep_going=False
+    )
+    assert [title_of(name) for name in settings[0].plan.source.partitions()] == ["past.csv"]
+    assert [one.plan.init_from for one in settings] == [None, None]
+    assert caplog.text.count("history of stages") == caplog.text.count("begin at nothing") == 1
+
+
+def test_jobs_on_other_streams_are_refused(tmp_path: Path) -> None:
+    (tmp_path / "other").mkdir()
+    one = write_job(tmp_path)
+    other = write_job(tmp_path / "other", source={"format": "synthetic", "records": 3_000})
+    result = run("compare", one, other)
+    assert result.exit_code == 2
+    assert f"{other}:1: source: is another than in {one}" in result.output

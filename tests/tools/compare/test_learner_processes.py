@@ -1,0 +1,183 @@
+"""Settings that learn in processes of their own: what they come to, and that nothing of them is left, however it ends."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+
+from tests.e2e.jobs import write_job
+from tests.processes import wait_until_gone
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.cluster.errors import RunError
+from trilith.ingest.errors import SourceError, UnusableDataError
+from trilith.job import load_job, resolve
+from trilith.tools.compare.comparison import Setting, alone, compare
+from trilith.tools.compare.learner_processes import LearnerProcesses
+from trilith.tools.compare.learner_server import LearnerServer
+from trilith.tools.compare.packed_batches import pack, unpack
+from trilith.tools.compare.sent_stream import grouped
+from trilith.tools.compare.shared_batches import StreamOfSeveral
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.job.document import KeyPath
+    from trilith.tools.compare.comparison import Contender
+    from trilith.tools.compare.entrants import Look
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[LearnerServer]:
+    with LearnerServer(2) as server:
+        yield server
+
+
+@pytest.fixture
+def processes(server: LearnerServer) -> LearnerProcesses:
+    return LearnerProcesses(server)
+
+
+def settings(folder: Path, **changes: Any) -> list[Setting]:
+    """Three of a job, for two processes."""
+    job = write_job(folder, **changes)
+    rates: list[dict[KeyPath, Any]] = [
+        {("tables", "default", "optimizer"): {"kind": "ftrl", "alpha": a}}
+        for a in (0.2, 0.19, 1e-6)
+    ]
+    return [Setting(str(n), resolve(load_job(job, changes=c))) for n, c in enumerate(rates)]
+
+
+def run(
+    processes: LearnerProcesses | None, chosen: Sequence[Setting], **options: Any
+) -> list[Contender]:
+    if processes is not None:
+        processes.compile([alone(one.plan) for one in chosen])
+    stop = options.pop("stop", threading.Event())
+    return compare(chosen, SystemClock(), stop, processes=processes, **options)
+
+
+@pytest.mark.system
+def test_they_come_to_what_they_come_to_in_one_process(
+    tmp_path: Path, processes: LearnerProcesses
+) -> None:
+    """And the hopeless one is stopped at the same record."""
+    chosen = settings(tmp_path, source={"format": "synthetic", "records": 40_000})
+    apart, here = (run(where, chosen, keep_all=False, hashed=True) for where in (processes, None))
+    for one, other in zip(apart, here, strict=True):
+        assert one.error is None
+        assert one.blocks.records == other.blocks.records or one.stopped_with
+        assert (one.stopped_with is None) == (other.stopped_with is None)
+        if one.stopped_with is None:
+            assert one.digest == other.digest
+            assert one.metrics.to_dict() == other.metrics.to_dict()
+    assert apart[-1].stopped_with is not None
+    wait_until_gone(processes.pids)
+
+
+@pytest.mark.system
+def test_a_killed_one_ends_the_comparison(tmp_path: Path, processes: LearnerProcesses) -> None:
+    chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})
+
+    def kill(looks: Sequence[Look]) -> None:
+        if min(look.examples for look in looks):
+            os.kill(processes.pids[0], signal.SIGKILL)
+
+    with pytest.raises(RunError, match="the process in which 0 learned was killed"):
+        run(processes, chosen, keep_all=True, on_look=kill)
+    wait_until_gone(processes.pids)
+
+
+@pytest.mark.system
+def test_what_is_known_stays_where_it_is_stopped(
+    tmp_path: Path, processes: LearnerProcesses
+) -> None:
+    stop = threading.Event()
+
+    def end(looks: Sequence[Look]) -> None:
+        if min(look.examples for look in looks):
+            stop.set()
+
+    chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})
+    found = run(processes, chosen, keep_all=True, stop=stop, on_look=end)
+    assert all(one.error is None and one.progress.examples for one in found)
+    wait_until_gone(processes.pids)
+
+
+class BrokenOff:
+    """A source of which only the first chunk can be read."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+
+    def partitions(self) -> Sequence[str]:
+        return self._source.partitions()
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        chunk = next(iter(self._source.read(partition, begin)))
+        yield chunk
+        raise SourceError(partition, chunk.span.end, "the disk is gone")
+
+
+@pytest.mark.system
+def test_errors_come_out_as_they_were(tmp_path: Path, processes: LearnerProcesses) -> None:
+    """Of the stream, which the command reads, and of learners."""
+    chosen = settings(tmp_path, source={"format": "synthetic", "records": 100_000})
+    broken = BrokenOff(chosen[0].plan.source)
+    unread = [replace(one, plan=replace(one.plan, source=broken)) for one in chosen]
+    unusable = settings(tmp_path, label={"column": "user_id"})
+    for given, expected in ((unread, SourceError), (unusable, UnusableDataError)):
+        apart, here = (run(where, given, keep_all=True) for where in (processes, None))
+        for one, other in zip(apart, here, strict=True):
+            assert type(one.error) is type(other.error) is expected
+            assert str(one.error) == str(other.error)
+            assert one.progress.examples == other.progress.examples
+
+
+def test_a_packed_batch_is_the_same_again(tmp_path: Path) -> None:
+    job = write_job(
+        tmp_path,
+        source={"format": "synthetic", "records": 600},
+        train={"batch_size": 100, "passes": 2, "metrics": {"group_by": ["device"]}},
+    )
+    plan = alone(resolve(load_job(job)))
+    stream = StreamOfSeveral(plan, with_lookups=True)
+    batches = stream.read(ManualClock(), plan.source.partitions(), [{}], lambda: False)
+    count = 0
+    for prepared in batches:
+        if prepared is None:
+            continue
+        count += 1
+        packed = pickle.dumps(pack(prepared, plan.train.metrics.columns))
+        found = unpack(pickle.loads(packed))  # noqa: S301  # just written
+        assert found.batch.spans == prepared.batch.spans
+        assert found.records.columns.column("device") == prepared.records.columns.column("device")
+        for name, column in prepared.batch.columns.items():
+            np.testing.assert_array_equal(found.batch.columns[name].fids, column.fids)
+        assert found.lookups is not None
+        assert prepared.lookups is not None
+        for table, lookup in prepared.lookups.items():
+            np.testing.assert_array_equal(found.lookups[table].fids, lookup.fids)
+            for name, inverse in lookup.inverse.items():
+                np.testing.assert_array_equal(found.lookups[table].inverse[name], inverse)
+    assert count == 12
+
+
+def test_what_comes_before_an_error_is_not_lost() -> None:
+    def items() -> Iterator[int]:
+        yield from range(5)
+        raise ValueError("no more")
+
+    groups = grouped(items(), 2)
+    assert [next(groups) for _ in range(3)] == [[0, 1], [2, 3], [4]]
+    with pytest.raises(ValueError, match="no more"):
+        next(groups)
+    assert list(grouped(iter(range(4)), 2)) == [[0, 1], [2, 3]]

@@ -1,0 +1,163 @@
+"""Sums by block, and the differences and judgements that are made of them."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from trilith.tools.compare.blocks import BLOCKS, Blocks, BlockSums, aligned
+from trilith.tools.compare.hopeless import Hopeless
+from trilith.tools.compare.paired import (
+    auc_of,
+    calibration_of,
+    differences,
+    loss_difference,
+    mean_loss,
+)
+from trilith.worker.metrics.auc import exact_auc
+from trilith.worker.metrics.jackknife import student_t
+
+SEEDS = 100
+
+
+def counted(predictions: np.ndarray, labels: np.ndarray, cut: int) -> tuple[Blocks, list[Blocks]]:
+    """The blocks of a stream that comes in batches of `cut`, and those at each doubling."""
+    full: list[Blocks] = []
+    sums = BlockSums(of_numbers=False, on_full=full.append)
+    places = np.arange(len(labels))
+    for begin in range(0, len(labels), cut):
+        part = slice(begin, begin + cut)
+        sums.add(places[part], predictions[part], labels[part], 1_000 * places[part], None)
+    return sums.blocks(), full
+
+
+def stream(rng: np.random.Generator, n: int) -> tuple[np.ndarray, np.ndarray]:
+    truth = rng.uniform(0.05, 0.95, n)
+    return truth.astype(np.float32), (rng.random(n) < truth).astype(np.float32)
+
+
+def test_blocks_depend_on_the_records_and_not_on_batches() -> None:
+    rng = np.random.default_rng(7)
+    predictions, labels = stream(rng, 3_000)
+    (one, looks), (other, other_looks) = (counted(predictions, labels, cut) for cut in (7, 1_024))
+    for a, b in zip([one, *looks], [other, *other_looks], strict=True):
+        assert a.records == b.records
+        for name in ("weights", "positives", "losses", "predictions", "histograms", "until_us"):
+            np.testing.assert_array_equal(getattr(a, name), getattr(b, name))
+    assert [look.records for look in looks] == [1, 2, 4, 8, 16, 32]
+    assert all(len(look) == BLOCKS for look in looks)
+    assert one.records == 64
+    assert one.weights.sum() == 3_000
+
+    clipped = predictions.astype(np.float64)
+    losses = -np.where(labels == 1, np.log(clipped), np.log1p(-clipped))
+    assert mean_loss(one) == pytest.approx(losses.mean(), abs=1e-8)
+    assert auc_of(one) == pytest.approx(exact_auc(predictions, labels == 1), abs=1e-3)
+    assert calibration_of(one) == pytest.approx(clipped.sum() / labels.sum(), abs=1e-8)
+
+
+def test_models_that_were_stopped_elsewhere_are_compared_on_what_both_saw() -> None:
+    rng = np.random.default_rng(3)
+    predictions, labels = stream(rng, 2_000)
+    long, short = (
+        counted(predictions, labels, 100)[0],
+        counted(predictions[:900], labels[:900], 100)[0],
+    )
+    assert long.records == 2 * short.records
+    mine, its = aligned([long, short])
+    assert len(mine) == len(its) == 900 // 32  # the last, which one has in part, is left out
+    np.testing.assert_array_equal(mine.losses, its.losses)
+    np.testing.assert_array_equal(mine.until_us, its.until_us)
+
+
+@pytest.mark.parametrize(
+    ("level", "freedom", "quantile"),
+    [
+        (0.95, 7, 2.3646),
+        (0.95, 31, 2.0395),
+        (0.95, 63, 1.9983),
+        (0.99, 31, 2.7440),
+        (0.999, 63, 3.4536),
+    ],
+)
+def test_students_t(level: float, freedom: int, quantile: float) -> None:
+    assert student_t(level, freedom) == pytest.approx(quantile, abs=3e-3)
+
+
+def test_intervals_hold_the_true_difference_as_often_as_they_say() -> None:
+    """On streams where one model adds noise to the truth; its expected loss is known from a long one."""
+    rng = np.random.default_rng(11)
+
+    def apart(n: int) -> tuple[Blocks, Blocks]:
+        truth, labels = stream(rng, n)
+        odds = np.log(truth / (1 - truth)) + rng.normal(0, 0.4, n)
+        noisy = (1 / (1 + np.exp(-odds))).astype(np.float32)
+        return counted(noisy, labels, n)[0], counted(truth, labels, n)[0]
+
+    one, other = apart(400_000)
+    true_loss, true_auc = (
+        mean_loss(one) - mean_loss(other),
+        (auc_of(one) or 0) - (auc_of(other) or 0),
+    )
+    held = np.zeros(2)
+    for _ in range(SEEDS):
+        found = differences(*apart(1_000), level=0.9)
+        for place, (each, true) in enumerate(((found.loss, true_loss), (found.auc, true_auc))):
+            assert each is not None
+            assert each.margin is not None
+            held[place] += abs(each.value - true) <= each.margin
+    # Four standard deviations of a count with p = 0.9, and some for what is approximate.
+    assert (held >= 0.8 * SEEDS).all(), held
+    assert (held <= 0.98 * SEEDS).all(), held
+
+
+def test_too_few_blocks_say_nothing() -> None:
+    predictions, labels = stream(np.random.default_rng(1), 5)
+    blocks, _ = counted(predictions, labels, 5)
+    found = loss_difference(blocks, blocks, level=0.95)
+    assert found is not None
+    assert found.margin is None
+    assert not found.is_clear
+
+
+def looks(losses: np.ndarray, doublings: range) -> list[Blocks]:
+    """All that is looked at of a stream of 2^n records with these losses, without the rest."""
+    found = []
+    for doubling in doublings:
+        n = 1 << doubling
+        means = losses[:n].reshape(BLOCKS, -1).sum(axis=1)
+        ones = np.full(BLOCKS, n / BLOCKS)
+        found.append(Blocks(n // BLOCKS, ones, ones / 2, means, ones / 2, None, np.arange(BLOCKS)))
+    return found
+
+
+def judged(models: list[np.ndarray], doublings: range) -> dict[int, int]:
+    """Which models are stopped, and at what doubling."""
+    hopeless = Hopeless()
+    stopped: dict[int, int] = {}
+    seen = [looks(losses, doublings) for losses in models]
+    for place, doubling in enumerate(doublings):
+        left = {n: each[place] for n, each in enumerate(seen) if n not in stopped}
+        stopped |= dict.fromkeys(hopeless.look(left), doubling)
+    return stopped
+
+
+def test_one_that_is_behind_for_good_is_stopped_and_equals_are_not() -> None:
+    doublings = range(12, 18)
+    wrong = 0
+    for seed in range(60):
+        rng = np.random.default_rng(seed)
+        shared = rng.exponential(0.5, 1 << 17)
+        equals = [shared + rng.normal(0, 0.3, len(shared)) for _ in range(4)]
+        stopped = judged([*equals, equals[0] + 0.05], doublings)
+        assert stopped.pop(4) == 14, seed  # the second look at enough records
+        wrong += len(stopped)
+    assert wrong == 0
+
+
+def test_one_that_catches_up_stays() -> None:
+    rng = np.random.default_rng(5)
+    n = 1 << 17
+    shared = rng.exponential(0.5, n)
+    behind = 0.2 * 4_096 / np.arange(4_096, 4_096 + n)  # half as far with each doubling
+    assert judged([shared, shared + behind + rng.normal(0, 0.01, n)], range(12, 18)) == {}

@@ -1,0 +1,160 @@
+"""The demo in small: all its figures, its report, and what becomes of it without answers."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from typer.testing import CliRunner
+
+from tests.browser import LEAST_INK, Look, browser, ink, opened, photograph
+from tests.e2e.pages import check_self_contained
+from trilith.base.clock import ManualClock
+from trilith.cli.app import app
+from trilith.cluster.progress import RunProgress
+from trilith.model.batch import Batch
+from trilith.tools.demo.comparison import Comparison
+from trilith.tools.demo.page import demo_page
+from trilith.tools.demo.run import Seen
+from trilith.tools.demo.site import Taste
+from trilith.tools.demo.summary import summarise
+from trilith.tools.report import render_page
+from trilith.worker.metrics.progressive import ProgressiveMetrics
+from trilith.worker.stream.micro_batch import MicroBatch
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from playwright.sync_api import Browser
+
+    from trilith.base.arrays import F32
+
+__all__ = ["browser"]
+
+TASTE = Taste()
+# The keys that scripts rely on.
+KEYS = {
+    "examples",
+    "examples_per_s",
+    "auc",
+    "oracle_auc",
+    "log_loss",
+    "normalized_entropy",
+    "calibration",
+    "staleness_p50_s",
+    "staleness_p99_s",
+    "rows",
+    "rows_admitted",
+    "rows_expired",
+    "predict_p50_ms",
+    "predict_p99_ms",
+    "predict_errors",
+    "last_quarter_auc",
+    "last_quarter_oracle_auc",
+}
+
+
+def demo_that_learned(folder: Path) -> tuple[Path, dict[str, Any]]:
+    """Where a demo has reported, and its figures. On a busy machine it takes longer to learn anything."""
+    for seconds in (4, 15, 60):
+        out = folder / str(seconds)
+        result = CliRunner().invoke(app, ["demo", "--seconds", str(seconds), "--out", str(out)])
+        assert result.exit_code == 0, result.output
+        summary = json.loads((out / "summary.json").read_text(encoding="utf-8"))
+        if all(summary[key] is not None for key in KEYS):
+            break
+    assert "the oracle's" in result.output
+    return out, summary
+
+
+@pytest.fixture(scope="module")
+def demo(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
+    """Its folder and its figures."""
+    return demo_that_learned(tmp_path_factory.mktemp("demo"))
+
+
+@pytest.mark.system
+def test_the_demo_learns_serves_and_reports(demo: tuple[Path, dict[str, Any]]) -> None:
+    out, summary = demo
+    assert summary.keys() >= KEYS
+    assert all(isinstance(summary[key], int | float) for key in KEYS)
+    assert summary["examples"] > 0
+    assert summary["predict_requests"] > 0
+    assert summary["predict_errors"] == 0
+    assert summary["rows"] == summary["rows_admitted"] - summary["rows_expired"]
+    html = (out / "report.html").read_text(encoding="utf-8")
+    check_self_contained(html)
+    assert html.count("data-chart=") >= 8
+    assert "nothing was measured" not in html
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("look", ["light", "dark", "phone"])
+def test_its_report_draws_all_charts(
+    demo: tuple[Path, dict[str, Any]], browser: Browser, look: Look
+) -> None:
+    with opened(browser, (demo[0] / "report.html").as_uri(), look) as page:
+        photograph(page, f"report-{look}")
+        drawn = ink(page)
+        assert len(drawn) == page.locator("[data-chart]").count() >= 8
+        assert min(drawn) > LEAST_INK
+
+
+def learned(n: int, rng: np.random.Generator, at: int) -> tuple[MicroBatch, Batch, F32]:
+    """Examples, and the true probability of each."""
+    users, items = rng.integers(0, 50, (2, n))
+    times = np.full(n, 1_700_000_000_000_000)
+    truth = TASTE.probability(users, items, times).astype(np.float32)
+    columns = pa.RecordBatch.from_pydict({"user": users, "item": items})
+    labels = (rng.uniform(size=n) < truth).astype(np.float32)
+    batch = Batch(n, {}, np.zeros((n, 0), np.float32), times, labels)
+    places = np.arange(at, at + n)
+    return MicroBatch(at, at + n, ("p",), (at,), None, places, columns, times), batch, truth
+
+
+def test_the_demo_writes_only_into_a_folder_of_its_own(tmp_path: Path) -> None:
+    (tmp_path / "quarantine.jsonl").write_text("of a job")
+    (tmp_path / "clicks.csv").write_text("data")
+    result = CliRunner().invoke(app, ["demo", "--seconds", "2", "--out", str(tmp_path)])
+    assert result.exit_code == 2
+    assert "is not empty: it has clicks.csv" in " ".join(result.output.replace("│", " ").split())
+    assert (tmp_path / "quarantine.jsonl").read_text() == "of a job"
+
+
+def test_the_last_quarter_is_the_latest_quarter_of_the_examples() -> None:
+    clock, rng = ManualClock(), np.random.default_rng(5)
+    comparison = Comparison(clock, TASTE)
+    for second in range(8):
+        records, batch, truth = learned(1_000, rng, second * 1_000)
+        # A model that knows nothing at first, and everything from the middle on.
+        comparison.observe(
+            records, batch, truth if second >= 4 else np.full(1_000, 0.5, np.float32)
+        )
+        clock.advance_s(1.0)
+    assert [second.at_s for second in comparison.seconds] == [1, 2, 3, 4, 5, 6, 7, 8]
+    quarter = comparison.last_quarter()
+    assert quarter.examples == 2_000
+    assert quarter.model.totals() == quarter.oracle.totals()
+    totals = comparison.totals()
+    assert totals.examples == 8_000
+    model, oracle = totals.model.totals().auc, totals.oracle.totals().auc
+    assert model is not None
+    assert oracle is not None
+    assert model < oracle
+
+
+@pytest.mark.parametrize("seconds", [0, 1])
+def test_a_run_that_saw_nothing_still_has_a_report(seconds: int) -> None:
+    final = RunProgress(
+        *(float(seconds), 0, None, 0, None, None, None, None, None, None, 0, 0, 0, 1, None, None)
+    )
+    seen = Seen(
+        ProgressiveMetrics(), final, (final,) * seconds, Comparison(ManualClock(), TASTE), (), {}, 2
+    )
+    summary = summarise(seen)
+    assert summary.keys() >= KEYS
+    assert summary["auc"] is None
+    check_self_contained(render_page(demo_page(seen, summary, "nowhere")))

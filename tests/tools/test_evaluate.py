@@ -1,0 +1,181 @@
+"""What another policy would have brought: estimates are right on the average, and their intervals hold the truth."""
+
+from __future__ import annotations
+
+import csv
+import json
+from itertools import permutations
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from typer.testing import CliRunner
+
+from trilith.base.clock import ManualClock
+from trilith.cli.app import app
+from trilith.ingest.log.writer import LogWriter
+from trilith.serving.exploration.policies import EpsilonGreedy, Explore, choose
+from trilith.tools.evaluation.estimates import LoggedChoices, estimate
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+KINDS = ("ips", "snips", "doubly_robust")
+
+
+def test_intervals_hold_the_true_value() -> None:
+    """In 95 % of the logs, whatever the model for the doubly robust estimate is worth."""
+    rng = np.random.default_rng(1)
+    logging, other = np.array([0.5, 0.2, 0.15, 0.1, 0.05]), np.array([0.05, 0.1, 0.15, 0.3, 0.4])
+    rewards, model = np.array([0.1, 0.05, 0.2, 0.15, 0.08]), np.array([0.2, 0.1, 0.1, 0.1, 0.1])
+    truth, n, logs = float(other @ rewards), 2_000, 300
+    held = dict.fromkeys(KINDS, 0)
+    for _ in range(logs):
+        chosen = rng.choice(5, n, p=logging)
+        found = estimate(
+            LoggedChoices(
+                np.arange(n),
+                (rng.uniform(size=n) < rewards[chosen]).astype(np.float64),
+                logging[chosen],
+                other[chosen],
+                model[chosen],
+                np.full(n, other @ model),
+            )
+        )
+        for kind in KINDS:
+            held[kind] += getattr(found, kind).low <= truth <= getattr(found, kind).high
+    assert min(held.values()) > 0.91 * logs
+    assert max(held.values()) < 0.99 * logs
+
+
+def test_choices_of_a_slate_count_by_those_above_them() -> None:
+    """Over all slates of two among three, by how probable each is, the estimate is what the other policy brings."""
+    logits, epsilon = np.array([0.4, 0.1, -0.3]), 0.6
+    # An item brings less below another one, by which of them it is.
+    first, second = (
+        np.array([0.3, 0.2, 0.1]),
+        np.array([[0, 0.1, 0.05], [0.2, 0, 0.07], [0.25, 0.15, 0]]),
+    )
+    expected = dict.fromkeys(("ips", "doubly_robust"), 0.0)
+    for slate in permutations(range(3), 2):
+        left = [one for one in range(3) if one != slate[0]]
+        best = [0, left[0]]
+        propensities = [
+            epsilon / number + (1 - epsilon) * (one == greedy)
+            for number, one, greedy in zip((3, 2), slate, best, strict=True)
+        ]
+        choices = LoggedChoices(
+            np.array([0, 0, 1, 1]),
+            np.tile([first[slate[0]], second[slate]], 2),
+            np.tile(propensities, 2),
+            np.tile(np.equal(slate, best).astype(np.float64), 2),
+            np.tile(logits[list(slate)], 2),
+            np.tile(logits[best], 2),
+        )
+        found = estimate(choices)
+        for kind in expected:
+            expected[kind] += float(np.prod(propensities)) * getattr(found, kind).value
+    assert expected == pytest.approx(dict.fromkeys(expected, first[0] + second[0, 1]))
+
+
+def write_log(file: Path, requests: int) -> tuple[float, float]:
+    """Requests that explored, each with two of five items; clicks a request of the log, and of always showing the best."""
+    rng, clicks = np.random.default_rng(2), 0
+    rates = np.array([0.5, 0.3, 0.2, 0.1, 0.1])
+    logits = np.array([0.1, 0.3, 0.2, 0.0, -0.1])
+    with file.open("w", encoding="utf-8") as out:
+        rows = csv.writer(out)
+        rows.writerow(
+            [
+                "request_id",
+                "position",
+                "item",
+                "click",
+                "propensity",
+                "greedy",
+                "score",
+                "greedy_score",
+            ]
+        )
+        for request in range(requests):
+            slate = choose(Explore(EpsilonGreedy(0.5), 2), logits, np.zeros(5), str(request))
+            for place in (1, 0):
+                item = slate.candidates[place]
+                clicked = int(rng.uniform() < rates[item])
+                clicks += clicked
+                told = [slate.propensities[place], int(slate.greedy[place])]
+                scores = [1 / (1 + np.exp(-logits[item])), slate.greedy_scores[place]]
+                rows.writerow([f"r{request}", place, item, clicked, *told, *scores])
+        rows.writerow(["plain", 0, 1, 1, 1.0, "", 0.5, ""])
+    return clicks / requests, float(rates[1] + rates[2])
+
+
+def run(*arguments: object) -> Any:
+    result = CliRunner().invoke(app, ["evaluate", *map(str, arguments), "--json"])
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def test_a_log_says_what_exploring_has_cost(tmp_path: Path) -> None:
+    logged, greedy = write_log(tmp_path / "log.csv", 3_000)
+    found = run(tmp_path / "log.csv", "--confidence", 0.999)
+    assert found["requests"] == 3_000
+    assert found["left_out"] == 1
+    assert found["logged"][0] == pytest.approx(logged)
+    for kind in KINDS:
+        value, low, high = found[kind]
+        assert low < greedy < high
+        assert high - low < 0.3, value
+    uniform = run(tmp_path / "log.csv", "--target", 0.2)
+    assert uniform["doubly_robust"] is None
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["--propensity", "propensty"], "did you mean propensity?"),
+        (["--target", "other"], "name the right one with --target"),
+        (["--target", "1.5"], "is no probability"),
+        (["--model", "score"], "name two"),
+        (
+            ["--reward", "greedy_score", "--target", "item", "--propensity", "position"],
+            "no two requests",
+        ),
+    ],
+)
+def test_what_a_log_does_not_have_is_named(tmp_path: Path, arguments: list[str], said: str) -> None:
+    write_log(tmp_path / "log.csv", 1)
+    result = CliRunner().invoke(app, ["evaluate", str(tmp_path / "log.csv"), *arguments])
+    assert result.exit_code != 0
+    assert said in " ".join(result.output.split())
+
+
+@pytest.mark.parametrize(
+    ("row", "said"),
+    [("yes,25,1", "column click has no number"), ("1,25,1", "goes up to 25: give probabilities")],
+)
+def test_what_is_wrong_with_all_rows_is_told(tmp_path: Path, row: str, said: str) -> None:
+    (tmp_path / "log.csv").write_text(f"click,propensity,greedy\n{row}\n{row}\n")
+    result = CliRunner().invoke(app, ["evaluate", str(tmp_path / "log.csv")])
+    assert said in " ".join(result.output.split())
+
+
+def test_a_log_without_records_is_told_from_one_without_columns(tmp_path: Path) -> None:
+    for text in ("", "click,propensity,greedy\n"):
+        (tmp_path / "log.csv").write_text(text)
+        result = CliRunner().invoke(app, ["evaluate", str(tmp_path / "log.csv")])
+        assert "there are no records in it" in " ".join(result.output.split())
+
+
+def test_a_stream_of_several_partitions_is_one_log(tmp_path: Path) -> None:
+    """As several joiners write it; the folder of all streams is none."""
+    for part in range(2):
+        with LogWriter(tmp_path / "examples" / str(part), ManualClock(0)) as log:
+            log.append(pa.RecordBatch.from_pydict({"click": [part, 1], "propensity": [0.5] * 2}))
+    found = run(tmp_path / "examples", "--target", 0.5)
+    assert (found["requests"], found["logged"][0]) == (4, 0.75)
+    with LogWriter(tmp_path / "actions", ManualClock(0)) as log:
+        log.append(pa.RecordBatch.from_pydict({"click": [1]}))
+    result = CliRunner().invoke(app, ["evaluate", str(tmp_path)])
+    assert "these are several streams: actions" in " ".join(result.output.split())

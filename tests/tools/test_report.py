@@ -1,0 +1,113 @@
+"""Reports load nothing, have labels, and may be empty."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.browser import LEAST_INK, browser, ink, opened
+from tests.e2e.pages import check_self_contained, spec
+from trilith.cluster.verdict import Verdict
+from trilith.tools.report import (
+    Band,
+    BarChart,
+    DataTable,
+    Level,
+    LineChart,
+    Page,
+    Plot,
+    Series,
+    Tile,
+    bar_chart,
+    line_chart,
+    render_page,
+)
+from trilith.tools.report.axes import axis
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from playwright.sync_api import Browser
+
+
+__all__ = ["browser"]
+
+LINES = LineChart(
+    "two <lines> & more",
+    "seconds",
+    "share",
+    (Series("a", [0, 1, 2, 3], [0.1, None, 0.3, 0.2], 0), Series("b", [0, 3], [0.2, 0.2], 1)),
+    "{:.2f}",
+    bands=(Band(1, 2, "here"),),
+    levels=(Level(0.5, "bar"),),
+)
+BARS = BarChart("bars", "ms", "requests", [0.0, 1.0, 2.0], [3, 5], 0, (("p50", 1.2), ("p99", 1.9)))
+
+
+def page() -> Page:
+    return Page(
+        "Title <b>",
+        "about & so on",
+        (Tile("t", "1", "fine", True), Tile("u", "2", "not", False), Tile("v", "3")),
+        (Plot("p", "c", line_chart(LINES), (("a", 0),)), Plot("q", "d", bar_chart(BARS))),
+        (("key", "value <x>"),),
+        (("source", "<script>alert(1)</script>"),),
+        Verdict(False, "worse & <worse>"),
+        (DataTable("t", "c", ("by", "n"), (("<i>", "1"), ("b", "2")), frozenset({1})),),
+    )
+
+
+def test_a_page_loads_nothing_and_escapes_everything() -> None:
+    html = render_page(page())
+    check_self_contained(html)
+    assert "<script>alert" not in html
+    assert "Title &lt;b&gt;" in html
+    assert "prefers-color-scheme: dark" in html
+
+
+def test_charts_say_what_they_are_and_have_every_point() -> None:
+    assert 'aria-label="two &lt;lines&gt; &amp; more"' in line_chart(LINES)
+    lines, bars = spec(line_chart(LINES)), spec(bar_chart(BARS))
+    assert lines["data"] == [[[0, 1, 2, 3], [0.1, None, 0.3, 0.2]], [[0, 3], [0.2, 0.2]]]
+    assert (lines["decimals"], lines["unit"]) == (2, "")
+    assert bars["data"] == [[[0.0, 1.0], [3, 5]]]
+
+
+@pytest.mark.system
+def test_charts_are_drawn_with_gaps_bands_levels_and_marks(
+    browser: Browser, tmp_path: Path
+) -> None:
+    file = tmp_path / "report.html"
+    file.write_text(render_page(page()), encoding="utf-8")
+    with opened(browser, file.as_uri()) as seen:
+        assert len(ink(seen)) == 2
+        assert min(ink(seen)) > LEAST_INK
+        seen.locator(".u-over").first.hover(position={"x": 2, "y": 20})
+        seen.locator(".tip", has_text="b 0.20").wait_for()
+
+
+def test_empty_charts_say_so() -> None:
+    empty = LineChart("e", "x", "y", (Series("a", [], [], 0), Series("b", [1], [None], 1)))
+    assert "nothing was measured" in line_chart(empty)
+    assert "nothing was measured" in bar_chart(BarChart("e", "x", "y", [0, 1], [0], 0))
+
+
+@pytest.mark.parametrize(
+    ("low", "high"),
+    [(0, 1), (0, 19_398_444), (0.7412, 0.7923), (5, 5), (0, 0), (-3, 8), (1e-6, 2e-6)],
+)
+def test_axes_cover_their_values_in_round_steps(low: float, high: float) -> None:
+    found = axis(low, high, 0.0, 100.0)
+    assert found.low <= low <= high <= found.high
+    assert 2 <= len(found.ticks) <= 12
+    labels = [found.label(tick) for tick in found.ticks]
+    assert len(set(labels)) == len(labels)
+    assert all(-1e-6 <= found.place(tick) <= 100.0 + 1e-6 for tick in found.ticks)
+
+
+def test_large_numbers_are_in_thousands_and_millions() -> None:
+    millions = axis(0, 20e6, 0, 1)
+    assert millions.label(millions.ticks[-1]) == "20 M"
+    thousands = axis(0, 40_000, 0, 1)
+    assert thousands.label(thousands.ticks[1]) == "10 k"

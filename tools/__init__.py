@@ -1,0 +1,1 @@
+"""Offline and diagnostic tools: compare, report, load test, demo, scoring and evaluation."""

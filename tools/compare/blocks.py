@@ -1,0 +1,175 @@
+"""What one model's predictions came to, by block of the stream: what differences to other models are estimated from."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.worker.metrics.number_sums import NumberSums
+from trilith.worker.metrics.sums import SUM_UNIT, WEIGHT_ONE, ScoreSums, logits_of, weight_units
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.arrays import F32, F64, I64
+
+# A stream of any length has between half as many blocks and this many.
+BLOCKS = 64
+_BINS = 1_024
+_EVEN = np.arange(0, BLOCKS, 2)
+
+
+@dataclass(frozen=True, slots=True)
+class Blocks:
+    """Sums by block, float64[n] each, by weight: blocks of the same records for every model that reads the stream.
+
+    records: how many records of the stream a block covers; the last may be shorter. losses: log losses, or squared errors
+    of labels that are numbers. histograms: int64[n, 2, bins] by label and score; None: labels are numbers.
+    until_us: int64[n], the largest event time so far.
+    """
+
+    records: int
+    weights: F64
+    positives: F64
+    losses: F64
+    predictions: F64
+    histograms: I64 | None
+    until_us: I64
+
+    def __len__(self) -> int:
+        return len(self.weights)
+
+    def part(self, begin: int, end: int) -> Blocks:
+        return Blocks(
+            self.records,
+            self.weights[begin:end],
+            self.positives[begin:end],
+            self.losses[begin:end],
+            self.predictions[begin:end],
+            None if self.histograms is None else self.histograms[begin:end],
+            self.until_us[begin:end],
+        )
+
+    def doubled(self) -> Blocks:
+        """The same sums in blocks twice as long."""
+
+        def joined(values: Any) -> Any:
+            return np.add.reduceat(values, np.arange(0, len(values), 2)) if len(values) else values
+
+        return Blocks(
+            2 * self.records,
+            joined(self.weights),
+            joined(self.positives),
+            joined(self.losses),
+            joined(self.predictions),
+            None if self.histograms is None else joined(self.histograms),
+            self.until_us[np.minimum(np.arange(1, len(self) + 1, 2), len(self) - 1)],
+        )
+
+
+def aligned(models: Sequence[Blocks]) -> list[Blocks]:
+    """The blocks that all models have seen whole, of equal length: they may have been stopped at different places."""
+    longest = max(blocks.records for blocks in models)
+    found = []
+    for blocks in models:
+        while blocks.records < longest:
+            blocks = blocks.doubled()
+        found.append(blocks)
+    n = min(map(len, found))
+    if n and len({float(blocks.weights[n - 1]) for blocks in found}) > 1:
+        n -= 1
+    return [blocks.part(0, n) for blocks in found]
+
+
+class BlockSums:
+    """Counts predictions in stream order; one thread's own.
+
+    Blocks double in length when there are more than BLOCKS of them, so that they depend on the records alone.
+    on_full: is given all blocks just before that, at BLOCKS times a power of two records: the same moments of the stream
+    for every model.
+    """
+
+    def __init__(self, *, of_numbers: bool, on_full: Callable[[Blocks], None]) -> None:
+        self._of_numbers = of_numbers
+        self._on_full = on_full
+        self._records = 1
+        # Of either kind.
+        self._sums: Any = NumberSums(BLOCKS) if of_numbers else ScoreSums(BLOCKS, _BINS)
+        self._until_us: I64 = np.zeros(BLOCKS, np.int64)
+
+    def add(
+        self, places: I64, predictions: F32, labels: F32, event_ts_us: I64, weights: F32 | None
+    ) -> None:
+        """Count examples: [n] each. places: int64, of their records in the stream, ascending. weights: None: each
+        counts once. What is not finite, or no label, is counted nowhere.
+        """
+        while len(places):
+            end = BLOCKS * self._records
+            cut = int(np.searchsorted(places, end))
+            own = None if weights is None else weights[:cut]
+            self._add(places[:cut], predictions[:cut], labels[:cut], event_ts_us[:cut], own)
+            places, predictions, labels = places[cut:], predictions[cut:], labels[cut:]
+            event_ts_us = event_ts_us[cut:]
+            weights = None if weights is None else weights[cut:]
+            if len(places):
+                self._on_full(self.blocks())
+                self._double()
+
+    def blocks(self) -> Blocks:
+        """The blocks so far that have examples, and those before them."""
+        n = int(np.flatnonzero(self._sums.examples)[-1]) + 1 if self._sums.examples.any() else 0
+        settled = [self._sums.settled(row) for row in range(n)]
+        if self._of_numbers:
+            sums = [(s.weight, s.labels, s.squared_errors, s.predictions) for s in settled]
+            units = (1.0, 1.0, 1.0, 1.0)
+        else:
+            sums = [(s.weight, s.positive_weight, s.losses, s.predictions) for s in settled]
+            units = (WEIGHT_ONE, WEIGHT_ONE, SUM_UNIT, SUM_UNIT)
+        weights, positives, losses, predictions = (np.array(sums).reshape(-1, 4) / units).T
+        return Blocks(
+            records=self._records,
+            weights=weights,
+            positives=positives,
+            losses=losses,
+            predictions=predictions,
+            histograms=None if self._of_numbers else self._sums.histograms[:n].copy(),
+            until_us=np.maximum.accumulate(self._until_us[:n]),
+        )
+
+    def _add(
+        self, places: I64, predictions: F32, labels: F32, event_ts_us: I64, weights: F32 | None
+    ) -> None:
+        if not len(places):
+            return
+        scores: Any
+        truth: Any
+        if self._of_numbers:
+            scores, truth = predictions.astype(np.float64), labels.astype(np.float64)
+            good = np.isfinite(scores) & np.isfinite(truth)
+        else:
+            scores, truth = logits_of(predictions), labels == 1.0
+            good = ~np.isnan(scores) & (truth | (labels == 0.0))
+        units = None if weights is None else weight_units(weights)
+        if units is not None:
+            good &= units > 0
+        rows = places // self._records
+        if not good.all():
+            scores, truth, rows, event_ts_us = (
+                scores[good],
+                truth[good],
+                rows[good],
+                event_ts_us[good],
+            )
+            units = None if units is None else units[good]
+        self._sums.add(scores, truth, rows, units)
+        np.maximum.at(self._until_us, rows, event_ts_us)
+
+    def _double(self) -> None:
+        self._sums.add_rows(self._sums, _EVEN + 1, _EVEN)
+        self._sums.move_rows(_EVEN)
+        self._until_us = np.append(
+            self._until_us.reshape(-1, 2).max(axis=1), np.zeros(BLOCKS // 2, np.int64)
+        )
+        self._records *= 2

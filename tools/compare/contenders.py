@@ -1,0 +1,210 @@
+"""Which settings are compared: job files, and values to put in place of theirs."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import os
+import re
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from trilith.job import load_job, resolve
+from trilith.job.document import parse_document, url_or_path
+from trilith.job.errors import JobFileError, Problem
+from trilith.job.open_source import NoSource
+from trilith.job.plan import with_options
+from trilith.tools.compare.comparison import Setting
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.job.document import KeyPath
+    from trilith.job.job_file import Job
+    from trilith.job.plan import Plan
+
+logger = logging.getLogger(__name__)
+
+# What a model learns, and how. The rest of a job says what it learns from, or what becomes of it.
+_VARIED = ("model", "tables", "dense", "features", "computed", "statistics", "train")
+_OF_THE_STREAM = (
+    *("source", "event_time", "label", "labels", "explode", "negatives", "weight"),
+    *(("train", name) for name in ("passes", "max_examples")),
+)
+_PART = re.compile(r"([^.\[\]]+)|\[([^\[\]]+)\]")
+
+
+@dataclass(frozen=True, slots=True)
+class Contending:
+    """A job file with some values of its own. changes: by place in the file."""
+
+    file: Path
+    name: str
+    changes: Mapping[KeyPath, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Variation:
+    """A key of a job file, and the values to try. key: as it was written."""
+
+    key: str
+    path: KeyPath
+    values: tuple[Any, ...]
+
+
+def variation(text: str) -> Variation:
+    """What KEY=VALUE,VALUE… asks for; a value is written as in a job file. Raises JobFileError."""
+    key, equals, values = text.partition("=")
+    path = key_path(key)
+    if not equals or not values.strip():
+        raise _refusal(key, "has no values; give some, as in model.dim=4,8")
+    listed = parse_document(f"values: [{values}]", f"--vary {key}", Path.cwd(), os.environ)
+    found = tuple(dict.fromkeys(map(_frozen, listed.root["values"])))
+    return Variation(key, path, tuple(json.loads(each) for each in found))
+
+
+def key_path(key: str) -> KeyPath:
+    """The place of a key such as tables.default.optimizer or features[user].ttl.
+
+    Raises JobFileError for what is no key, and for one that makes no other model of the same stream.
+    """
+    path = tuple(word or item for word, item in _PART.findall(key))
+    if not path or _PART.sub("", key).strip("."):
+        raise _refusal(key, "is no key; write it as in model.dim or features[user].ttl")
+    if path[0] in _OF_THE_STREAM or path[:2] in _OF_THE_STREAM:
+        raise _refusal(
+            key,
+            "is of the stream, which all models share; leave it out, or compare runs of `trilith train`",
+        )
+    if path[0] not in _VARIED or path[:2] == ("train", "metrics"):
+        raise _refusal(
+            key, f"makes no other model; vary what is learned: {', '.join(_VARIED[:-1])} or train"
+        )
+    return path
+
+
+def contending(files: Sequence[Path], variations: Sequence[Variation]) -> list[Contending]:
+    """Every file with every combination of values, named by what tells them apart."""
+    found = []
+    for file in files:
+        for values in itertools.product(*(variation.values for variation in variations)):
+            changes = {v.path: value for v, value in zip(variations, values, strict=True)}
+            words = [name_of(changes)] if changes else []
+            if len(files) > 1 or not words:
+                words.insert(0, file.stem)
+            found.append(Contending(file, " ".join(words), changes))
+    return found
+
+
+def name_of(changes: Mapping[KeyPath, Any]) -> str:
+    """Changes in short: dim=8 learning_rate=0.1."""
+    names = _short_names([*changes])
+    return " ".join(
+        f"{name}={_text(value)}" for name, value in zip(names, changes.values(), strict=True)
+    )
+
+
+def settings_of(
+    contenders: Sequence[Contending], *, max_examples: int | None, keep_going: bool
+) -> list[Setting]:
+    """The plans of all, over one source. Raises JobFileError, SourceError; for jobs of different streams, too."""
+    found: list[Setting] = []
+    first: Job | None = None
+    for contender in contenders:
+        job, told = _comparable(_loaded(contender))
+        if first is None:
+            first = job
+            for line in told:
+                logger.warning("%s: %s", contender.file, line)
+        _check_same_stream(first, job)
+        plan = _over_known_source(job, [setting.plan for setting in found])
+        plan = with_options(plan, max_examples=max_examples, keep_going=keep_going)
+        found.append(Setting(contender.name, plan))
+    return found
+
+
+def _over_known_source(job: Job, known: Sequence[Plan]) -> Plan:
+    """The plan of a job; a source that was opened for the same examples is not opened again."""
+    if known:
+        plan = resolve(job, source=NoSource())
+        for other in known:
+            if other.examples == plan.examples:
+                return replace(plan, source=other.source)
+    return resolve(job)
+
+
+def _loaded(contender: Contending) -> Job:
+    """The job with its own values. Raises JobFileError."""
+    try:
+        return load_job(contender.file, changes=contender.changes)
+    except JobFileError as error:
+        kinds = [path[:-1] for path in contender.changes if path[1:] and path[-1] == "kind"]
+        if not kinds:
+            raise
+        section = ".".join(map(str, kinds[0]))
+        whole = f"vary the whole section where kinds have other keys: --vary '{section}={{kind: …}},{{kind: …}}'"
+        raise JobFileError(
+            [*error.problems, Problem("--vary", None, f"{section}.kind", whole)]
+        ) from error
+
+
+def _comparable(job: Job) -> tuple[Job, list[str]]:
+    """The job with what a model can learn that keeps nothing and waits for no events; and in words, what differs."""
+    settings, told = job.settings, []
+    if settings.stages is not None:
+        settings = settings.model_copy(update={"source": settings.stages.history, "stages": None})
+        told.append("models are compared on the history of stages; the live stream is left out")
+    if settings.init_from is not None:
+        settings = settings.model_copy(update={"init_from": None})
+        told.append("all models begin at nothing; init_from is left out")
+    return replace(job, settings=settings), told
+
+
+def _check_same_stream(first: Job, other: Job) -> None:
+    for key in _OF_THE_STREAM:
+        path: KeyPath = (key,) if isinstance(key, str) else (*key,)
+        if _stream_part(first, path) != _stream_part(other, path):
+            message = (
+                f"is another than in {first.document.file}; models are compared on the same examples: make them "
+                "the same"
+            )
+            raise JobFileError([other.document.problem(path, message)])
+
+
+def _stream_part(job: Job, path: KeyPath) -> object:
+    found: Any = job.settings
+    for key in path:
+        found = getattr(found, str(key))
+    part = found.model_dump() if hasattr(found, "model_dump") else found
+    if isinstance(part, dict) and isinstance(part.get("path"), str):
+        part["path"] = os.path.realpath(url_or_path(part["path"], job.document.folder))
+    return part
+
+
+def _short_names(paths: Sequence[KeyPath]) -> list[str]:
+    """The last words of each path, as many as tell it from the others."""
+    found = []
+    for path in paths:
+        length = 1
+        while any(other != path and other[-length:] == path[-length:] for other in paths):
+            length += 1
+        found.append(".".join(map(str, path[-length:])))
+    return found
+
+
+def _frozen(value: Any) -> str:
+    return json.dumps(value)
+
+
+def _text(value: Any) -> str:
+    """A value in short: adagrad(learning_rate=0.05) for a mapping of that kind."""
+    if isinstance(value, dict):
+        inner = ", ".join(f"{key}={_text(each)}" for key, each in value.items() if key != "kind")
+        return f"{value.get('kind', '')}({inner})" if inner else str(value.get("kind", "{}"))
+    return value if isinstance(value, str) else json.dumps(value).replace(" ", "")
+
+
+def _refusal(key: str, message: str) -> JobFileError:
+    return JobFileError([Problem("--vary", None, key, message)])

@@ -1,0 +1,221 @@
+"""What a comparison comes to: who is best, who cannot be told from it, and what each costs."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+from trilith.base import formatting as figures
+from trilith.tools.compare.blocks import aligned
+from trilith.tools.compare.paired import (
+    Differences,
+    auc_of,
+    calibration_of,
+    differences,
+    loss_difference,
+    mean_loss,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.tools.compare.blocks import Blocks
+    from trilith.tools.compare.comparison import Contender
+    from trilith.tools.compare.paired import Difference
+
+# Intervals hold for all comparisons with the best together (Bonferroni).
+LEVEL = 0.95
+_PERIODS = 4
+# What costs so much less is worth a word, once enough was learned to know.
+_CHEAPER = 0.8
+_LEAST_EXAMPLES = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """A part of the stream. end_us: its largest event time. loss: of one contender; above: than the best over all has."""
+
+    end_us: int
+    loss: float
+    above: Difference | None
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One contender. against_best: how much more than the best one has, over the records that both learned from.
+
+    loss: log loss, or mean squared error where labels are numbers. processor_s: to predict, learn and validate an example.
+    examples: those that the figures are of. stopped: as hopeless, after these.
+    """
+
+    name: str
+    number: int
+    examples: int
+    loss: float
+    auc: float | None
+    calibration: float | None
+    against_best: Differences
+    latest: Difference | None
+    periods: tuple[Period, ...]
+    processor_s: float
+    allocated_bytes: int
+    rows: int
+    stopped: bool
+    error: str | None
+
+    def to_dict(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """All contenders, the best first, those that were stopped last. of_numbers: labels are numbers.
+
+    verdict: what to choose, in a sentence or two. reading_s: of processor, to read and prepare an example, which all share.
+    level: of confidence, for all intervals of a column together.
+    """
+
+    contenders: tuple[Finding, ...]
+    verdict: str
+    of_numbers: bool
+    reading_s: float
+    level: float = LEVEL
+
+    @property
+    def best(self) -> Finding:
+        """The one that all are compared with."""
+        return self.contenders[0]
+
+
+def findings(contenders: Sequence[Contender]) -> Findings | None:
+    """What a comparison found; None: nothing was learned."""
+    whole = [
+        number
+        for number, one in enumerate(contenders)
+        if one.stopped_with is None and len(one.blocks) and one.error is None
+    ] or [number for number, one in enumerate(contenders) if len(one.blocks)]
+    if not whole:
+        return None
+    common = dict(zip(whole, aligned([contenders[n].blocks for n in whole]), strict=True))
+    best = min(whole, key=lambda number: (mean_loss(common[number]), number))
+    level = 1.0 - (1.0 - LEVEL) / max(1, len(contenders) - 1)
+    found = []
+    for number, one in enumerate(contenders):
+        if not len(one.blocks):
+            continue
+        if number in common:
+            pair = common[number], common[best]
+        elif one.stopped_with is not None:
+            pair = one.stopped_with[number], one.stopped_with[best]
+        else:
+            mine, its = aligned([one.blocks, common[best]])
+            pair = mine, its
+        found.append(_finding(number, one, pair, level))
+    found.sort(key=lambda one: (one.stopped, one.number != best, one.loss))
+    of_numbers = contenders[best].blocks.histograms is None
+    reading_s = contenders[best].reading_s / max(1, contenders[best].progress.examples)
+    verdict = _verdict(found, of_numbers=of_numbers)
+    return Findings(tuple(found), verdict, of_numbers, reading_s)
+
+
+def _finding(number: int, one: Contender, pair: tuple[Blocks, Blocks], level: float) -> Finding:
+    mine, best = pair
+    stopped = one.stopped_with is not None
+    half = len(mine) // 2
+    totals = one.metrics.totals()
+    learned = max(1, one.progress.examples - one.progress.examples_before)
+    loss = mean_loss(mine)
+    return Finding(
+        name=one.name,
+        number=number,
+        examples=int(mine.weights.sum()) if stopped else totals.examples,
+        loss=loss,
+        # The whole run's are known to more digits.
+        auc=auc_of(mine) if stopped else totals.auc,
+        calibration=calibration_of(mine) if stopped else totals.calibration,
+        against_best=differences(mine, best, level=level),
+        latest=loss_difference(mine.part(half, len(mine)), best.part(half, len(best)), level=level),
+        periods=() if stopped else _periods(mine, best, level),
+        processor_s=one.learning_s / learned,
+        allocated_bytes=one.progress.allocated_bytes,
+        rows=one.progress.rows,
+        stopped=stopped,
+        error=None if one.error is None else str(one.error),
+    )
+
+
+def _periods(mine: Blocks, best: Blocks, level: float) -> tuple[Period, ...]:
+    """Parts of the stream of about the same length."""
+    n = min(_PERIODS, len(mine))
+    cuts = [len(mine) * number // n for number in range(n + 1)] if n else []
+    return tuple(
+        Period(
+            int(mine.until_us[end - 1]),
+            mean_loss(mine.part(begin, end)),
+            loss_difference(mine.part(begin, end), best.part(begin, end), level=level),
+        )
+        for begin, end in pairwise(cuts)
+    )
+
+
+def _verdict(found: Sequence[Finding], *, of_numbers: bool) -> str:
+    """What to choose. found: the best first."""
+    best, *others = found
+    loss = "squared error" if of_numbers else "log loss"
+    if not others:
+        return f"Only {best.name} has learned anything."
+    if all(one.against_best.loss is None or one.against_best.loss.margin is None for one in others):
+        return f"{best.name} has the lowest {loss}, but the stream is too short to say whether that is luck."
+    close = [
+        one
+        for one in others
+        if not one.stopped
+        and one.against_best.loss is not None
+        and not one.against_best.loss.is_clear
+    ]
+    if not close:
+        text = (
+            f"{best.name} is the best: all others have a higher {loss}, beyond what luck explains."
+        )
+    else:
+        text = f"{best.name} has the lowest {loss}. Not to be told from it: {_listed(close)}"
+        cheapest = min(
+            [best, *close], key=lambda one: one.processor_s * max(one.allocated_bytes, 1)
+        )
+        text += "." if len(close) == len(others) else "; all others are worse."
+        text += _saving(cheapest, best)
+    ahead = [
+        one
+        for one in others
+        if one.latest is not None and one.latest.is_clear and one.latest.value < 0
+    ]
+    if ahead:
+        first = min(ahead, key=lambda one: one.latest.value if one.latest is not None else 0.0)
+        text += (
+            f" Over the latest half of the stream {first.name} is better than {best.name}: choose it for a model that "
+            "goes on learning."
+        )
+    return text
+
+
+def _listed(found: Sequence[Finding]) -> str:
+    if len(found) > 3:
+        return f"{len(found)} others"
+    *first, last = [one.name for one in found]
+    return f"{', '.join(first)} and {last}" if first else last
+
+
+def _saving(cheapest: Finding, best: Finding) -> str:
+    """What the cheapest of the good ones saves, where that is worth a word."""
+    saved: list[str] = []
+    if best.examples < _LEAST_EXAMPLES:
+        return ""
+    if cheapest.processor_s < _CHEAPER * best.processor_s:
+        saved.append(
+            f"{1e6 * cheapest.processor_s:.1f} instead of {1e6 * best.processor_s:.1f} µs to learn an example"
+        )
+    if cheapest.allocated_bytes < _CHEAPER * best.allocated_bytes:
+        sizes = figures.size(cheapest.allocated_bytes), figures.size(best.allocated_bytes)
+        saved.append(f"{sizes[0]} instead of {sizes[1]}")
+    return f" Of these {cheapest.name} is the cheapest: {' and '.join(saved)}." if saved else ""

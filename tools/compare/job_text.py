@@ -1,0 +1,53 @@
+"""A job file with other values, written as its author wrote it: comments, order and quotes stay."""
+
+from __future__ import annotations
+
+import io
+import re
+from typing import TYPE_CHECKING, Any
+
+from ruamel.yaml import YAML
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.job.document import KeyPath
+
+# A list whose dashes stand under the first letter of its key.
+_FLUSH_LIST = re.compile(r"^- ", re.MULTILINE)
+
+
+def text_with(text: str, changes: Mapping[KeyPath, Any], heading: str) -> str:
+    """The text of a job file with values in place of its own, or beside them. heading: a comment for its first line.
+
+    Paths are as in Document.changed, which has checked them.
+    """
+    yaml: Any = YAML()
+    yaml.preserve_quotes = True
+    yaml.width = 1 << 16
+    if not _FLUSH_LIST.search(text):
+        yaml.indent(mapping=2, sequence=4, offset=2)
+    root: Any = yaml.load(text)
+    for path, value in changes.items():
+        here = root
+        for key in path[:-1]:
+            here = _below(here, key)
+        here[_place(here, path[-1])] = value
+    written = io.StringIO()
+    yaml.dump(root, written)
+    return f"# {heading}\n{written.getvalue()}"
+
+
+def _below(here: Any, key: str | int) -> Any:
+    place = _place(here, key)
+    if isinstance(here, dict) and here.get(place) is None:
+        here[place] = {}
+    return here[place]
+
+
+def _place(here: Any, key: str | int) -> str | int:
+    """The key; of a list the number of the item of that name, or number."""
+    if not isinstance(here, list):
+        return key
+    names = [item.get("name") if isinstance(item, dict) else item for item in here]
+    return names.index(key) if key in names else int(key)

@@ -1,0 +1,266 @@
+"""Settings that learn in processes of their own, as the command has them."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.base.machine import processors
+from trilith.cluster.errors import RunError
+from trilith.tools.compare.entrants import Look
+from trilith.tools.compare.learner_messages import (
+    Compile,
+    Failed,
+    Finished,
+    Halt,
+    Learn,
+    Looks,
+    Noted,
+    Opened,
+    Settled,
+    StreamEnd,
+    Taken,
+    portable,
+)
+from trilith.tools.compare.sent_stream import SentStream
+from trilith.tools.compare.shared_batches import SourceElsewhere
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.job.plan import Plan
+    from trilith.tools.compare.entrants import Entrant, LearnedSetting
+    from trilith.tools.compare.learner_server import LearnerServer
+    from trilith.tools.compare.race import Judge, Race
+    from trilith.tools.compare.shared_batches import StreamOfSeveral
+
+# So many messages with batches a process may have that it has not begun with.
+_MOST_WAITING = 16
+_LOOK_S = 0.05
+_TOLD_EVERY_S = 0.5
+
+
+class LearnerProcesses:
+    """Lets settings learn in processes that are forked by the server. One comparison at a time."""
+
+    def __init__(self, server: LearnerServer) -> None:
+        self._server = server
+        self._count = server.processes or processors()
+        self._parts: list[_Part] = []
+
+    @property
+    def pids(self) -> list[int]:
+        """Of the processes in which settings learn now."""
+        return [part.pid for part in self._parts]
+
+    def compile(self, plans: Sequence[Plan]) -> None:
+        """Have all at hand that these plans call. Raises what LearnerServer.compile() raises."""
+        self._server.compile(Compile([_to_send(plan) for plan in plans]))
+
+    def learn(
+        self,
+        entrants: Sequence[Entrant],
+        streams: Mapping[int, StreamOfSeveral],
+        stop: threading.Event,
+        race: Race,
+        clock: Clock,
+        *,
+        hashed: bool,
+        on_look: Callable[[Mapping[int, Look]], None] | None,
+    ) -> dict[int, LearnedSetting]:
+        """After compile(). Raises RunError where a process has died."""
+        race.on_stop = self._halt
+        changed = threading.Condition()
+        sent = self._deal(entrants, streams, race, clock, changed)
+        try:
+            for part in self._parts:
+                part.start(hashed=hashed)
+            told_s, is_halted = clock.monotonic_s(), False
+            while not all(part.has_ended for part in self._parts):
+                if stop.is_set() and not is_halted:
+                    is_halted = True
+                    self._halt(None)
+                with changed:
+                    changed.wait(_LOOK_S)
+                for part in self._parts:
+                    part.check()
+                if on_look is not None and clock.monotonic_s() - told_s >= _TOLD_EVERY_S:
+                    told_s = clock.monotonic_s()
+                    on_look({n: look for part in self._parts for n, look in part.looks.items()})
+            for part in self._parts:
+                part.check()
+        finally:
+            for part in self._parts:
+                part.close()
+        learned = {n: one for part in self._parts for n, one in part.learned.items()}
+        return {
+            one.number: replace(learned[one.number], reading_s=sent[one.stream].spent_s)
+            for one in entrants
+        }
+
+    def _deal(
+        self,
+        entrants: Sequence[Entrant],
+        streams: Mapping[int, StreamOfSeveral],
+        judge: Judge,
+        clock: Clock,
+        changed: threading.Condition,
+    ) -> dict[int, SentStream]:
+        """To each process its settings; the streams that they share.
+
+        Values that are tried often ascend, and what they cost with them: so they are dealt there and back.
+        """
+        dealt: list[list[Entrant]] = [[] for _ in range(min(self._count, len(entrants)))]
+        there_and_back = [*dealt, *reversed(dealt)]
+        for place, one in enumerate(entrants):
+            there_and_back[place % len(there_and_back)].append(one)
+        wanted = [sorted({one.stream for one in own}) for own in dealt]
+        sent = {
+            number: SentStream(number, stream, clock, followers=sum(number in w for w in wanted))
+            for number, stream in streams.items()
+        }
+        followers = {number: iter(range(len(dealt))) for number in sent}
+        self._parts = []
+        for own, numbers in zip(dealt, wanted, strict=True):
+            followed = {number: (sent[number], next(followers[number])) for number in numbers}
+            self._parts.append(_Part(self._server, own, followed, judge, changed))
+        return sent
+
+    def _halt(self, number: int | None) -> None:
+        """Have a setting learn no further; None: all."""
+        for part in self._parts:
+            if number is None or number in part.looks:
+                part.send(Halt(number))
+
+
+class _Part:
+    """Settings that learn in one process, from its start to its end.
+
+    looks: the latest, by number. learned: what became of them, once all have ended.
+    """
+
+    def __init__(
+        self,
+        server: LearnerServer,
+        entrants: Sequence[Entrant],
+        streams: Mapping[int, tuple[SentStream, int]],
+        judge: Judge,
+        changed: threading.Condition,
+    ) -> None:
+        """streams: by number, with this process's number among those that follow it."""
+        self.looks = {one.number: Look(one.name, 0, True, None) for one in entrants}
+        self.learned: Mapping[int, LearnedSetting] = {}
+        self.has_ended = False
+        self.pid, self._channel = server.fork()
+        self._entrants = entrants
+        self._streams = streams
+        self._judge = judge
+        self._changed = changed
+        self._error: Exception | None = None
+        # By number, the stream of each that learns. Never changed, but replaced: other threads look at it.
+        self._learning = {one.number: one.stream for one in entrants}
+        self._room = {number: threading.Semaphore(_MOST_WAITING) for number in streams}
+        self._threads: list[threading.Thread] = []
+
+    def start(self, *, hashed: bool) -> None:
+        self.send(Learn([replace(e, plan=_to_send(e.plan)) for e in self._entrants], hashed))
+        self._begin(self._hear)
+
+    def send(self, message: object) -> bool:
+        """Whether the process is there to get it."""
+        try:
+            return self._channel.send(message)
+        except OSError:
+            return False
+
+    def check(self) -> None:
+        """Raise what they could not learn for."""
+        if self._error is not None:
+            raise self._error
+
+    def close(self) -> None:
+        """End the process, whatever it does, and all that was begun for it."""
+        self._learning = {}
+        self._channel.end()
+        for stream, follower in self._streams.values():
+            stream.leave(follower)
+        for thread in self._threads:
+            thread.join()
+
+    def _begin(self, work: Callable[..., None], *args: object) -> None:
+        thread = threading.Thread(target=work, args=args, name="learners", daemon=True)
+        self._threads.append(thread)
+        thread.start()
+
+    def _hear(self) -> None:
+        """Until they have ended, or the process has."""
+        try:
+            while not self.has_ended:
+                self._take(self._channel.receive()[0])
+        except EOFError:
+            names = ", ".join(one.name for one in self._entrants)
+            self._error = RunError(
+                f"the process in which {names} learned was killed. Where the memory was used up, compare fewer at a time"
+            )
+        except Exception as error:  # noqa: BLE001  raised by learn()
+            self._error = error
+        finally:
+            self.has_ended = True
+            with self._changed:
+                self._changed.notify_all()
+
+    def _take(self, message: object) -> None:
+        match message:
+            case Opened():
+                self._begin(self._feed, message)
+            case Taken(stream):
+                self._room[stream].release()
+            case Noted(number, blocks):
+                self._judge.note(number, blocks)
+            case Settled(number, at_end):
+                self._learning = {n: s for n, s in self._learning.items() if n != number}
+                self._judge.end(number, at_end=at_end)
+            case Looks(looks):
+                self.looks.update(looks)
+            case Finished(learned):
+                self.learned, self.has_ended = learned, True
+            case Failed(error):
+                self._error, self.has_ended = error, True
+
+    def _feed(self, opened: Opened) -> None:
+        """Send a stream, as fast as it is learned."""
+        number, room = opened.stream, self._room[opened.stream]
+        stream, follower = self._streams[number]
+
+        def is_left() -> bool:
+            return self.has_ended or number not in self._learning.values()
+
+        error: Exception | None = None
+        try:
+            for parcel in stream.follow(follower, opened, is_left):
+                while not room.acquire(timeout=_LOOK_S):
+                    if is_left():
+                        return
+                if not self.send(parcel):
+                    return
+        except Exception as failure:  # noqa: BLE001  raised to all who learn from it
+            error = portable(failure)
+        finally:
+            stream.leave(follower)
+        self.send(StreamEnd(number, error))
+
+
+def _to_send(plan: Plan) -> Plan:
+    """The plan for a process that reads nothing, and keeps to the shards and features that it has."""
+    source = SourceElsewhere(tuple(plan.source.partitions()))
+    return replace(
+        plan,
+        source=source,
+        make_shards=None,
+        fit_model=None,
+        open_source=None,
+        follow_model=None,
+        data_notes=None,
+    )

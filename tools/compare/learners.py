@@ -1,0 +1,207 @@
+"""The settings that learn side by side in one process, each by the engine that runs a job alone."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.clock import thread_processor_s
+from trilith.base.machine import processors
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ingest.sources.passes import pass_of
+from trilith.tools.compare.blocks import BlockSums
+from trilith.tools.compare.entrants import LearnedSetting, Look
+from trilith.tools.compare.shared_batches import SharedBatches
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.arrays import F32, I64
+    from trilith.base.clock import Clock
+    from trilith.cluster.progress import RunProgress
+    from trilith.model.batch import Batch
+    from trilith.tools.compare.entrants import Entrant
+    from trilith.tools.compare.race import Judge, Race
+    from trilith.tools.compare.shared_batches import StreamOfSeveral
+    from trilith.worker.stream.micro_batch import MicroBatch
+
+# Predictions of small batches are counted so many at a time.
+_COUNTED_TOGETHER = 4_096
+_TOLD_EVERY_S = 0.5
+# How often a stop is looked for; the end of a learner is noticed at once.
+_POLL_S = 0.05
+
+
+def learn_here(
+    entrants: Sequence[Entrant],
+    streams: Mapping[int, StreamOfSeveral],
+    stop: threading.Event,
+    race: Race,
+    clock: Clock,
+    *,
+    hashed: bool,
+    on_look: Callable[[Mapping[int, Look]], None] | None,
+) -> dict[int, LearnedSetting]:
+    """Let all learn in this process, which reads their streams; see learn_together()."""
+    stops = {one.number: threading.Event() for one in entrants}
+    race.on_stop = lambda number: stops[number].set()
+    shared = {
+        number: SharedBatches(
+            stream.plan,
+            clock,
+            partial(stream.read, clock),
+            followers=sum(one.stream == number for one in entrants),
+            at_work=processors(),
+        )
+        for number, stream in streams.items()
+    }
+    return learn_together(
+        entrants, shared, stops, stop, race, clock, hashed=hashed, on_look=on_look
+    )
+
+
+def learn_together(
+    entrants: Sequence[Entrant],
+    streams: Mapping[int, SharedBatches],
+    stops: Mapping[int, threading.Event],
+    stop: threading.Event,
+    judge: Judge,
+    clock: Clock,
+    *,
+    hashed: bool,
+    on_look: Callable[[Mapping[int, Look]], None] | None,
+) -> dict[int, LearnedSetting]:
+    """Let all learn to the end of their streams, or until they are stopped; by their numbers.
+
+    streams: by Entrant.stream, each for as many followers as entrants have it. stops: by number of the entrant; stop: of all.
+    on_look: told twice a second how they stand. Raises what a run raises that cannot begin.
+    """
+    followers = dict.fromkeys(streams, 0)
+    with ExitStack() as stack:
+        learners: dict[int, _Learner] = {}
+        for one in entrants:
+            follower, followers[one.stream] = followers[one.stream], followers[one.stream] + 1
+            learner = _Learner(one, clock, streams[one.stream], follower, stops[one.number], judge)
+            stack.callback(learner.close)
+            learners[one.number] = learner
+        for learner in learners.values():
+            learner.start()
+        told_s = clock.monotonic_s()
+        while running := [one for one in learners.values() if one.is_learning]:
+            if stop.is_set():
+                for each in stops.values():
+                    each.set()
+            running[0].join(_POLL_S)
+            if on_look is not None and clock.monotonic_s() - told_s >= _TOLD_EVERY_S:
+                told_s = clock.monotonic_s()
+                on_look({number: learner.look() for number, learner in learners.items()})
+        return {number: learner.result(hashed=hashed) for number, learner in learners.items()}
+
+
+class _Learner:
+    """One setting while it learns."""
+
+    def __init__(
+        self,
+        entrant: Entrant,
+        clock: Clock,
+        shared: SharedBatches,
+        follower: int,
+        stop: threading.Event,
+        judge: Judge,
+    ) -> None:
+        self._entrant, self._stop, self._judge = entrant, stop, judge
+        self._shared, self._follower = shared, follower
+        number, plan = entrant.number, entrant.plan
+        self._sums = BlockSums(
+            of_numbers=plan.train.metrics.of_numbers,
+            on_full=lambda blocks: judge.note(number, blocks),
+        )
+        self._uncounted: list[tuple[I64, F32, F32, I64, F32 | None]] = []
+        self._examples = self._waiting = 0
+        self._learning_s = 0.0
+        self._error: Exception | None = None
+        self._progress: RunProgress | None = None
+        self._run = LocalRun(
+            plan,
+            clock=clock,
+            serve=False,
+            on_batch=self._count,
+            open_stream=shared.stream_for(follower),
+        )
+        self._thread = threading.Thread(target=self._learn, name=f"setting-{number}", daemon=True)
+
+    @property
+    def is_learning(self) -> bool:
+        return self._thread.is_alive()
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def join(self, timeout_s: float) -> None:
+        self._thread.join(timeout_s)
+
+    def close(self) -> None:
+        self._stop.set()
+        if self._thread.ident is not None:
+            self._thread.join()
+        self._run.close()
+
+    def look(self) -> Look:
+        metrics = self._run.metrics.totals()
+        loss = metrics.log_loss if metrics.errors is None else metrics.errors.mean_square
+        return Look(self._entrant.name, self._examples, self.is_learning, loss)
+
+    def result(self, *, hashed: bool) -> LearnedSetting:
+        """Once it learns no more. hashed: with a digest."""
+        return LearnedSetting(
+            progress=self._progress or self._run.progress(),
+            metrics=self._run.metrics,
+            digest=self._run.digest() if hashed else None,
+            blocks=self._sums.blocks(),
+            learning_s=self._learning_s,
+            reading_s=self._shared.spent_s,
+            error=self._error,
+        )
+
+    def _learn(self) -> None:
+        try:
+            self._progress = self._run.run(self._stop)
+        except Exception as error:  # noqa: BLE001  told with the figures of all
+            self._error = error
+            self._progress = self._run.progress()
+        finally:
+            self._shared.leave(self._follower)
+            self._count_waiting()
+            at_end = self._error is None and not self._stop.is_set()
+            self._judge.end(self._entrant.number, at_end=at_end)
+
+    def _count(self, records: MicroBatch, batch: Batch, predictions: F32) -> None:
+        """In the worker's thread, after each batch."""
+        self._examples += batch.size
+        self._learning_s = thread_processor_s()
+        if batch.labels is None or not batch.size or pass_of(records.partitions[0]):
+            return
+        labels, weights = batch.labels, batch.example_counts(batch.labels)
+        if labels.ndim > 1:
+            labels, predictions = labels[:, 0], predictions[:, 0]
+        self._uncounted.append((records.places, predictions, labels, batch.event_ts_us, weights))
+        self._waiting += batch.size
+        if self._waiting >= _COUNTED_TOGETHER:
+            self._count_waiting()
+
+    def _count_waiting(self) -> None:
+        waiting, self._uncounted, self._waiting = self._uncounted, [], 0
+        if waiting:
+            places, predictions, labels, event_ts_us, weights = zip(*waiting, strict=True)
+            self._sums.add(
+                np.concatenate(places),
+                np.concatenate(predictions),
+                np.concatenate(labels),
+                np.concatenate(event_ts_us),
+                None if weights[0] is None else np.concatenate(weights),
+            )

@@ -1,0 +1,187 @@
+"""The report of a comparison: how far each setting is behind the best, over all and over time."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base import formatting as figures
+from trilith.cluster.verdict import Verdict
+from trilith.model.event_time import OffsetClock
+from trilith.tools.compare.blocks import aligned
+from trilith.tools.report import DataTable, LineChart, Page, Plot, Series, Tile, line_chart
+from trilith.tools.report.charts import Level
+from trilith.tools.report.intervals import MOST_INTERVALS, Interval, interval_chart
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.tools.compare.comparison import Contender
+    from trilith.tools.compare.findings import Findings
+    from trilith.tools.compare.paired import Difference
+
+# Of the palette of reports, one for each line.
+_LINES = 4
+# Points of a line: each of so many blocks of the stream.
+_BLOCKS_A_POINT = 4
+
+
+def comparison_page(title: str, contenders: Sequence[Contender], found: Findings) -> Page:
+    """The page. title: what was compared, on how much."""
+    best, loss = found.best, loss_name(found)
+    return Page(
+        title="Comparison",
+        subtitle=title,
+        verdict=Verdict(None, found.verdict),
+        tiles=(
+            Tile("Best", best.name),
+            Tile(loss.capitalize(), figures.metric(best.loss)),
+            Tile("AUC", figures.metric(best.auc)),
+            Tile("Examples", f"{best.examples:,}"),
+        ),
+        plots=(_interval_plot(found), *_course_plot(contenders, found)),
+        figures=(),
+        tables=(comparison_table(found), period_table(contenders, found)),
+    )
+
+
+def loss_name(found: Findings) -> str:
+    """What the models are compared by."""
+    return "squared error" if found.of_numbers else "log loss"
+
+
+def comparison_table(found: Findings) -> DataTable:
+    """A row for each setting."""
+    headings = ["setting", loss_name(found)]
+    headings += [] if found.of_numbers else ["AUC"]
+    headings += ["calibration", "µs to learn", "memory"]
+    rows = []
+    for one in found.contenders:
+        apart = one.against_best
+        marks = f" (stopped at {one.examples:,})" if one.stopped else ""
+        marks += " (failed)" if one.error is not None else ""
+        figures_of: list[tuple[float | None, Difference | None, int]] = [(one.loss, apart.loss, 4)]
+        figures_of += [] if found.of_numbers else [(one.auc, apart.auc, 4)]
+        figures_of.append((one.calibration, apart.calibration, 3))
+        rows.append(
+            (
+                one.name + marks,
+                *(
+                    figures.metric(value, digits)
+                    if one is found.best
+                    else f"{figures.metric(value, digits)} {signed(difference, digits)}"
+                    for value, difference, digits in figures_of
+                ),
+                figures.metric(1e6 * one.processor_s, 2),
+                figures.size(one.allocated_bytes),
+            )
+        )
+    share = f"{100 * found.level:.0f}"
+    return DataTable(
+        "Settings",
+        f"+ and -: against the first row, on the same examples; ±: with {share} % confidence for a whole column. µs to "
+        f"learn: of processor, an example; {1e6 * found.reading_s:.1f} more to read and prepare it, once for all.",
+        tuple(headings),
+        tuple(rows),
+    )
+
+
+def period_table(contenders: Sequence[Contender], found: Findings) -> DataTable:
+    """How far each setting is above the best, by part of the stream."""
+    clock = contenders[found.best.number].plan.examples.event_time
+    timed = not isinstance(clock, OffsetClock)
+    until = [figures.instant(period.end_us) for period in found.best.periods]
+    # As much of it as tells them apart.
+    days, minutes = ({each[:end] for each in until} for end in (10, 16))
+    shown = slice(11, None) if len(days) == 1 else slice(16 if len(minutes) == len(until) else None)
+    headings = tuple(
+        f"until {each[shown]}" if timed else f"quarter {number}"
+        for number, each in enumerate(until, start=1)
+    )
+    rows = tuple(
+        (
+            one.name,
+            *(
+                figures.metric(period.loss) if one is found.best else signed(period.above)
+                for period in one.periods
+            ),
+        )
+        for one in found.contenders
+        if one.periods
+    )
+    return DataTable(
+        f"{loss_name(found).capitalize()} over time",
+        "The best setting's own, and how far the others are above it.",
+        ("setting", *headings),
+        rows,
+    )
+
+
+def signed(difference: Difference | None, digits: int = 4) -> str:
+    """A difference with its margin."""
+    if difference is None:
+        return figures.UNKNOWN
+    if difference.margin is None:
+        return f"{difference.value:+.{digits}f}"
+    return f"{difference.value:+.{digits}f} ±{difference.margin:.{digits}f}"
+
+
+def _interval_plot(found: Findings) -> Plot:
+    rows = [
+        Interval(
+            one.name,
+            one.against_best.loss.value,
+            one.against_best.loss.margin,
+            1 if one.stopped else 0 if one.against_best.loss.is_clear else 2,
+        )
+        for one in found.contenders
+        if one is not found.best and one.against_best.loss is not None
+    ]
+    loss = loss_name(found)
+    left_out = len(rows) - MOST_INTERVALS
+    more = f" The {left_out} worst are in the table alone." if left_out > 0 else ""
+    return Plot(
+        f"{loss.capitalize()} above the best",
+        f"Against {found.best.name}. An interval that reaches the dashed line cannot be told from it.{more}",
+        interval_chart(rows, f"{loss} above the best", f"{loss} above the best"),
+        (("higher", 0), ("cannot be told from the best", 2), ("stopped early", 1)),
+    )
+
+
+def _course_plot(contenders: Sequence[Contender], found: Findings) -> list[Plot]:
+    """The settings next to the best over time; nothing for a short stream."""
+    shown = [one for one in found.contenders if not one.stopped][: _LINES + 1]
+    blocks = aligned([contenders[one.number].blocks for one in shown])
+    n = len(blocks[0]) // _BLOCKS_A_POINT * _BLOCKS_A_POINT
+    if len(shown) < 2 or n < 3 * _BLOCKS_A_POINT:
+        return []
+    losses = [
+        one.losses[:n].reshape(-1, _BLOCKS_A_POINT).sum(axis=1)
+        / np.maximum(one.weights[:n].reshape(-1, _BLOCKS_A_POINT).sum(axis=1), 1e-300)
+        for one in blocks
+    ]
+    # By records, not by time: a stream may have most of them in its first weeks.
+    xs = np.arange(1, n // _BLOCKS_A_POINT + 1) * float(_BLOCKS_A_POINT * blocks[0].records)
+    series = tuple(
+        Series(one.name, xs.tolist(), (own - losses[0]).tolist(), color)
+        for color, (one, own) in enumerate(zip(shown[1:], losses[1:], strict=True))
+    )
+    loss = loss_name(found)
+    chart = LineChart(
+        f"{loss} above the best over time",
+        "records of the stream",
+        f"{loss} above the best",
+        series,
+        "{:+.5f}",
+        levels=(Level(0.0, found.best.name),),
+        x_unit="records",
+    )
+    return [
+        Plot(
+            "The next best over time",
+            "Below the dotted line a setting was better than the one that is best over all.",
+            line_chart(chart),
+            tuple((one.name, one.color) for one in series),
+        )
+    ]

@@ -1,0 +1,62 @@
+"""How a comparison goes, in a line; and a word in time where its models outgrow the machine."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.base import formatting as figures
+from trilith.base.machine import free_memory_share
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.tools.compare.entrants import Look
+
+# With less free, the system may end the process.
+_LEAST_FREE = 0.08
+
+
+class ComparisonProgress:
+    """Tells of looks, every_s apart."""
+
+    def __init__(
+        self,
+        show: Callable[[str], None],
+        say: Callable[[str], None],
+        clock: Clock,
+        every_s: float,
+    ) -> None:
+        self._show, self._say, self._clock = show, say, clock
+        self._every_s = every_s
+        self._began_s = self._told_s = clock.monotonic_s()
+        self._has_warned = False
+
+    def note(self, looks: Sequence[Look]) -> None:
+        """Take in how the contenders stand."""
+        now_s = self._clock.monotonic_s()
+        if not self._has_warned and free_memory_share() < _LEAST_FREE:
+            self._has_warned = True
+            self._say(
+                f"less than {100 * _LEAST_FREE:.0f} % of the memory is free, and {len(looks)} models grow in it: Ctrl-C "
+                "keeps what is known so far; compare fewer at a time"
+            )
+        if now_s - self._told_s >= self._every_s:
+            self._told_s = now_s
+            self._show(progress_line(looks, now_s - self._began_s))
+
+
+def progress_line(looks: Sequence[Look], elapsed_s: float) -> str:
+    """All contenders on one line."""
+    learning = [look for look in looks if look.is_learning]
+    examples = min((look.examples for look in learning), default=0)
+    parts = [
+        f"{elapsed_s:.1f} s",
+        f"{examples:,} examples",
+        f"{len(learning)} of {len(looks)} settings learn",
+    ]
+    known = [(look.loss, look.name) for look in learning if look.loss is not None]
+    if known:
+        loss, name = min(known)
+        parts.append(f"ahead: {name} ({figures.metric(loss)})")
+    return "  ".join(parts)

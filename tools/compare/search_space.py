@@ -1,0 +1,56 @@
+"""What `trilith tune` searches: keys of a job file, each with a range or a choice of values."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from trilith.job.errors import JobFileError, Problem
+from trilith.tools.compare.contenders import key_path, variation
+
+if TYPE_CHECKING:
+    from trilith.job.document import KeyPath
+
+_NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
+_RANGE = re.compile(rf"({_NUMBER})\.\.({_NUMBER})")
+# A range whose ends are this far apart is searched by ratio: 0.01 to 0.1 is as wide as 0.1 to 1.
+_BY_RATIO = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Dimension:
+    """A key and where its value may lie. choices: the values; empty: any from low to high, both included.
+
+    is_whole: values are whole numbers. by_ratio: equal ratios are as likely, not equal distances.
+    """
+
+    key: str
+    path: KeyPath
+    choices: tuple[Any, ...] = ()
+    low: float = 0.0
+    high: float = 0.0
+    is_whole: bool = False
+    by_ratio: bool = False
+
+
+def dimension(text: str) -> Dimension:
+    """What KEY=LOW..HIGH or KEY=VALUE,VALUE… asks for. Raises JobFileError."""
+    key, _, values = text.partition("=")
+    found = _RANGE.fullmatch(values.strip())
+    if found is None:
+        try:
+            chosen = variation(text)
+        except JobFileError as error:
+            raise _refusal(key, error.problems[0].message.replace("4,8", "4..32")) from error
+        return Dimension(key, chosen.path, chosen.values)
+    is_whole = all(end.lstrip("+-").isdecimal() for end in found.groups())
+    low, high = (float(end) for end in found.groups())
+    if not low < high:
+        raise _refusal(key, f"found {values}; a range runs upwards, as in model.dim=4..32")
+    by_ratio = low > 0 and high / low >= _BY_RATIO
+    return Dimension(key, key_path(key), (), low, high, is_whole, by_ratio)
+
+
+def _refusal(key: str, message: str) -> JobFileError:
+    return JobFileError([Problem("--search", None, key, message)])

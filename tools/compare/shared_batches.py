@@ -1,0 +1,163 @@
+"""The examples of a plan's stream, read and prepared once for several models that learn the same ones."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.base.clock import thread_processor_s
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import close_stream
+from trilith.job.stream import open_stream
+from trilith.model.lookup import LookupBuilder
+from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.shared_stream import SharedStream
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.job.plan import Plan
+    from trilith.ps.store.manifest import Skips
+    from trilith.ps.stream import Positions
+    from trilith.worker.batch_loop import OpenStream, Passes
+    from trilith.worker.stream.aligned import Windows
+    from trilith.worker.stream.preparation import Prepared
+
+    # The batches of all passes over these partitions, from where the shards stand; None: the end of a pass. The last is asked
+    # whether nobody wants more.
+    Read = Callable[
+        [Sequence[str], Sequence[Positions], Callable[[], bool]], Iterator[Prepared | None]
+    ]
+
+# By so many examples one model may be ahead of another: those between wait in memory.
+MOST_AHEAD = 1 << 16
+
+
+@dataclass(frozen=True, slots=True)
+class StreamOfSeveral:
+    """What several settings learn from. plan: of one of them. with_lookups: whether some look up the rows of whole batches."""
+
+    plan: Plan
+    with_lookups: bool
+
+    def read(
+        self,
+        clock: Clock,
+        partitions: Sequence[str],
+        standings: Sequence[Positions],
+        is_over: Callable[[], bool],
+    ) -> Iterator[Prepared | None]:
+        lookups = LookupBuilder(self.plan.examples.features.layout.tables)
+        for _, batches in open_stream(self.plan, clock, partitions, standings, {}, is_over=is_over):
+            for prepared in batches:
+                if self.with_lookups:
+                    yield prepared.with_lookups(lookups.build(prepared.batch))
+                else:
+                    yield prepared
+            yield None
+
+
+class SourceElsewhere:
+    """The source of a plan whose stream another process reads: it knows the partitions, and nothing else."""
+
+    def __init__(self, partitions: Sequence[str]) -> None:
+        self._partitions = partitions
+
+    def partitions(self) -> Sequence[str]:
+        return self._partitions
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        """Raises SourceError: it is not read here."""
+        raise SourceError(
+            partition,
+            begin,
+            "another process reads it, once; --processes 1 reads it as often as is needed",
+        )
+
+
+class SharedBatches:
+    """What several workers learn from, each in its own time. plan: whose stream it is.
+
+    Only the way from the beginning to the end is shared. Whoever comes for anything else, as after a failure of its shard,
+    reads by itself.
+    """
+
+    def __init__(
+        self, plan: Plan, clock: Clock, read: Read, *, followers: int, at_work: int | None
+    ) -> None:
+        """at_work: how many learn at a time; None: all."""
+        self._plan = plan
+        self._clock = clock
+        self._read = read
+        self._opening = threading.Lock()
+        self._partitions: Sequence[str] | None = None
+        self._standings: Sequence[Positions] = ()
+        at_once = batches_at_once(plan.train.batch_size)
+        # None: the end of a pass.
+        self._shared: SharedStream[Prepared | None] = SharedStream(
+            self._prepared(),
+            followers=followers,
+            most_ahead=MOST_AHEAD // plan.train.batch_size,
+            at_once=at_once,
+            at_work=at_work,
+            processor_s=thread_processor_s,
+        )
+
+    @property
+    def spent_s(self) -> float:
+        """Seconds of processor that reading and preparing have taken, for all models together."""
+        return self._shared.spent_s
+
+    def stream_for(self, follower: int) -> OpenStream:
+        """What one of the workers learns from."""
+        return partial(self._open, follower)
+
+    def leave(self, follower: int) -> None:
+        """This worker wants no more; the others do not wait for it."""
+        self._shared.leave(follower)
+
+    def _open(
+        self,
+        follower: int,
+        partitions: Sequence[str],
+        standings: Sequence[Positions],
+        skips: Skips,
+        only_uneven: bool,
+        is_over: Callable[[], bool],
+        windows: Windows | None,
+    ) -> Passes:
+        has_begun = any(at for each in standings for at in each.values())
+        with self._opening:
+            if self._partitions is None:
+                self._partitions, self._standings = partitions, standings
+        is_shared = not (has_begun or skips or only_uneven or self._shared.has_begun(follower))
+        if is_shared and list(partitions) == list(self._partitions):
+            return self._passes(follower, is_over)
+        self._shared.leave(follower)
+        return open_stream(
+            self._plan, self._clock, partitions, standings, skips, only_uneven, is_over, windows
+        )
+
+    def _passes(self, follower: int, is_over: Callable[[], bool]) -> Passes:
+        batches = self._shared.follow(follower, is_over)
+        for number in range(self._plan.train.passes):
+            yield number, _until_end_of_pass(batches)
+
+    def _prepared(self) -> Iterator[Prepared | None]:
+        """All passes, one after another; begun by the first worker that comes."""
+        yield from self._read(self._partitions or (), self._standings, lambda: self._shared.is_over)
+
+
+def _until_end_of_pass(batches: Iterator[Prepared | None]) -> Iterator[Prepared]:
+    try:
+        for prepared in batches:
+            if prepared is None:
+                return
+            yield prepared
+    except GeneratorExit:
+        close_stream(batches)
+        raise

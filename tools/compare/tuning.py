@@ -1,0 +1,127 @@
+"""The search for the best settings of a job: rounds of comparisons, each suggested by those before.
+
+1. Optuna suggests as many settings as learn well side by side; the first round has the job as it is among them.
+2. They learn from one reading of the stream (tools.compare.comparison).
+3. Optuna is told the loss of each. The stream is the same every time, so losses of all rounds compare. Of one that was
+   stopped early it is that of the best of its round, and how far it was behind.
+
+Ends with the trials or the time: no round begins that would not end in time, by how long the last one took.
+"""
+
+from __future__ import annotations
+
+import warnings
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import optuna
+
+from trilith.tools.compare.findings import findings
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.job.document import KeyPath
+    from trilith.tools.compare.comparison import Contender
+    from trilith.tools.compare.search_space import Dimension
+
+    Changes = Mapping[KeyPath, Any]
+    # Lets settings learn side by side; None: it was told to stop before they had ended.
+    Compare = Callable[[Sequence[Changes]], Sequence[Contender] | None]
+
+# Distances of numbers that a person would write.
+_DIGITS = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """How long to search. trials: settings to try, beside the job as it is. time_s: None: any."""
+
+    trials: int
+    time_s: float | None = None
+    together: int = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """Settings that were tried. changes: none: the job as it is. loss: of the whole stream, if it was stopped as estimated."""
+
+    changes: Changes
+    loss: float
+    contender: Contender
+
+
+def tune(
+    dimensions: Sequence[Dimension],
+    budget: Budget,
+    compare: Compare,
+    clock: Clock,
+    *,
+    seed: int,
+    on_round: Callable[[Sequence[Trial]], None],
+) -> list[Trial]:
+    """All that was tried, the best first. on_round: told all trials so far after each round."""
+    optuna.logging.set_verbosity(optuna.logging.WARNING)
+    with warnings.catch_warnings():
+        # Of what is new in Optuna, which it says of its sampler of several at once.
+        warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
+        sampler = optuna.samplers.TPESampler(seed=seed, multivariate=True, constant_liar=True)
+    study = optuna.create_study(sampler=sampler)
+    began_s, longest_s = clock.monotonic_s(), 0.0
+    found: list[Trial] = []
+    left = budget.trials
+    while left > 0:
+        round_began_s = clock.monotonic_s()
+        if budget.time_s is not None and round_began_s - began_s + longest_s > budget.time_s:
+            break
+        asked = [study.ask() for _ in range(min(left, budget.together - (not found)))]
+        tried = [_suggested(trial, dimensions) for trial in asked]
+        as_it_is: list[Changes] = [] if found else [{}]
+        contenders = compare([*as_it_is, *tried])
+        if contenders is None:
+            break
+        losses = _losses(contenders)
+        for trial, loss in zip(asked, losses[len(as_it_is) :], strict=True):
+            if loss is None:
+                study.tell(trial, state=optuna.trial.TrialState.FAIL)
+            else:
+                study.tell(trial, loss)
+        found += [
+            Trial(changes, loss, contender)
+            for changes, loss, contender in zip(
+                [*as_it_is, *tried], losses, contenders, strict=True
+            )
+            if loss is not None
+        ]
+        found.sort(key=lambda trial: trial.loss)
+        left -= len(asked)
+        longest_s = max(longest_s, clock.monotonic_s() - round_began_s)
+        on_round(found)
+    return found
+
+
+def _suggested(trial: Any, dimensions: Sequence[Dimension]) -> Changes:
+    return {one.path: _value(trial, one) for one in dimensions}
+
+
+def _value(trial: Any, one: Dimension) -> Any:
+    if one.choices:
+        # By number: Optuna takes no lists or mappings.
+        return one.choices[trial.suggest_categorical(one.key, [*range(len(one.choices))])]
+    if one.is_whole:
+        return trial.suggest_int(one.key, int(one.low), int(one.high), log=one.by_ratio)
+    value = trial.suggest_float(one.key, one.low, one.high, log=one.by_ratio)
+    return min(one.high, max(one.low, float(f"{value:.{_DIGITS}g}")))
+
+
+def _losses(contenders: Sequence[Contender]) -> list[float | None]:
+    """Of each, in order; None: it failed, or learned nothing."""
+    found = findings(contenders)
+    losses: list[float | None] = [None] * len(contenders)
+    for one in found.contenders if found is not None else ():
+        if one.error is None and found is not None:
+            behind = one.against_best.loss
+            is_part = one.stopped and behind is not None
+            losses[one.number] = found.best.loss + behind.value if is_part and behind else one.loss
+    return losses

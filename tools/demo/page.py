@@ -1,0 +1,72 @@
+"""The demo's report: what was seen of a run, as plots and figures."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.tools.demo.job import JOB_TEXT
+from trilith.tools.demo.plots import STALENESS_BAR_S, demo_plots
+from trilith.tools.report import Run, Tile, freshness_tile, run_page, shown
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.tools.demo.run import Seen
+    from trilith.tools.demo.summary import Number
+    from trilith.tools.report import Page
+
+# What the demo is to reach on a machine of two cores.
+AUC_GAP_BAR = 0.01
+
+
+def demo_page(seen: Seen, summary: Mapping[str, Number], machine: str) -> Page:
+    """The report of a run. machine: what it ran on, in a few words."""
+    run = Run("demo", seen.metrics, seen.final, seen.history, JOB_TEXT)
+    return run_page(
+        run,
+        summary,
+        title="Trilith demo",
+        subtitle=(
+            "A site asks two replicas what its visitors may like, shows the best, and says what they clicked. A "
+            "factorisation machine learns from these events while it answers. Two minutes of the site's "
+            f"time are one second here. {machine}."
+        ),
+        tiles=(*_tiles(summary), *freshness_tile(run)),
+        plots=demo_plots(seen, run),
+    )
+
+
+def _tiles(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
+    gap, stale = summary["last_quarter_auc_gap"], summary["staleness_p99_s"]
+    errors = summary["predict_errors"] or 0
+    return (
+        Tile(
+            "Impressions learned from",
+            shown("examples", summary["examples"]),
+            f"{summary['clicks']:,} clicks",
+        ),
+        Tile("Examples a second", shown("examples_per_s", summary["examples_per_s"])),
+        Tile(
+            "AUC, last quarter",
+            shown("auc", summary["last_quarter_auc"]),
+            f"oracle {shown('auc', summary['last_quarter_oracle_auc'])}",
+            None if gap is None else gap <= AUC_GAP_BAR,
+        ),
+        Tile(
+            "Staleness, p99",
+            shown("staleness_p99_s", stale),
+            f"at most {STALENESS_BAR_S:g} s",
+            None if stale is None else stale <= STALENESS_BAR_S,
+        ),
+        Tile(
+            "Predict, p99",
+            shown("predict_p99_ms", summary["predict_p99_ms"]),
+            f"p50 {shown('predict_p50_ms', summary['predict_p50_ms'])}",
+        ),
+        Tile(
+            "Predict requests",
+            shown("predict_requests", summary["predict_requests"]),
+            f"{errors:,} failed",
+            errors == 0,
+        ),
+    )

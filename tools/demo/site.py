@@ -1,0 +1,197 @@
+"""A made-up site: visitors see what the model thinks best, and click on what they like, a little later.
+
+What they like is known, so the best possible prediction is known too. Tastes drift, and items come and go.
+"""
+
+from __future__ import annotations
+
+import heapq
+import threading
+from collections import Counter
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.ingest.errors import SinkError
+from trilith.serving.errors import PredictError
+
+if TYPE_CHECKING:
+    from trilith.api.client import Client
+    from trilith.base.arrays import F64, I64
+    from trilith.base.clock import Clock
+
+# Splitmix64's step, 2^64 over the golden ratio.
+_GOLDEN = 0x9E3779B97F4A7C15
+# Ids of items: the place they take, and how many took it before.
+_GENERATION = 1_000
+_USERS, _PLACES, _SEGMENTS, _CATEGORIES, _DEVICES = 500, 60, 4, 8, 3
+
+
+@dataclass(frozen=True, slots=True)
+class Taste:
+    """What decides whether something is clicked. life_s: how long an item is there; drift_s: how long its
+    popularity takes to rise and fall again, both in event time.
+    """
+
+    seed: int = 7
+    life_s: float = 3 * 3_600.0
+    drift_s: float = 4 * 3_600.0
+
+    def item_at(self, places: I64, now_us: int) -> I64:
+        """The items that are in these places now, int64[n]. They are not replaced all at once."""
+        age = now_us / 1e6 / self.life_s + self._draw(places, 1)
+        return places + _GENERATION * (np.floor(age).astype(np.int64) % 1_000_000)
+
+    def segment(self, users: I64) -> I64:
+        """Of users, int64[n]."""
+        return (self._draw(users, 2) ** 2 * _SEGMENTS).astype(np.int64)
+
+    def category(self, items: I64) -> I64:
+        """Of items, int64[n]."""
+        return (self._draw(items, 3) * _CATEGORIES).astype(np.int64)
+
+    def price(self, items: I64) -> F64:
+        """Of items, float64[n]."""
+        price: F64 = np.exp(2.0 + self._bell(items, 4)).round(2)
+        return price
+
+    def probability(self, users: I64, items: I64, at_us: I64) -> F64:
+        """That users click on items at a time; all int64[n]."""
+        pair = self.segment(users) * _CATEGORIES + self.category(items)
+        phase = at_us / 1e6 / self.drift_s + self._draw(items, 5)
+        logit = (
+            -1.8
+            + 0.2 * self._bell(users, 6)
+            + 0.8 * self._bell(items, 7)
+            + 0.8 * self._bell(pair, 8)
+            + 0.6 * np.sin(2 * np.pi * phase)
+            - 0.3 * (np.log(self.price(items)) - 2.0)
+        )
+        return 1.0 / (1.0 + np.exp(-logit))
+
+    def _draw(self, ids: I64, salt: int) -> F64:
+        """Uniform in [0, 1), a function of (seed, id, salt) alone: splitmix64 (Steele et al. 2014)."""
+        bits = ids.astype(np.uint64) + np.uint64((self.seed << 8 | salt) * _GOLDEN % 2**64)
+        bits = (bits ^ (bits >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+        bits = (bits ^ (bits >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+        top: F64 = ((bits ^ (bits >> np.uint64(31))) >> np.uint64(11)).astype(np.float64)
+        return top / 2.0**53
+
+    def _bell(self, ids: I64, salt: int) -> F64:
+        """About normal, of mean 0 and deviation 1."""
+        drawn: F64 = np.sum([self._draw(ids, 100 * salt + i) for i in range(3)], axis=0)
+        return (drawn - 1.5) * 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """One request that was answered. at_s: since the start; staleness_s: of the weights."""
+
+    at_s: float
+    latency_ms: float
+    staleness_s: float
+
+
+class Site:
+    """Visitors one after another, in a thread of its own from start() to stop().
+
+    Event time runs `speed` times as fast as the clock, and reaches the present after `seconds`. answers,
+    errors, shown and clicks may be read once it has stopped.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        clock: Clock,
+        taste: Taste,
+        *,
+        seconds: float,
+        speed: float,
+        per_s: float = 500.0,
+        candidates: int = 50,
+        shown: int = 25,
+        delay_s: float = 20.0,
+    ) -> None:
+        """per_s: visits a second at most. candidates: of which `shown` are shown. delay_s: of event time, from
+        seeing to clicking, on the average.
+        """
+        self.answers: list[Answer] = []
+        self.errors: Counter[str] = Counter()
+        self.shown = self.clicks = 0
+        self._client = client
+        self._clock = clock
+        self._taste = taste
+        self._speed = speed
+        self._interval_s = 1.0 / per_s
+        self._candidates = candidates
+        self._best = shown
+        self._delay_us = delay_s * 1e6
+        self._rng = np.random.default_rng(taste.seed)
+        self._began_us = clock.now_us() - round(seconds * speed * 1e6)
+        self._began_s = clock.monotonic_s()
+        # Clicks to come: when, on what of which request.
+        self._coming: list[tuple[int, str, int]] = []
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="site", daemon=True)
+
+    def start(self) -> None:
+        """Open the doors."""
+        self._began_s = self._clock.monotonic_s()
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Let nobody in any more; returns once the last one has gone."""
+        self._stop.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def _run(self) -> None:
+        due_s = self._clock.monotonic_s()
+        while not self._stop.wait(max(0.0, due_s - self._clock.monotonic_s())):
+            # A slow answer delays the next visitor; missed turns are not made up for.
+            due_s = max(due_s + self._interval_s, self._clock.monotonic_s())
+            now_us = self._began_us + round(
+                (self._clock.monotonic_s() - self._began_s) * self._speed * 1e6
+            )
+            try:
+                self._visit(now_us)
+                self._click(now_us)
+            except (PredictError, SinkError) as error:
+                self.errors[type(error).__name__] += 1
+
+    def _visit(self, now_us: int) -> None:
+        user = np.array([int(self._rng.pareto(1.0) * 20) % _USERS])
+        places = self._rng.choice(_PLACES, self._candidates, replace=False)
+        items = self._taste.item_at(places, now_us)
+        context = {
+            "user": int(user[0]),
+            "segment": int(self._taste.segment(user)[0]),
+            "device": int(user[0]) % _DEVICES,
+        }
+        categories, prices = self._taste.category(items), self._taste.price(items)
+        asked: list[dict[str, Any]] = [
+            {"item": item, "category": category, "price": price}
+            for item, category, price in zip(
+                items.tolist(), categories.tolist(), prices.tolist(), strict=True
+            )
+        ]
+        began_s = self._clock.monotonic_s()
+        answer = self._client.predict(context, asked, event_ts_us=now_us)
+        ended_s = self._clock.monotonic_s()
+        self.answers.append(
+            Answer(ended_s - self._began_s, (ended_s - began_s) * 1e3, answer.staleness_s)
+        )
+        best = items[np.argsort(-answer.probabilities, kind="stable")[: self._best]]
+        liked = self._taste.probability(np.repeat(user, len(best)), best, np.array([now_us]))
+        self.shown += len(best)
+        for item in best[self._rng.uniform(size=len(best)) < liked].tolist():
+            delay_us = round(self._rng.exponential(self._delay_us))
+            heapq.heappush(self._coming, (now_us + delay_us, answer.request_id, item))
+
+    def _click(self, now_us: int) -> None:
+        """Send the clicks whose time has come."""
+        while self._coming and self._coming[0][0] <= now_us:
+            at_us, request_id, item = heapq.heappop(self._coming)
+            self.clicks += 1
+            self._client.feedback(request_id, item, event_ts_us=at_us)

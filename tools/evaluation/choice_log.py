@@ -1,0 +1,201 @@
+"""The choices in a log: a stream of examples that a job has joined, or a file with a row for each item that was shown."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.log.reader import LogCursor, LogReader, is_log
+from trilith.ingest.sources.files import find_files
+from trilith.job.open_file import reader_of_everything
+from trilith.job.problems import did_you_mean
+from trilith.model.numbers import numbers_of
+from trilith.tools.evaluation.estimates import LoggedChoices
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from trilith.base.arrays import F64, I64, Bool
+
+_ROWS = 65_536
+
+
+@dataclass(frozen=True, slots=True)
+class ChoiceColumns:
+    """Where a log has what. target: a column, or a probability that all choices have by the policy that is evaluated.
+
+    request: None: each row is a request. place: None: rows of a request are in the order of its places. predicted, expected:
+    None: there is no model. See LoggedChoices for what they mean.
+    """
+
+    reward: str
+    propensity: str
+    target: str | float
+    request: str | None = None
+    place: str | None = None
+    predicted: str | None = None
+    expected: str | None = None
+
+    def by_option(self) -> list[tuple[str, str]]:
+        """Every column, after the option of `trilith evaluate` that names it."""
+        named = {
+            "--reward": self.reward,
+            "--propensity": self.propensity,
+            "--target": self.target,
+            "--request": self.request,
+            "--place": self.place,
+        }
+        model = [("--model", one) for one in (self.predicted, self.expected)]
+        return [
+            (option, name) for option, name in (*named.items(), *model) if isinstance(name, str)
+        ]
+
+    @property
+    def numbers(self) -> tuple[str, ...]:
+        """Columns that are read as numbers, each once."""
+        named = (
+            self.reward,
+            self.propensity,
+            self.target,
+            self.place,
+            self.predicted,
+            self.expected,
+        )
+        return tuple(dict.fromkeys(one for one in named if isinstance(one, str)))
+
+
+def column_names(path: str) -> frozenset[str]:
+    """All columns of a log. Raises as read_choices() does."""
+    return frozenset(name for records in _records(path) for name in records.schema.names)
+
+
+def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, int]:
+    """The choices of a log, and how many rows are of requests that say nothing of the policy: a number is missing in them, a
+    propensity is not in (0, 1], a target is no probability, or a place is missing.
+
+    Raises SourceSpecError for a column that is nowhere, and if nothing is left; SourceError, CorruptSegmentError.
+    """
+    wanted = columns.numbers
+    numbers: dict[str, list[F64]] = {name: [] for name in wanted}
+    requests: list[Any] = []
+    known: set[str] = set()
+    for records in _records(path):
+        known.update(records.schema.names)
+        for name in wanted:
+            is_there = name in records.schema.names
+            found = numbers_of(records.column(name)).values if is_there else None
+            numbers[name].append(np.full(records.num_rows, np.nan) if found is None else found)
+        if columns.request is not None:
+            is_there = columns.request in records.schema.names
+            ids: Any = records.column(columns.request) if is_there else pa.nulls(records.num_rows)
+            requests.append(ids.cast(pa.string()))
+    if not known:
+        raise SourceSpecError("there are no records in it")
+    for option, name in columns.by_option():
+        if name not in known:
+            raise SourceSpecError(
+                f"there is no column {name}{did_you_mean(name, sorted(known))}; there are {', '.join(sorted(known))}: name "
+                f"the right one with {option}"
+            )
+    values = {name: np.concatenate(parts) for name, parts in numbers.items()}
+    n = len(values[columns.reward])
+    request = np.arange(n)
+    if columns.request is not None:
+        encoded: Any = pa.chunked_array(requests).combine_chunks().dictionary_encode()
+        request = encoded.indices.fill_null(-1).to_numpy()
+    return _choices(columns, values, request)
+
+
+def _choices(
+    columns: ChoiceColumns, values: dict[str, F64], request: I64
+) -> tuple[LoggedChoices, int]:
+    n = len(request)
+    place = np.arange(n) if columns.place is None else values[columns.place]
+    order = np.lexsort((place, request))
+    request, place = request[order], place[order]
+    values = {name: each[order] for name, each in values.items()}
+    propensity = values[columns.propensity]
+    usable: Bool = (request >= 0) & (propensity > 0) & (propensity <= 1)
+    for each in values.values():
+        usable &= np.isfinite(each)
+    if isinstance(columns.target, str):
+        usable &= (values[columns.target] >= 0) & (values[columns.target] <= 1)
+    starts = np.flatnonzero(np.diff(request, prepend=-2))
+    number = np.cumsum(np.diff(request, prepend=-2) != 0) - 1
+    if columns.place is not None and columns.request is not None and usable.any():
+        usable &= place - place[usable].min() == np.arange(n) - starts[number]
+    # Of a request, all places or none: a weight is a product.
+    whole = np.bincount(number, ~usable, len(starts)) == 0
+    kept = whole[number]
+    if whole.sum() < 2:
+        raise SourceSpecError(
+            "no two requests have all that an estimate needs: a reward that is a number, a propensity above 0 and up to 1, and "
+            f"what the other policy would have done; {_lacking(columns, values)}"
+        )
+
+    def column(name: str | None) -> F64 | None:
+        return None if name is None else values[name][kept]
+
+    target = columns.target
+    log = LoggedChoices(
+        requests=(np.cumsum(whole) - 1)[number[kept]],
+        rewards=values[columns.reward][kept],
+        propensities=propensity[kept],
+        targets=np.full(int(kept.sum()), target)
+        if isinstance(target, float)
+        else values[target][kept],
+        predicted=column(columns.predicted),
+        expected=column(columns.expected),
+    )
+    return log, int((~kept).sum())
+
+
+def _lacking(columns: ChoiceColumns, values: Mapping[str, F64]) -> str:
+    """Which column to look at, in words."""
+    for name, each in values.items():
+        if not np.isfinite(each).any():
+            return f"column {name} has no number"
+    propensity = values[columns.propensity]
+    most = float(np.nanmax(propensity))
+    if most > 1:
+        return (
+            f"column {columns.propensity} goes up to {most:g}: give probabilities, not percentages"
+        )
+    return "was the log written by requests that explore?"
+
+
+def _records(path: str) -> Iterator[pa.RecordBatch]:
+    if logs := _logs(Path(path)):
+        for folder in logs:
+            log = LogReader(folder)
+            cursor = LogCursor(log, log.first)
+            try:
+                for _, records in cursor.batches(log.present_end(), _ROWS):
+                    yield records
+            finally:
+                cursor.close()
+        return
+    for file in find_files(path):
+        for chunk in reader_of_everything(file).read(file, 0):
+            yield chunk.columns
+
+
+def _logs(folder: Path) -> list[Path]:
+    """The log of a stream, or those of its partitions; none: it is no stream. Raises SourceSpecError for a folder of streams."""
+    if not folder.is_dir():
+        return []
+    if is_log(folder):
+        return [folder]
+    inside = sorted(one for one in folder.iterdir() if one.is_dir() and is_log(one))
+    streams = [one.name for one in inside if not one.name.isdecimal()]
+    if streams:
+        likely = "examples" if "examples" in streams else streams[0]
+        raise SourceSpecError(
+            f"these are several streams: {', '.join(streams)}; name one, as in {folder / likely}"
+        )
+    return inside

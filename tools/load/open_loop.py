@@ -1,0 +1,210 @@
+"""The open loop: each request is sent when it is due, whether or not those before it were answered.
+
+A closed loop waits for answers, so a server that stands still for a second delays one request and is not asked the others.
+Users do not wait for each other. Here a request is late from the moment at which it was due, and none is left out.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
+from itertools import count
+from typing import TYPE_CHECKING, Literal
+
+import numpy as np
+
+from trilith.serving.errors import PredictError, PredictTimeoutError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.arrays import F64, I64, Bool
+    from trilith.base.clock import Clock
+    from trilith.serving import predict_pb2 as pb
+    from trilith.serving.client import PredictClient
+
+    # Sends the request of a number, from 0, and returns its answer. Raises PredictError.
+    Ask = Callable[[int, float], pb.PredictResponse]
+
+Arrivals = Literal["poisson", "even"]
+
+OK = "OK"
+# No caller was free before its deadline had passed.
+UNSENT = "UNSENT"
+# Between the start of the threads and the first request.
+_LEAD_S = 0.05
+_PROGRESS_S = 0.25
+
+
+@dataclass(slots=True)
+class Recording:
+    """What became of n requests, in the order in which they were due. Times are seconds since the start.
+
+    due_s, begun_s, ended_s: float64[n]; NaN: not begun, not over. statuses: n names, OK, UNSENT or that of a gRPC status; "":
+    not over. had_caller: bool[n], a caller was waiting for it when it was due. staleness_s: float64[n]; newest_event_ts_us,
+    sent_us: int64[n], by the clocks of server and client. epochs: int64[n], of the shard that is furthest behind. models:
+    answers by name of the model. unknown_ids: ids without a row, of all answers. faults: the first error of each status.
+    cpu_s: processor time of this process; ended_at_s: when the last request was over.
+    """
+
+    due_s: F64
+    begun_s: F64 = field(init=False)
+    ended_s: F64 = field(init=False)
+    statuses: list[str] = field(init=False)
+    had_caller: Bool = field(init=False)
+    staleness_s: F64 = field(init=False)
+    newest_event_ts_us: I64 = field(init=False)
+    sent_us: I64 = field(init=False)
+    epochs: I64 = field(init=False)
+    models: Counter[str] = field(default_factory=Counter)
+    unknown_ids: int = 0
+    faults: dict[str, str] = field(default_factory=dict)
+    cpu_s: float = 0.0
+    ended_at_s: float = 0.0
+
+    def __post_init__(self) -> None:
+        n = len(self.due_s)
+        self.begun_s, self.ended_s = np.full(n, np.nan), np.full(n, np.nan)
+        self.statuses = [""] * n
+        self.had_caller = np.zeros(n, dtype=np.bool_)
+        self.staleness_s = np.full(n, np.nan)
+        self.newest_event_ts_us, self.sent_us, self.epochs = np.zeros((3, n), dtype=np.int64)
+
+
+@dataclass(frozen=True, slots=True)
+class LoadSettings:
+    """rate_per_s: of requests, for duration_s. deadline_s: of a request, from the moment at which it is due. callers: the
+    most requests under way. arrivals: poisson, as independent users come, or even. seed: of what is drawn.
+    """
+
+    rate_per_s: float
+    duration_s: float = 10.0
+    deadline_s: float = 1.0
+    callers: int = 64
+    arrivals: Arrivals = "poisson"
+    seed: int = 0
+
+
+def load_servers(
+    client: PredictClient,
+    requests: Sequence[pb.PredictRequest],
+    settings: LoadSettings,
+    *,
+    clock: Clock,
+    stop: threading.Event | None = None,
+    on_progress: Callable[[float, Recording], object] = lambda *_: None,
+) -> Recording:
+    """Send requests through the client, one after another and again from the first; see OpenLoop.run.
+
+    requests: at least one, built beforehand (serving.requests). stop: ends it early.
+    """
+
+    def ask(number: int, timeout_s: float) -> pb.PredictResponse:
+        return client.send(requests[number % len(requests)], timeout_s=timeout_s)
+
+    due_s = due_times(settings, np.random.default_rng(settings.seed))
+    loop = OpenLoop(
+        ask, due_s, callers=settings.callers, deadline_s=settings.deadline_s, clock=clock
+    )
+    return loop.run(stop or threading.Event(), on_progress)
+
+
+def due_times(settings: LoadSettings, rng: np.random.Generator) -> F64:
+    """When requests are due: float64[n], n > 0, ascending seconds from 0 to duration_s, about rate_per_s of them in each."""
+    expected = settings.rate_per_s * settings.duration_s
+    if settings.arrivals == "even":
+        return np.arange(max(1, round(expected))) / settings.rate_per_s
+    # Given their number, the arrivals of a Poisson process are uniform (Kingman 1993, 2.4).
+    return np.sort(rng.uniform(0.0, settings.duration_s, max(1, int(rng.poisson(expected)))))
+
+
+class OpenLoop:
+    """Sends each request when it is due. A thread waits for one answer at a time."""
+
+    def __init__(
+        self, ask: Ask, due_s: F64, *, callers: int, deadline_s: float, clock: Clock
+    ) -> None:
+        """due_s: float64[n], ascending. See LoadSettings."""
+        self.recording = Recording(due_s)
+        self._ask = ask
+        self._due_s = due_s.tolist()
+        self._callers = callers
+        self._deadline_s = deadline_s
+        self._clock = clock
+        self._turn = count()
+        self._adding = threading.Lock()
+        self._began_s = 0.0
+
+    def run(
+        self,
+        stop: threading.Event,
+        on_progress: Callable[[float, Recording], object] = lambda *_: None,
+    ) -> Recording:
+        """Send them all, or those that are due before stop is set; returns once none is under way.
+
+        on_progress: called several times a second with the seconds since the start, and what is recorded so far.
+        """
+        self._began_s = self._clock.monotonic_s() + _LEAD_S
+        cpu_s = _cpu_s()
+        size = min(self._callers, len(self._due_s))
+        with ThreadPoolExecutor(size, thread_name_prefix="caller") as threads:
+            callers = [threads.submit(self._call, stop) for _ in range(size)]
+            while wait(callers, _PROGRESS_S).not_done:
+                on_progress(self._now_s(), self.recording)
+        for caller in callers:
+            caller.result()
+        self.recording.cpu_s = _cpu_s() - cpu_s
+        self.recording.ended_at_s = self._now_s()
+        return self.recording
+
+    def _now_s(self) -> float:
+        return self._clock.monotonic_s() - self._began_s
+
+    def _call(self, stop: threading.Event) -> None:
+        recording = self.recording
+        while not stop.is_set():
+            number = next(self._turn)
+            if number >= len(self._due_s):
+                return
+            due_s = self._due_s[number]
+            wait_s = due_s - self._now_s()
+            if wait_s > 0.0:
+                recording.had_caller[number] = True
+                if stop.wait(wait_s):
+                    return
+            begun_s = self._now_s()
+            left_s = due_s + self._deadline_s - begun_s
+            if left_s <= 0.0:
+                recording.ended_s[number], recording.statuses[number] = begun_s, UNSENT
+                continue
+            recording.begun_s[number], recording.sent_us[number] = begun_s, self._clock.now_us()
+            try:
+                answer = self._ask(number, left_s)
+            except PredictError as error:
+                recording.ended_s[number], recording.statuses[number] = self._now_s(), error.status
+                with self._adding:
+                    recording.faults.setdefault(error.status, str(error))
+            else:
+                recording.ended_s[number] = ended_s = self._now_s()
+                # gRPC ends calls a little late.
+                in_time = ended_s <= due_s + self._deadline_s
+                recording.statuses[number] = OK if in_time else PredictTimeoutError.status
+                self._note(number, answer)
+
+    def _note(self, number: int, answer: pb.PredictResponse) -> None:
+        """What an answer says of the weights that it comes from."""
+        recording = self.recording
+        recording.staleness_s[number] = answer.staleness_s
+        recording.newest_event_ts_us[number] = answer.newest_event_ts_us
+        recording.epochs[number] = min((shard.epoch for shard in answer.version.shards), default=0)
+        with self._adding:
+            recording.models[answer.version.model] += 1
+            recording.unknown_ids += sum(answer.unknown_fids.values())
+
+
+def _cpu_s() -> float:
+    spent = os.times()
+    return spent.user + spent.system

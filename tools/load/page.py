@@ -1,0 +1,162 @@
+"""The report of a load: latency, failures and freshness over time."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.base import formatting as figures
+from trilith.cluster.verdict import Verdict
+from trilith.tools.load.open_loop import OK
+from trilith.tools.report import (
+    SINCE_START,
+    LineChart,
+    Page,
+    Plot,
+    Series,
+    Tile,
+    latency_chart,
+    line_chart,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.arrays import F64, Bool
+    from trilith.tools.load.open_loop import Recording
+    from trilith.tools.load.summary import LoadSummary
+
+# As many as a chart of this width shows apart.
+_MOST_POINTS = 120
+
+
+def load_page(recording: Recording, load: LoadSummary, title: str) -> Page:
+    """The page of one load. title: what was asked, and how."""
+    timeline = _Timeline(recording)
+    failed = sum(load.failed.values())
+    return Page(
+        title="Load",
+        subtitle=title,
+        verdict=Verdict(None, load.warning) if load.warning else None,
+        tiles=(
+            Tile(
+                "Answers a second",
+                figures.rate(load.answered_per_s),
+                f"asked {figures.rate(load.asked_per_s)}",
+            ),
+            Tile("Latency, p99", milliseconds(load.latency_ms.get("p99"))),
+            Tile("Latency, p50", milliseconds(load.latency_ms.get("p50"))),
+            Tile("Failed", f"{failed:,}", f"of {load.requests:,}", good=not failed),
+        ),
+        plots=(
+            _latency(timeline),
+            _rates(timeline),
+            _distribution(recording),
+            _staleness(timeline),
+        ),
+        figures=tuple((name, str(value)) for name, value in load.as_json().items()),
+    )
+
+
+def milliseconds(value: float | None) -> str:
+    """A latency, to three digits."""
+    return figures.UNKNOWN if value is None else f"{value:,.3g} ms"
+
+
+class _Timeline:
+    """The recording in intervals of equal length."""
+
+    def __init__(self, recording: Recording) -> None:
+        self.recording = recording
+        self.is_answered: Bool = np.array(recording.statuses) == OK
+        self.is_over: Bool = np.array(recording.statuses) != ""
+        # One request may be due at 0.
+        length_s = float(recording.due_s[-1]) or 1.0
+        edges = np.linspace(0.0, length_s, min(_MOST_POINTS, max(2, int(length_s))) + 1)
+        self.step_s = float(edges[1])
+        self.middles: list[float] = ((edges[:-1] + edges[1:]) / 2).tolist()
+        self._cuts = np.searchsorted(recording.due_s, edges)
+        self._cuts[-1] = len(recording.due_s)
+
+    def of(
+        self, values: F64, which: Bool, figure: Callable[[F64], Any], color: int, name: str
+    ) -> Series:
+        """A figure of the values in each interval; a gap where there are none."""
+        found = []
+        for begin, end in zip(self._cuts[:-1], self._cuts[1:], strict=True):
+            some = values[begin:end][which[begin:end]]
+            found.append(float(figure(some)) if len(some) else None)
+        return Series(name, self.middles, found, color)
+
+
+def _latency(timeline: _Timeline) -> Plot:
+    latency_ms = (timeline.recording.ended_s - timeline.recording.due_s) * 1e3
+
+    def percentile(percent: float) -> Callable[[F64], Any]:
+        return lambda some: np.percentile(some, percent)
+
+    lines = tuple(
+        timeline.of(latency_ms, timeline.is_answered, percentile(percent), color, f"p{percent:g}")
+        for color, percent in enumerate((50.0, 99.0, 100.0))
+    )
+    return Plot(
+        "Latency",
+        "Of answers, from the moment at which the request was due.",
+        line_chart(
+            LineChart(
+                "Latency over time",
+                SINCE_START,
+                "milliseconds",
+                lines,
+                "{:.2f} ms",
+                from_zero=True,
+            )
+        ),
+        (("p50", 0), ("p99", 1), ("slowest", 2)),
+    )
+
+
+def _rates(timeline: _Timeline) -> Plot:
+    ones = np.ones(len(timeline.recording.due_s)) / timeline.step_s
+    asked = timeline.of(ones, timeline.is_over, np.sum, 0, "asked")
+    failed = timeline.of(ones, timeline.is_over & ~timeline.is_answered, np.sum, 1, "failed")
+    return Plot(
+        "Requests a second",
+        "By the time at which they were due.",
+        line_chart(
+            LineChart(
+                "Requests over time", SINCE_START, "requests/s", (asked, failed), from_zero=True
+            )
+        ),
+        (("asked", 0), ("failed", 1)),
+    )
+
+
+def _distribution(recording: Recording) -> Plot:
+    latency_ms = (recording.ended_s - recording.due_s)[np.array(recording.statuses) == OK] * 1e3
+    return Plot(
+        "How long answers took",
+        "Without the slowest half percent.",
+        latency_chart(latency_ms),
+        (("requests", 0),),
+    )
+
+
+def _staleness(timeline: _Timeline) -> Plot:
+    line = timeline.of(timeline.recording.staleness_s, timeline.is_answered, np.max, 0, "oldest")
+    return Plot(
+        "Age of the weights",
+        "Of the oldest that answered in each moment.",
+        line_chart(
+            LineChart(
+                "Age of the weights over time",
+                SINCE_START,
+                "seconds",
+                (line,),
+                "{:.2f} s",
+                from_zero=True,
+            )
+        ),
+        (("oldest", 0),),
+    )

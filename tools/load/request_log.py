@@ -1,0 +1,161 @@
+"""Recorded requests: those of a file or a stream, as they were asked before.
+
+Three kinds of records are understood: impressions as a server writes them (serve.impressions), any other table with the
+columns of the model, and JSON objects with a context and candidates, as trilith predict --json prints them.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.serving.requests import packed_request
+from trilith.serving.server.impressions import REQUEST
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    import pyarrow as pa
+
+    from trilith.serving import predict_pb2 as pb
+
+    Row = Mapping[str, Any]
+
+# Of a file of JSON objects, which is read at once.
+_MOST_TEXT = 256 << 20
+_SPACE = re.compile(r"\s*")
+
+
+def read_requests(
+    path: str, features: Sequence[pb.Feature], candidates: int
+) -> Iterator[pb.PredictRequest]:
+    """The requests of a file, its URL, or the folder of a stream, in their order, packed.
+
+    Rows with the same request_id, one after another, are the candidates of one request; without that column, every
+    `candidates` rows are. Columns that the model does not read are left out. Raises SourceSpecError, SourceError.
+    """
+    several = {one.name for one in features if one.multi_valued}
+    objects = _objects(path)
+    if objects is not None:
+        for context, rows in objects:
+            yield _request(context, rows, several)
+        return
+    for rows in _grouped(_batches(path), {one.name for one in features}, candidates, path):
+        yield _request({}, rows, several)
+
+
+def _request(context: Row, rows: Sequence[Row], several: set[str]) -> pb.PredictRequest:
+    """What all rows have in common is sent once."""
+    columns = {
+        name: [_value(row.get(name), name in several) for row in rows]
+        for name in dict.fromkeys(name for row in rows for name in row)
+    }
+    common = {
+        name: values[0]
+        for name, values in columns.items()
+        if len(rows) > 1 and all(value == values[0] for value in values)
+    }
+    if len(common) == len(columns):
+        common = {}
+    given = {name: _value(value, name in several) for name, value in context.items()}
+    own = {name: values for name, values in columns.items() if name not in common}
+    return packed_request({**given, **common}, own)
+
+
+def _value(value: Any, is_several: bool) -> Any:
+    """Texts of tables have the values of a multi-valued feature between bars."""
+    if is_several and isinstance(value, str):
+        return value.split("|") if value else None
+    return value
+
+
+def _grouped(
+    batches: Iterable[pa.RecordBatch], names: set[str], size: int, path: str
+) -> Iterator[list[Row]]:
+    """The rows of each request."""
+    rows: list[Row] = []
+    last: Any = None
+    for batch in batches:
+        known = [name for name in batch.schema.names if name in names]
+        if not known:
+            raise SourceSpecError(
+                f"{path} has none of the columns that the model reads: {', '.join(sorted(names))}"
+            )
+        has_ids = REQUEST in batch.schema.names
+        ids = batch.column(REQUEST).to_pylist() if has_ids else [None] * batch.num_rows
+        for row, this in zip(batch.select(known).to_pylist(), ids, strict=True):
+            if rows and (this != last if has_ids else len(rows) >= size):
+                yield rows
+                rows = []
+            rows.append(row)
+            last = this
+    if rows:
+        yield rows
+
+
+def _batches(path: str) -> Iterator[pa.RecordBatch]:
+    from trilith.ingest.sources.files import find_files
+    from trilith.ingest.sources.log_source import LogSource
+    from trilith.job.open_file import reader_of_everything
+
+    if Path(path).is_dir():
+        stream = LogSource(Path(path), follow=False)
+        for partition in stream.partitions():
+            for chunk in stream.read(partition, 0):
+                if chunk.columns.num_rows:
+                    yield chunk.columns
+        return
+    for file in find_files(path):
+        for chunk in reader_of_everything(file).read(file, 0):
+            if chunk.columns.num_rows:
+                yield chunk.columns
+
+
+def _objects(path: str) -> Iterator[tuple[Row, list[Row]]] | None:
+    """The context and the candidates of each object of a JSON file; None: it holds something else."""
+    file = Path(path)
+    if file.suffix not in {".json", ".jsonl", ".ndjson"} or not file.is_file():
+        return None
+    with file.open(encoding="utf-8", errors="replace") as opened:
+        text = opened.read(_MOST_TEXT)
+    found = _documents(file, text)
+    first = next(found, None)
+    if not isinstance(first, dict) or "candidates" not in first:
+        return None
+    return _asked(file, _documents(file, text))
+
+
+def _asked(file: Path, documents: Iterable[Any]) -> Iterator[tuple[Row, list[Row]]]:
+    for number, one in enumerate(documents):
+        rows = one.get("candidates") if isinstance(one, dict) else None
+        if not rows or not all(isinstance(row, dict) for row in rows):
+            raise SourceError(
+                file.name, number, "is no request: an object with a context and candidates is"
+            )
+        yield one.get("context") or {}, rows
+
+
+def _documents(file: Path, text: str) -> Iterator[Any]:
+    """JSON values one after another, on a line each or on several. The last may be cut off by _MOST_TEXT."""
+    decoder = json.JSONDecoder()
+    at = _space_after(text, 0)
+    for number in count():
+        if at == len(text):
+            return
+        try:
+            value, end = decoder.raw_decode(text, at)
+        except ValueError as error:
+            if len(text) >= _MOST_TEXT:
+                return
+            raise SourceError(file.name, number, f"not JSON: {error}") from error
+        yield value
+        at = _space_after(text, end)
+
+
+def _space_after(text: str, at: int) -> int:
+    found = _SPACE.match(text, at)
+    return at if found is None else found.end()

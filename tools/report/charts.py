@@ -1,0 +1,173 @@
+"""Line charts and histograms: what uPlot draws in the browser (assets/charts.js)."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass
+from html import escape
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F64
+
+_FORMAT = re.compile(r"\{:(\+?),?\.(\d)f\}(.*)")
+# A pixel of a chart is a four-hundredth of its range.
+_DIGITS = 6
+# Bars of a histogram: as many as its width shows apart.
+_BARS = 48
+
+
+@dataclass(frozen=True, slots=True)
+class Series:
+    """A line. color: its number in the palette of the page. ys: None leaves a gap."""
+
+    name: str
+    xs: Sequence[float]
+    ys: Sequence[float | None]
+    color: int
+    dashed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Band:
+    """A shaded range of the x axis."""
+
+    begin: float
+    end: float
+    label: str
+
+
+@dataclass(frozen=True, slots=True)
+class Level:
+    """A horizontal line to compare with: a limit, a mean."""
+
+    y: float
+    label: str
+
+
+@dataclass(frozen=True, slots=True)
+class LineChart:
+    """Lines over one axis, with bands and levels. value_format: of values under the pointer ("{:.4f}").
+
+    x_is_time: xs are seconds since 1970; else x_unit stands behind the one under the pointer.
+    """
+
+    label: str
+    x_label: str
+    y_label: str
+    series: tuple[Series, ...]
+    value_format: str = "{:,.0f}"
+    from_zero: bool = False
+    bands: tuple[Band, ...] = ()
+    levels: tuple[Level, ...] = ()
+    x_is_time: bool = False
+    x_unit: str = "s"
+
+
+@dataclass(frozen=True, slots=True)
+class BarChart:
+    """A histogram: counts[i] values between edges[i] and edges[i + 1]. marks: values to label."""
+
+    label: str
+    x_label: str
+    y_label: str
+    edges: Sequence[float]
+    counts: Sequence[int]
+    color: int
+    marks: tuple[tuple[str, float], ...] = ()
+
+
+def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) -> str:
+    """How many requests took how long, without the slowest half percent. latencies_ms: float64[n]."""
+    high = float(np.percentile(latencies_ms, 99.5)) if len(latencies_ms) else 1.0
+    counts, edges = np.histogram(latencies_ms, bins=_BARS, range=(0.0, high or 1.0))
+    return bar_chart(
+        BarChart(
+            "How many requests took how long",
+            "milliseconds",
+            "requests",
+            edges.tolist(),
+            counts.tolist(),
+            0,
+            tuple(marks),
+        )
+    )
+
+
+def line_chart(chart: LineChart) -> str:
+    """The chart as HTML, without a legend; the page draws that."""
+    known = any(y is not None for series in chart.series for y in series.ys)
+    return _chart(
+        chart.label,
+        {
+            "x": "event" if chart.x_is_time else "number",
+            "x_label": chart.x_label,
+            "y_label": chart.y_label,
+            "x_unit": chart.x_unit,
+            **_format(chart.value_format),
+            "from_zero": chart.from_zero,
+            "bands": [{"begin": b.begin, "end": b.end, "label": b.label} for b in chart.bands],
+            "levels": [{"y": level.y, "label": level.label} for level in chart.levels],
+            "series": [
+                {"name": one.name, "color": one.color, "dashed": one.dashed} for one in chart.series
+            ],
+            "data": [[_short(one.xs), _short(one.ys)] for one in chart.series if len(one.xs)],
+        }
+        if known
+        else None,
+    )
+
+
+def bar_chart(chart: BarChart) -> str:
+    return _chart(
+        chart.label,
+        {
+            "x": "number",
+            "x_label": chart.x_label,
+            "y_label": chart.y_label,
+            "x_unit": chart.x_label,
+            "decimals": 0,
+            "unit": "",
+            "from_zero": True,
+            "bars": True,
+            "edges": _short(chart.edges),
+            "marks": [[name, value] for name, value in chart.marks],
+            "series": [{"name": chart.y_label, "color": chart.color}],
+            "data": [[_short(chart.edges[:-1]), list(chart.counts)]],
+        }
+        if any(chart.counts)
+        else None,
+    )
+
+
+def _chart(label: str, spec: dict[str, Any] | None) -> str:
+    """label: for screen readers. spec: None: there is nothing to draw."""
+    if spec is None:
+        return '<p class="nothing">nothing was measured</p>'
+    told = escape(json.dumps(spec, separators=(",", ":")))
+    return f'<div class="plot" role="img" aria-label="{escape(label)}" data-chart="{told}"></div>'
+
+
+def _format(value_format: str) -> dict[str, Any]:
+    """Whether a format has a sign always, how many decimals, and what stands behind them."""
+    found = _FORMAT.fullmatch(value_format)
+    if found is None:
+        raise ValueError(f"{value_format} is not of the kind {{:.2f}} s")
+    return {"signed": bool(found[1]), "decimals": int(found[2]), "unit": found[3]}
+
+
+def _short(values: Sequence[float | None]) -> list[float | None]:
+    """As exact as can be seen; what is no number is a gap."""
+    return [
+        None
+        if value is None or value != value
+        else float(f"{value:.{_DIGITS}g}")
+        if abs(value) < 10**_DIGITS
+        else round(value)
+        for value in values
+    ]

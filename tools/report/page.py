@@ -1,0 +1,165 @@
+"""The page of a report: verdict, tiles with the main figures, plots, tables, light and dark."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from html import escape
+from importlib.resources import files
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.cluster.verdict import Verdict
+
+_MOST_ACROSS = 6
+_STYLES = ("palette.css", "uplot.css", "charts.css", "report.css")
+_SCRIPTS = ("uplot.js", "charts.js", "report.js")
+
+# Name and color of each line, in the order of the plot.
+Legend = tuple[tuple[str, int], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Tile:
+    """One figure. note: what to compare it with. good: whether it passes; None: there is no limit."""
+
+    name: str
+    value: str
+    note: str = ""
+    good: bool | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Plot:
+    """A chart with its title, a sentence about it, and its legend."""
+
+    title: str
+    caption: str
+    drawing: str
+    legend: Legend = ()
+
+
+@dataclass(frozen=True, slots=True)
+class DataTable:
+    """A table with a sentence about it. The first column names the rows. bad: rows to point out."""
+
+    title: str
+    caption: str
+    headings: tuple[str, ...]
+    rows: tuple[tuple[str, ...], ...]
+    bad: frozenset[int] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """A report. figures: (name, value) of every figure. sources: (title, text) of folded texts."""
+
+    title: str
+    subtitle: str
+    tiles: tuple[Tile, ...]
+    plots: tuple[Plot, ...]
+    figures: tuple[tuple[str, str], ...]
+    sources: tuple[tuple[str, str], ...] = ()
+    verdict: Verdict | None = None
+    tables: tuple[DataTable, ...] = ()
+
+
+def render_page(page: Page) -> str:
+    """The page as HTML that loads nothing."""
+    tiles = "".join(map(_tile, page.tiles))
+    plots = "".join(map(_plot, page.plots))
+    tables = "".join(map(_table, page.tables))
+    rows = "".join(
+        f"<tr><th scope=row>{escape(name)}</th><td>{escape(value)}</td></tr>"
+        for name, value in page.figures
+    )
+    sources = "".join(
+        f"<details><summary>{escape(title)}</summary><pre>{escape(text)}</pre></details>"
+        for title, text in page.sources
+    )
+    return f"""<!doctype html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta name="color-scheme" content="light dark">
+<title>{escape(page.title)}</title>
+<style>{"".join(map(_asset, _STYLES))}</style>
+</head>
+<body>
+<main>
+<header><h1>{escape(page.title)}</h1><p>{escape(page.subtitle)}</p></header>
+{_verdict(page.verdict)}
+<section class="tiles" style="--across: {_across(len(page.tiles))}">{tiles}</section>
+<section class="plots">{plots}</section>
+<section class="tables">{tables}</section>
+<section class="figures"><h2>All figures</h2><table>{rows}</table></section>
+<section>{sources}</section>
+</main>
+{_scripts(page.plots)}</body>
+</html>
+"""
+
+
+def _across(tiles: int) -> int:
+    """How many tiles stand side by side where there is room: rows are as even as can be."""
+    return max(1, math.ceil(tiles / math.ceil(tiles / _MOST_ACROSS))) if tiles else 1
+
+
+def _scripts(plots: Sequence[Plot]) -> str:
+    """What draws the charts, if there are any."""
+    if not any("data-chart" in plot.drawing for plot in plots):
+        return ""
+    return "".join(f"<script>{_asset(name)}</script>\n" for name in _SCRIPTS)
+
+
+def _asset(name: str) -> str:
+    package = "trilith.tools.report" if name.startswith("report.") else "trilith.base"
+    return files(package).joinpath("assets", name).read_text(encoding="utf-8")
+
+
+def _state(good: bool | None) -> tuple[str, str]:
+    """The class and the sign of what passes, does not, or has no limit."""
+    return {None: ("", ""), True: (" good", "✓ "), False: (" bad", "✗ ")}[good]
+
+
+def _verdict(verdict: Verdict | None) -> str:
+    if verdict is None:
+        return ""
+    state, sign = _state(verdict.good)
+    return f'<p class="verdict{state}">{sign}{escape(verdict.text)}</p>'
+
+
+def _tile(tile: Tile) -> str:
+    state, sign = _state(tile.good)
+    note = f"<small>{sign}{escape(tile.note)}</small>" if tile.note else ""
+    return (
+        f'<div class="tile{state}"><span>{escape(tile.name)}</span>'
+        f"<strong>{escape(tile.value)}</strong>{note}</div>"
+    )
+
+
+def _plot(plot: Plot) -> str:
+    legend = "".join(
+        f'<li><i class="c{color}"></i>{escape(name)}</li>' for name, color in plot.legend
+    )
+    return (
+        f"<figure><figcaption><h2>{escape(plot.title)}</h2><p>{escape(plot.caption)}</p>"
+        f"<ul class=legend>{legend}</ul></figcaption>{plot.drawing}</figure>"
+    )
+
+
+def _table(table: DataTable) -> str:
+    head = "".join(f"<th scope=col>{escape(heading)}</th>" for heading in table.headings)
+    rows = "".join(
+        f"<tr{' class=bad' if number in table.bad else ''}><th scope=row>{escape(row[0])}</th>"
+        + "".join(f"<td>{escape(value)}</td>" for value in row[1:])
+        + "</tr>"
+        for number, row in enumerate(table.rows)
+    )
+    return (
+        f'<div class="table"><h2>{escape(table.title)}</h2><p>{escape(table.caption)}</p>'
+        f"<div><table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table></div></div>"
+    )

@@ -1,0 +1,257 @@
+"""The report of a run: one page for every command that trains."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from trilith.base import formatting as figures
+from trilith.base.units import format_duration
+from trilith.cluster.verdict import CAPTION, HEADINGS, label_figures, label_row, worth_of_freshness
+from trilith.tools.report.page import DataTable, Page, Tile
+from trilith.tools.report.run_plots import run_plots
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.tools.report.page import Plot
+    from trilith.tools.report.run import Run
+    from trilith.worker.metrics.summary import MetricSummary, NumberErrors
+
+# A model whose predictions add up to this much more or less than the positives misleads an auction.
+_CALIBRATED_WITHIN = 0.1
+_GROUP_HEADINGS = (
+    *("examples", "rate", "log loss", "guessing", "norm. entropy", "AUC", "calibration"),
+)
+
+_NUMBER_HEADINGS = (
+    *("examples", "mean label", "mean prediction", "RMSE", "guessing", "mean absolute error"),
+)
+
+
+def run_page(
+    run: Run,
+    found: Mapping[str, object],
+    *,
+    title: str | None = None,
+    subtitle: str = "",
+    tiles: tuple[Tile, ...] | None = None,
+    plots: tuple[Plot, ...] | None = None,
+) -> Page:
+    """The report. found: figures by name, of which the numbers are shown. title: None: the job's name.
+
+    tiles, plots: instead of those that any run has.
+    """
+    return Page(
+        title=title or run.name,
+        subtitle=subtitle or _subtitle(run),
+        verdict=run.verdict,
+        tiles=run_tiles(run) if tiles is None else tiles,
+        plots=run_plots(run) if plots is None else plots,
+        tables=(*_label_table(run), *_group_tables(run), *_quarantine_table(run)),
+        figures=tuple(
+            (name, shown(name, value))
+            for name, value in found.items()
+            if isinstance(value, int | float) and not isinstance(value, bool)
+        ),
+        sources=(("The job file", run.job_text),),
+    )
+
+
+def run_tiles(run: Run) -> tuple[Tile, ...]:
+    """The main figures of any run."""
+    total, final = run.metrics.totals(), run.final
+    rejected = sum(final.quarantined.values())
+    learned = final.examples - final.examples_before
+    per_s = learned / final.elapsed_s if final.elapsed_s > 0 else None
+    return (
+        *(_rate_tiles(run, total) if total.errors is None else _number_tiles(total, total.errors)),
+        Tile("Examples", f"{final.examples:,}", figures.rate(per_s)),
+        Tile(
+            "Rows",
+            f"{final.rows:,}",
+            f"{final.rows_admitted:,} admitted, {final.rows_expired:,} expired",
+        ),
+        Tile("Quarantined", f"{rejected:,}", "records of no use"),
+        *(Tile(name.capitalize(), value, "") for name, value in final.skew.shown()),
+    )
+
+
+def _rate_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
+    return (
+        Tile(
+            "Log loss",
+            figures.metric(total.log_loss),
+            f"guessing the rate: {figures.metric(total.base_rate_log_loss)}",
+            None if total.normalized_entropy is None else total.normalized_entropy < 1,
+        ),
+        Tile(
+            "Normalized entropy",
+            figures.metric(total.normalized_entropy),
+            "log loss over that of guessing",
+        ),
+        *freshness_tile(run),
+        *_order_tiles(run, total),
+        Tile(
+            "Calibration",
+            figures.metric(total.calibration, 3),
+            "1 is perfect",
+            None if total.calibration is None else abs(total.calibration - 1) <= _CALIBRATED_WITHIN,
+        ),
+    )
+
+
+def _number_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile, ...]:
+    """Of labels that are numbers."""
+    mean, share = total.click_rate or 0.0, total.share_of_guessing
+    return (
+        Tile(
+            "Root mean squared error",
+            figures.amount(errors.rmse),
+            f"guessing the mean: {figures.amount(errors.of_guessing(mean))}",
+            None if share is None else share < 1,
+        ),
+        Tile("Mean absolute error", figures.amount(errors.mean_absolute), "in units of the label"),
+        Tile(
+            "Mean prediction",
+            figures.amount(total.mean_prediction),
+            f"mean label: {figures.amount(mean)}",
+        ),
+    )
+
+
+def freshness_tile(run: Run) -> list[Tile]:
+    """By how much the live model is better than itself frozen a while ago; nothing where that is not known."""
+    freshness = run.metrics.freshness()
+    if freshness is None or worth_of_freshness(freshness) is None:
+        return []
+    age = format_duration(freshness.frozen_s)
+    return [
+        Tile(
+            f"Worth of {age} freshness",
+            figures.metric(freshness.gain),
+            f"log loss; frozen {age}: {figures.metric(freshness.frozen.log_loss)}",
+        )
+    ]
+
+
+def _order_tiles(run: Run, total: MetricSummary) -> list[Tile]:
+    """How well positives are told from negatives, in all and within impressions, beside what a plain order does."""
+    ranking, plain = run.metrics.ranking(), run.metrics.plain_order()
+    if plain is None:
+        tiles = [Tile("AUC", figures.metric(total.auc), "guessing: 0.5")]
+    else:
+        tiles = [_beside("AUC", total.auc, plain.rule, plain.auc)]
+    if ranking is None:
+        return tiles
+    others = f"NDCG@{ranking.k} {figures.metric(ranking.ndcg)}, MRR {figures.metric(ranking.mrr)}"
+    name = "GAUC, within impressions"
+    if plain is None:
+        return [*tiles, Tile(name, figures.metric(ranking.gauc), others)]
+    return [
+        *tiles,
+        _beside(name, ranking.gauc, plain.rule, plain.gauc),
+        Tile(
+            f"NDCG@{ranking.k}", figures.metric(ranking.ndcg), f"MRR {figures.metric(ranking.mrr)}"
+        ),
+    ]
+
+
+def _beside(name: str, own: float | None, rule: str, other: float | None) -> Tile:
+    is_better = None if own is None or other is None else own > other
+    return Tile(name, figures.metric(own), f"by {rule}: {figures.metric(other)}", is_better)
+
+
+def _subtitle(run: Run) -> str:
+    """What the stream was: how much of it, from when to when."""
+    windows = run.metrics.windows()
+    total = run.metrics.totals()
+    text = f"{figures.count(run.final.examples, 'example')} learned from"
+    if total.errors is None and total.click_rate is not None:
+        text += f", {100 * total.click_rate:.3g} % of them positive"
+    if windows and run.record_us is None:
+        text += f"; events from {_day(windows[0].begin_us)} to {_day(run.final.event_ts_us)}"
+    return f"{text}. Each was predicted before it was learned from."
+
+
+def _day(ts_us: int) -> str:
+    return datetime.fromtimestamp(ts_us / 1e6, UTC).strftime("%-d %b %Y")
+
+
+def _label_table(run: Run) -> list[DataTable]:
+    labels = label_figures(run.metrics)
+    if not labels:
+        return []
+    rows = tuple((name, *label_row(found)) for name, found in labels.items())
+    bad = frozenset(
+        at for at, found in enumerate(labels.values()) if found["verdict_good"] is False
+    )
+    return [DataTable("By label", CAPTION, ("label", *HEADINGS), rows, bad)]
+
+
+def _group_tables(run: Run) -> list[DataTable]:
+    tables = []
+    for column in run.metrics.spec.group_by:
+        groups = run.metrics.groups(column)
+        worse = frozenset(
+            number
+            for number, metrics in enumerate(groups.values())
+            if metrics.share_of_guessing is not None and metrics.share_of_guessing >= 1
+        )
+        guess = "rate" if run.metrics.totals().errors is None else "mean"
+        headings = _GROUP_HEADINGS if guess == "rate" else _NUMBER_HEADINGS
+        caption = f"Where guessing the {guess} of the group does better is in red." if worse else ""
+        tables.append(
+            DataTable(
+                f"By {column}",
+                caption,
+                (column, *headings),
+                tuple((value, *_group_row(metrics)) for value, metrics in groups.items()),
+                worse,
+            )
+        )
+    return tables
+
+
+def _group_row(metrics: MetricSummary) -> tuple[str, ...]:
+    errors, mean = metrics.errors, metrics.click_rate
+    if errors is not None and mean is not None:
+        found = (mean, metrics.mean_prediction, errors.rmse, errors.of_guessing(mean))
+        return (
+            f"{metrics.examples:,}",
+            *map(figures.amount, found),
+            figures.amount(errors.mean_absolute),
+        )
+    return (
+        f"{metrics.examples:,}",
+        figures.metric(metrics.click_rate, 3),
+        figures.metric(metrics.log_loss),
+        figures.metric(metrics.base_rate_log_loss),
+        figures.metric(metrics.normalized_entropy, 3),
+        figures.metric(metrics.auc),
+        figures.metric(metrics.calibration, 3),
+    )
+
+
+def _quarantine_table(run: Run) -> list[DataTable]:
+    reasons = sorted(run.final.quarantined.items(), key=lambda reason: -reason[1])
+    if not reasons:
+        return []
+    rows = tuple((reason, f"{count:,}") for reason, count in reasons)
+    caption = "Records that could not be learned from; train.quarantine: FILE keeps each of them."
+    return [DataTable("Quarantined", caption, ("reason", "records"), rows)]
+
+
+def shown(name: str, value: object) -> str:
+    """A figure as its name asks for."""
+    if value is None:
+        return figures.UNKNOWN
+    if isinstance(value, int):
+        return figures.instant(value) if name.endswith("_ts_us") else f"{value:,}"
+    if not isinstance(value, float):
+        return str(value)
+    if name.endswith("_per_s"):
+        return f"{value:,.0f}"
+    if name.endswith("_ms"):
+        return f"{value:.2f} ms"
+    return f"{value:.2f} s" if name.endswith("_s") else f"{value:.4f}"

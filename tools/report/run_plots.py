@@ -1,0 +1,237 @@
+"""The plots of any run: the model against the base rate, its order, its calibration, rows and speed."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+from trilith.base.units import format_duration
+from trilith.tools.report.charts import Level, LineChart, Series, line_chart
+from trilith.tools.report.page import Plot
+from trilith.tools.report.run import course
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.cluster.progress import RunProgress
+    from trilith.tools.report.run import Point, Run
+    from trilith.worker.metrics.summary import MetricSummary
+
+SINCE_START = "seconds since the start"
+# With fewer points there is no line to see.
+_LEAST_POINTS = 3
+# There are two looks a second: a run that is shorter has no course of rows and speed.
+_LEAST_LOOKS = 8
+# The frozen model sees a sample: fewer points, that hold more than luck.
+_MOST_COMPARED = 24
+_LEAST_COMPARED = 200
+# Examples are counted as workers report them, now and then.
+_MOST_STEPS = 60
+
+
+def run_plots(run: Run) -> tuple[Plot, ...]:
+    """The plots of a run, the most telling first; those with too little to show are left out."""
+    points = course(run.metrics.windows())
+    plots: list[Plot] = []
+    if len(points) >= _LEAST_POINTS and points[0].metrics.errors is not None:
+        plots += [_error_plot(run, points), _mean_plot(run, points)]
+    elif len(points) >= _LEAST_POINTS:
+        plots += [
+            _log_loss_plot(run, points),
+            *freshness_plot(run),
+            _auc_plot(run, points),
+            _calibration_plot(run, points),
+        ]
+    if len(run.history) >= _LEAST_LOOKS:
+        plots += [rows_plot(run.history), speed_plot(run.history)]
+    return tuple(plots)
+
+
+def _log_loss_plot(run: Run, points: Sequence[Point]) -> Plot:
+    model = _series("model", run, points, lambda metrics: metrics.log_loss, 0)
+    rate = _series("guessing the rate", run, points, lambda metrics: metrics.base_rate_log_loss, 1)
+    return Plot(
+        "Log loss against guessing the rate",
+        "Each example predicted before it was learned from; lower is better. The dashed line is what it "
+        "costs to predict the share of positives at each point, known only in hindsight.",
+        line_chart(_over_time(run, "Log loss by event time", "log loss", (rate, model))),
+        _legend(model, rate),
+    )
+
+
+def _error_plot(run: Run, points: Sequence[Point]) -> Plot:
+    """Of labels that are numbers."""
+    model = _series("model", run, points, _rmse, 0)
+    mean = _series("guessing the mean", run, points, _rmse_of_guessing, 1)
+    return Plot(
+        "Error against guessing the mean",
+        "Root mean squared error; each example predicted before it was learned from. The dashed line is what it "
+        "costs to predict the mean label at each point, known only in hindsight.",
+        line_chart(_over_time(run, "Error by event time", "RMSE", (mean, model))),
+        _legend(model, mean),
+    )
+
+
+def _mean_plot(run: Run, points: Sequence[Point]) -> Plot:
+    """Of labels that are numbers."""
+    model = _series("mean prediction", run, points, lambda metrics: metrics.mean_prediction, 0)
+    labels = _series("mean label", run, points, lambda metrics: metrics.click_rate, 1)
+    return Plot(
+        "Mean prediction and mean label",
+        "Where they part, the model promises too much or too little.",
+        line_chart(_over_time(run, "Means by event time", "label", (labels, model))),
+        _legend(model, labels),
+    )
+
+
+def _rmse(metrics: MetricSummary) -> float | None:
+    return None if metrics.errors is None else metrics.errors.rmse
+
+
+def _rmse_of_guessing(metrics: MetricSummary) -> float | None:
+    if metrics.errors is None or metrics.click_rate is None:
+        return None
+    return metrics.errors.of_guessing(metrics.click_rate)
+
+
+def freshness_plot(run: Run) -> list[Plot]:
+    """The model against itself frozen a while ago; nothing where they were hardly compared."""
+    freshness = run.metrics.freshness()
+    if freshness is None:
+        return []
+    both = [
+        course(
+            [pair[which] for pair in freshness.windows], most=_MOST_COMPARED, least=_LEAST_COMPARED
+        )
+        for which in range(2)
+    ]
+    if len(both[0]) < _LEAST_POINTS:
+        return []
+    age = format_duration(freshness.frozen_s)
+    live = _series("live", run, both[0], lambda metrics: metrics.log_loss, 0)
+    frozen = _series(f"frozen {age} before", run, both[1], lambda metrics: metrics.log_loss, 3)
+    return [
+        Plot(
+            f"What {age} of freshness is worth",
+            f"The same {freshness.live.examples:,} examples, predicted by the model as it was {age} of event "
+            "time before, and by the one that went on learning. The gap is what a stale model costs.",
+            line_chart(_over_time(run, "Log loss, live and frozen", "log loss", (frozen, live))),
+            _legend(live, frozen),
+        )
+    ]
+
+
+def _auc_plot(run: Run, points: Sequence[Point]) -> Plot:
+    model = _series("model", run, points, lambda metrics: metrics.auc, 0)
+    return Plot(
+        "AUC",
+        "How often a positive scores above a negative. Guessing has 0.5.",
+        line_chart(_over_time(run, "AUC by event time", "AUC", (model,))),
+        _legend(model),
+    )
+
+
+def _calibration_plot(run: Run, points: Sequence[Point]) -> Plot:
+    model = _series("model", run, points, lambda metrics: metrics.calibration, 0)
+    return Plot(
+        "Calibration",
+        "Sum of predictions over positives: above 1 the model promises too much, below 1 too little.",
+        line_chart(
+            _over_time(
+                run, "Calibration by event time", "predicted / found", (model,), Level(1.0, "")
+            )
+        ),
+        _legend(model),
+    )
+
+
+def rows_plot(history: Sequence[RunProgress]) -> Plot:
+    """How many rows there are, and how many came and went."""
+    times = [progress.elapsed_s for progress in history]
+    lines = [Series("live", times, [progress.rows for progress in history], 0)]
+    if any(progress.rows_expired for progress in history):
+        admitted, expired = [p.rows_admitted for p in history], [p.rows_expired for p in history]
+        lines.append(Series("admitted so far", times, admitted, 2))
+        lines.append(Series("expired so far", times, expired, 1))
+    return Plot(
+        "Rows",
+        "An id has a row from when it is admitted until it expires.",
+        line_chart(
+            LineChart(
+                "Rows live, admitted so far and expired so far",
+                SINCE_START,
+                "rows",
+                tuple(reversed(lines)),
+                from_zero=True,
+            )
+        ),
+        _legend(*lines),
+    )
+
+
+def speed_plot(history: Sequence[RunProgress]) -> Plot:
+    """Examples a second, between looks at the run that are far enough apart to say something."""
+    # The last look counts at once what had not been reported yet.
+    steps = list(pairwise(_apart([look for look in history if not look.finished])))
+    speed = Series(
+        "examples a second",
+        [other.elapsed_s for _, other in steps],
+        [
+            max(0, other.examples - one.examples) / (other.elapsed_s - one.elapsed_s)
+            for one, other in steps
+        ],
+        0,
+    )
+    return Plot(
+        "Speed",
+        "Examples read, predicted and learned from in each second.",
+        line_chart(
+            LineChart(
+                "Examples a second", SINCE_START, "examples a second", (speed,), from_zero=True
+            )
+        ),
+        _legend(speed),
+    )
+
+
+def _apart(history: Sequence[RunProgress]) -> list[RunProgress]:
+    """Looks with at least a share of the run's time between any two."""
+    least_s = history[-1].elapsed_s / _MOST_STEPS if history else 0.0
+    found: list[RunProgress] = []
+    for look in history:
+        if not found or look.elapsed_s - found[-1].elapsed_s > least_s:
+            found.append(look)
+    return found
+
+
+def _series(
+    name: str,
+    run: Run,
+    points: Sequence[Point],
+    of: Callable[[MetricSummary], float | None],
+    color: int,
+) -> Series:
+    per_record_s = 1.0 if run.record_us is None else run.record_us / 1e6
+    xs = [point.at_s / per_record_s for point in points]
+    return Series(name, xs, [of(point.metrics) for point in points], color, dashed=color == 1)
+
+
+def _over_time(
+    run: Run, label: str, y_label: str, series: tuple[Series, ...], *levels: Level
+) -> LineChart:
+    """A chart over event time, or over the records where there is none."""
+    timed = run.record_us is None
+    return LineChart(
+        label,
+        "event time, UTC" if timed else "records of the stream",
+        y_label,
+        series,
+        "{:.4f}",
+        levels=levels,
+        x_is_time=timed,
+        x_unit="records",
+    )
+
+
+def _legend(*series: Series) -> tuple[tuple[str, int], ...]:
+    return tuple((one.name, one.color) for one in series)

@@ -1,0 +1,169 @@
+"""The records of a file to score, read and made into features as those of the job's own source are."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.arrow import nulls
+from trilith.model.assemble import select
+from trilith.model.batch import Batch
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.explode import LABEL
+from trilith.model.features.rows import Rows
+from trilith.model.slates import run_bounds
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I64, U64
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.job.open_file import FileOfJob
+    from trilith.model.assemble import ExampleSpec
+    from trilith.model.explode import ExplodeSpec
+
+# A date in too large a unit, such as a spreadsheet's day number, falls in 1970. So do streams that count from 0.
+_YEAR_1971_US, _YEAR_1990_US = 31_536_000_000_000, 631_152_000_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class Examples:
+    """The n examples of a chunk, in the order of the file.
+
+    columns: raw, n rows. rows: int64[n], the row of the chunk that each is of, ascending; items: int64[n],
+    its place in that record's lists, from 0. event_ts_us: int64[n].
+    batch: the features of those m examples that can be predicted; usable: int64[m], their numbers.
+    unusable: why an example cannot be, by its number. without: why a row of the chunk has no example.
+    slates: where each slate begins in batch and usable, and the end of the last. None: predictions do not depend on slates.
+    """
+
+    columns: pa.RecordBatch
+    rows: I64
+    items: I64
+    event_ts_us: I64
+    batch: Batch
+    usable: I64
+    unusable: dict[int, str]
+    without: dict[int, str]
+    slates: I64 | None
+
+
+class ExampleReader:
+    """Makes examples of records that have no label, and need a time only where a feature reads it.
+
+    answers: names of what is predicted of them. slate_columns: the file's columns that group records into slates, if
+    predictions depend on slates. lacks_slates: they do, but the file has neither such a column nor lists.
+    """
+
+    def __init__(
+        self, examples: ExampleSpec, file: FileOfJob, now_us: int, trained_until_us: int
+    ) -> None:
+        """now_us: the time of examples if the file has none. trained_until_us: the time of the model's newest event."""
+        available = file.columns()
+        self._features = examples.features
+        self.answers = examples.answers
+        self._now_us = now_us
+        self._has_real_dates = trained_until_us >= _YEAR_1990_US
+        self._explode = _without_clicks(examples, available)
+        statistics = self._features.statistics
+        self._needs_slates = statistics is not None and statistics.depend_on_slate
+        wanted = self._features.slate_columns if self._needs_slates else ()
+        self.slate_columns = tuple(filter(file.has, wanted))
+        self.lacks_slates = self._needs_slates and not (self.slate_columns or self.has_items)
+        self._event_time = None
+        reads_clock = any(one.reads == "time" for one in self._features.features)
+        if reads_clock and isinstance(examples.event_time, EventTimeSpec):
+            self._event_time = examples.event_time
+        self.lacks_time = self._event_time is not None and (
+            self._event_time.column not in available
+        )
+        if self.lacks_time:
+            self._event_time = None
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        named = self._features.asked_columns if self._explode is None else self._explode.columns
+        time = () if self._event_time is None else (self._event_time.column,)
+        return tuple(dict.fromkeys([*named, *time, *self.slate_columns]))
+
+    @property
+    def has_items(self) -> bool:
+        """Whether a record may be several examples."""
+        return self._explode is not None
+
+    def slate_keys(self, columns: pa.RecordBatch) -> U64:
+        """Return a key for each record that is equal within a slate."""
+        return self._features.slate_keys(columns)
+
+    def examples_of(self, chunk: EventChunk) -> Examples:
+        """Return the examples of a chunk that holds whole slates. Raises FeatureError for a missing column."""
+        times, mistimed = self._times(chunk.columns)
+        columns, rows = chunk.columns, np.arange(chunk.columns.num_rows)
+        without: dict[int, str] = {}
+        unusable: dict[int, str] = {}
+        if self._explode is not None:
+            exploded = self._explode.explode(columns)
+            columns, rows = exploded.columns, exploded.records
+            without = {row: found.reason for row, found in exploded.rejections.items()}
+            if self._explode.label_after is not None:
+                mark = self._explode.label_after
+                unmarked = np.flatnonzero(nulls(columns.column(LABEL))).tolist()
+                unusable = dict.fromkeys(unmarked, f"explode: an item has no {mark!r}")
+        times = times[rows]
+        if mistimed:
+            of_time = ((at, mistimed.get(row)) for at, row in enumerate(rows.tolist()))
+            unusable |= {at: reason for at, reason in of_time if reason is not None}
+        columns, _ = self._features.with_computed(columns)
+        extracted = self._features.extract(columns, times, asked=True)
+        for at, found in extracted.rejections.items():
+            unusable.setdefault(at, found.reason)
+        usable, slates = np.delete(np.arange(extracted.size), list(unusable)), None
+        if self._needs_slates and len(usable):
+            keys = self.slate_keys(chunk.columns)[rows]
+            usable = usable[np.argsort(keys[usable], kind="stable")]
+            slates = run_bounds(keys[usable])
+            # A request has one time, so a slate is predicted at the time of its earliest record.
+            earliest = np.repeat(np.minimum.reduceat(times[usable], slates[:-1]), np.diff(slates))
+            if (earliest != times[usable]).any():
+                times[usable] = earliest
+                extracted = self._features.extract(columns, times, asked=True)
+        batch = Batch(extracted.size, extracted.columns, extracted.dense, times)
+        return Examples(
+            columns=columns,
+            rows=rows,
+            items=np.arange(len(rows)) - np.searchsorted(rows, rows),
+            event_ts_us=times,
+            batch=select(batch, usable) if unusable or slates is not None else batch,
+            usable=usable,
+            unusable=unusable,
+            without=without,
+            slates=slates,
+        )
+
+    def _times(self, columns: pa.RecordBatch) -> tuple[I64, dict[int, str]]:
+        """The time of every row, int64[n], and why a row's cannot be read."""
+        now = np.full(columns.num_rows, self._now_us, dtype=np.int64)
+        if self._event_time is None:
+            return now, {}
+        rows = Rows(columns, now, self._features.missing)
+        times = self._event_time.extract(rows)
+        if self._has_real_dates:
+            problem = "falls in 1970, long before the model's events; write it in the unit or format of the job's event_time"
+            rows.reject(times < _YEAR_1971_US, "event_time", self._event_time.column, problem)
+        return times, {row: found.reason for row, found in rows.rejections.items()}
+
+
+def _without_clicks(examples: ExampleSpec, available: Sequence[str]) -> ExplodeSpec | None:
+    """How records with lists become examples, whatever was clicked; None: a record is one example.
+
+    So it is as well in a file that has the items in rows of their own, named as requests name them.
+    """
+    spec = examples.explode
+    if spec is None or next(iter(spec.lists.values())) not in available:
+        return None
+    repeated = tuple(name for name in spec.repeated if name in examples.features.asked_columns)
+    return replace(spec, positive_in=None, positive_at=None, repeated=repeated)

@@ -1,0 +1,88 @@
+"""Bring the records of each slate together, and put their predictions back in the order of the file.
+
+Both steps go through temporary files, so a file in any order needs memory for only a small share of its records.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.cluster.errors import RunError
+from trilith.ingest.arrow import arrow_array, concatenated, encoded
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk
+from trilith.model.arrow import plain
+from trilith.model.slates import run_bounds
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from pathlib import Path
+
+    from trilith.base.arrays import I64, U64
+
+# Slates are spread over this many files by key. It is prime, because integer keys are often multiples of a round number.
+_FILES = 61
+# A column name that no source has.
+_OFFSET = "\0offset"
+
+
+class Spill:
+    """Holds rows in numbered files of a new folder. The caller deletes the folder."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir()
+        self._folder = folder
+
+    def add(self, rows: pa.RecordBatch, numbers: I64) -> None:
+        """Append each row to the file with its number, int64[n]. Raises RunError if the disk is full."""
+        if not len(numbers):
+            return
+        order = np.argsort(numbers, kind="stable")
+        for begin, end in pairwise(run_bounds(numbers[order]).tolist()):
+            data = encoded(rows.take(arrow_array(order[begin:end])))
+            try:
+                with (self._folder / str(numbers[order[begin]])).open("ab") as file:
+                    file.write(data)
+            except OSError as error:
+                raise RunError(
+                    f"a temporary file in {self._folder} could not be written: {error.strerror or error}; set TMPDIR to a "
+                    "folder with more free space"
+                ) from error
+
+    def drain(self) -> Iterator[pa.RecordBatch]:
+        """Yield the rows of each file by ascending number, and delete the file."""
+        for path in sorted(self._folder.iterdir(), key=lambda one: int(one.name)):
+            data, batches = pa.BufferReader(path.read_bytes()), list[pa.RecordBatch]()
+            path.unlink()
+            while data.tell() < data.size():
+                batches += pa.ipc.open_stream(data)
+            yield concatenated(batches)
+
+
+def whole_slates(
+    chunks: Iterable[EventChunk], slate_keys: Callable[[pa.RecordBatch], U64], spill: Spill
+) -> Iterator[EventChunk]:
+    """Yield the same records in chunks that split no slate. The chunks are in no order, and their spans are empty."""
+    nowhere = Span("", 0, 0)
+    for chunk in chunks:
+        columns = chunk.columns
+        rows = pa.RecordBatch.from_arrays(
+            [*map(plain, columns.columns), arrow_array(chunk.offsets)],
+            names=[*columns.schema.names, _OFFSET],
+        )
+        spill.add(rows, (slate_keys(columns) % np.uint64(_FILES)).astype(np.int64))
+        # Unreadable records belong to no slate.
+        yield replace(chunk, span=nowhere, offsets=chunk.offsets[:0], columns=columns.slice(0, 0))
+    for rows in spill.drain():
+        keys = slate_keys(rows)
+        order = np.argsort(keys, kind="stable")
+        begins = run_bounds(keys[order])[:-1]
+        cuts = begins[run_bounds(begins // DEFAULT_CHUNK_ROWS)[1:-1]]
+        for part in np.split(order, cuts):
+            own = rows.take(arrow_array(np.sort(part)))
+            yield EventChunk(nowhere, own.column(_OFFSET).to_numpy(), own.drop_columns([_OFFSET]))

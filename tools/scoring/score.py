@@ -1,0 +1,140 @@
+"""Score a file: read its records, predict them, and write a row for each, in their order."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.arrow import arrow_array
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
+from trilith.model.canonical import text_of
+from trilith.model.values import python_value
+from trilith.tools.scoring.regrouping import Spill, whole_slates
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from trilith.base.arrays import F32, I64
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.tools.scoring.prediction_file import PredictionWriter
+    from trilith.tools.scoring.records import ExampleReader, Examples
+    from trilith.tools.scoring.scorers import Scorer
+
+RECORD, ITEM, REJECTED = "record", "item", "rejected"
+# Records whose rows are put back in order at once.
+_SORTED_AT_ONCE = 16 * DEFAULT_CHUNK_ROWS
+
+
+@dataclass(slots=True)
+class ScoreCounts:
+    """records: of the file. predictions: rows with one. rejected: rows without, by reason."""
+
+    records: int = 0
+    predictions: int = 0
+    rejected: Counter[str] = field(default_factory=Counter)
+
+
+def columns_of(reader: ExampleReader, keep: Sequence[str]) -> dict[str, pa.DataType]:
+    """The columns of a file of predictions. keep: columns of the records, which are repeated as text."""
+    return {
+        RECORD: pa.int64(),
+        **({ITEM: pa.int32()} if reader.has_items else {}),
+        **dict.fromkeys(keep, pa.string()),
+        **dict.fromkeys(reader.answers, pa.float32()),
+        REJECTED: pa.string(),
+    }
+
+
+def score_records(
+    chunks: Iterable[EventChunk],
+    reader: ExampleReader,
+    scorer: Scorer,
+    writer: PredictionWriter,
+    keep: Sequence[str] = (),
+    on_progress: Callable[[int], None] | None = None,
+) -> ScoreCounts:
+    """Write the predictions of all records: a row each, or one for each item of a record with lists.
+
+    Every record has a row: one that cannot be predicted has no prediction, and a reason. on_progress:
+    called with the records done. Raises what reading and scoring raise.
+    """
+    counts = ScoreCounts()
+    types = columns_of(reader, keep)
+
+    def scored(whole: Iterable[EventChunk]) -> Iterator[tuple[I64, dict[str, list[Any]]]]:
+        for chunk in whole:
+            examples = reader.examples_of(chunk) if len(chunk.offsets) else None
+            records, rows = _rows(chunk, examples, reader.answers, scorer, keep)
+            counts.records += len(chunk.offsets) + len(chunk.rejected) + chunk.skipped
+            counts.predictions += rows[REJECTED].count(None)
+            counts.rejected.update(reason for reason in rows[REJECTED] if reason is not None)
+            yield records, {name: rows[name] for name in types}
+            if on_progress is not None:
+                on_progress(counts.records)
+
+    if not reader.slate_columns:
+        for _, rows in scored(chunks):
+            writer.write(rows)
+        return counts
+    # Predictions are held as float64, which keeps their short decimal form.
+    schema = pa.schema(types | dict.fromkeys(reader.answers, pa.float64()))
+    with TemporaryDirectory(prefix="trilith-") as folder:
+        unscored, unsorted = Spill(Path(folder, "records")), Spill(Path(folder, "predictions"))
+        for records, rows in scored(whole_slates(chunks, reader.slate_keys, unscored)):
+            batch = pa.RecordBatch.from_pydict(rows, schema).append_column("", arrow_array(records))
+            unsorted.add(batch, records // _SORTED_AT_ONCE)
+        for batch in unsorted.drain():
+            order = np.argsort(batch.column(len(types)).to_numpy(), kind="stable")
+            for begin in range(0, len(order), DEFAULT_CHUNK_ROWS):
+                part = arrow_array(order[begin : begin + DEFAULT_CHUNK_ROWS])
+                writer.write(batch.select(range(len(types))).take(part).to_pydict())
+    return counts
+
+
+def _rows(
+    chunk: EventChunk,
+    examples: Examples | None,
+    answers: Sequence[str],
+    scorer: Scorer,
+    keep: Sequence[str],
+) -> tuple[I64, dict[str, list[Any]]]:
+    """Score a chunk. Return the record of each output row, ascending, and the rows by column."""
+    # For each output row: its record, the chunk's row, its item, and why it has no prediction.
+    found: list[tuple[int, int | None, int | None, str | None]] = []
+    predicted: dict[int, list[str]] = {}
+    if examples is not None:
+        offsets = chunk.offsets.tolist()
+        each = enumerate(zip(examples.rows.tolist(), examples.items.tolist(), strict=True))
+        found += [(offsets[row], row, item, examples.unusable.get(at)) for at, (row, item) in each]
+        found += [(offsets[row], row, None, why) for row, why in examples.without.items()]
+        if len(examples.usable):
+            scores: F32 = scorer.score(examples).reshape(-1, len(answers))
+            # By way of text, which has no more digits than tell one float32 from the next.
+            written = scores.astype(str).tolist()
+            predicted = dict(zip(examples.usable.tolist(), written, strict=True))
+    found += [(one.offset, None, None, one.reason) for one in chunk.rejected]
+    records = np.array([one[0] for one in found], np.int64)
+    order = np.argsort(records, kind="stable").tolist()
+    rows: dict[str, list[Any]] = {
+        RECORD: records[order].tolist(),
+        ITEM: [found[at][2] for at in order],
+        REJECTED: [found[at][3] for at in order],
+    }
+    for label, name in enumerate(answers):
+        rows[name] = [float(predicted[at][label]) if at in predicted else None for at in order]
+    for name in keep:
+        texts = _texts(chunk, name) if examples is not None else []
+        rows[name] = [None if (row := found[at][1]) is None else texts[row] for at in order]
+    return records[order], rows
+
+
+def _texts(chunk: EventChunk, name: str) -> list[str | None]:
+    """A column as text; lists and objects as they are printed."""
+    values = map(python_value, chunk.columns.column(name))
+    return [str(one) if isinstance(one, list | dict) else text_of(one) for one in values]

@@ -1,0 +1,129 @@
+"""Who predicts the examples of a file: weights in this process, or servers that are asked."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+
+from trilith.cluster.errors import RunError
+from trilith.model.values import python_value
+from trilith.serving.errors import TooLargeError, WrongModelError
+from trilith.serving.predict.inputs import input_fields
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64
+    from trilith.job.plan import Plan
+    from trilith.serving.client import PredictClient
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.prediction import Prediction
+    from trilith.tools.scoring.records import Examples
+
+
+class Scorer(Protocol):
+    """Predicts examples. last: the newest answer, which says how old the model is; None before any.
+
+    newest_event_ts_us: the time of the newest event that the model was trained on.
+    """
+
+    last: Prediction | None
+    newest_event_ts_us: int
+
+    def score(self, examples: Examples) -> F32:
+        """What is predicted of each usable example: float32[m], or [m, labels]. Raises ServingError."""
+        ...
+
+
+class StoredScorer:
+    """Predicts in this process, with weights out of a store."""
+
+    def __init__(self, predictor: Predictor) -> None:
+        self.last: Prediction | None = None
+        self.newest_event_ts_us = predictor.replica.version().newest_event_ts_us
+        self._predictor = predictor
+
+    def score(self, examples: Examples) -> F32:
+        self.last = self._predictor.predict_examples(examples.batch, examples.slates)
+        return _scores(self.last)
+
+
+class ServedScorer:
+    """Sends examples to servers: one request for each slate if predictions depend on slates, and otherwise as few as possible."""
+
+    def __init__(self, client: PredictClient, plan: Plan) -> None:
+        """Raises WrongModelError if the servers have a model of other columns, and PredictError."""
+        self.last: Prediction | None = None
+        self._client = client
+        features = plan.examples.features
+        self._fields = sorted(input_fields(features))
+        self._asked = features.asked_columns
+        self._clocks = [one.name for one in features.with_fids if one.reads == "time"]
+        served = client.get_model()
+        if {field.name for field in served.features} != set(self._fields):
+            raise WrongModelError(
+                f"{plan.name} with columns {', '.join(self._fields)}", repr(served.name)
+            )
+        self.newest_event_ts_us = served.newest_event_ts_us
+        self._most = served.max_candidates
+        self._model = served.name
+
+    def score(self, examples: Examples) -> F32:
+        if examples.slates is None:
+            parts = [
+                alike[begin : begin + self._most]
+                for alike in self._alike(examples)
+                for begin in range(0, len(alike), self._most)
+            ]
+        else:
+            parts = np.split(np.arange(len(examples.usable)), examples.slates[1:-1])
+        scores = np.concatenate([self._ask(examples, part) for part in parts])
+        return scores[np.argsort(np.concatenate(parts))]
+
+    def _alike(self, examples: Examples) -> list[I64]:
+        """The usable examples, by number among these, in groups for which it is the same time."""
+        everything = np.arange(len(examples.usable))
+        if not self._clocks or not len(everything):
+            return [everything]
+        fids = np.stack([examples.batch.columns[name].fids for name in self._clocks])
+        _, group = np.unique(fids, axis=1, return_inverse=True)
+        group = group.reshape(-1)
+        return [np.flatnonzero(group == one) for one in range(int(group.max()) + 1)]
+
+    def _ask(self, examples: Examples, part: I64) -> F32:
+        """Predict some of the usable examples. Halve a request that is too large, or raise RunError if it is a slate."""
+        if len(part) > self._most:
+            raise _too_large(len(part), "serve.max_candidates")
+        rows = examples.usable[part]
+        candidates: dict[str, Any] = {
+            name: [python_value(examples.columns.column(name)[row]) for row in rows.tolist()]
+            for name in self._asked
+        }
+        at_us = int(examples.event_ts_us[rows[0]])
+        try:
+            self.last = self._client.predict_packed(
+                {}, candidates, model=self._model, event_ts_us=at_us
+            )
+        except TooLargeError as error:
+            if len(part) == 1:
+                raise
+            if examples.slates is not None:
+                raise _too_large(len(part), "serve.max_message_bytes") from error
+            half = len(part) // 2
+            return np.concatenate(
+                [self._ask(examples, part[:half]), self._ask(examples, part[half:])]
+            )
+        return _scores(self.last)
+
+
+def _too_large(size: int, limit: str) -> RunError:
+    return RunError(
+        f"a slate of {size:,} items exceeds the server's {limit}, and splitting it would change its predictions; raise that "
+        "limit, or leave out --target to score from the store"
+    )
+
+
+def _scores(answer: Prediction) -> F32:
+    """What is predicted: float32[m], or float32[m, labels] of a model of several."""
+    if not answer.heads:
+        return answer.probabilities
+    return np.stack(list(answer.heads.values()), axis=1)

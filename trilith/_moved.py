@@ -1,0 +1,91 @@
+"""Keep the modules of earlier releases importable under their old names, with a DeprecationWarning."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import ModuleType
+
+# (old package, new package): the modules that moved, as "name" or "old>new". A package takes its modules along.
+_TABLE = {
+    ("cluster", ""): "cli face>api job",
+    ("cluster", "base"): "figures>formatting",
+    ("cluster", "cli.terminal"): "access_options command_line console console_app standard_streams",
+    ("cluster", "job"): "ahead bases checkpoint_model job_document>document learning>train_section "
+    "operation>operator_sections plan stream warmup",
+    ("cluster", "tools"): "compare demo evaluation load report scoring stored_model",
+    ("cluster.admin", "cli"): "cli>admin",
+    ("cluster.ahead", "base.jit"): "signatures",
+    ("cluster.fleet.ray", "ingest.sources"): "ray_data",
+    ("ps", "base"): "arrays attention>stopwatch clock errors fingerprint local_path log_format machine priority "
+    "redaction section switching wording>units",
+    ("ps", "base.jit"): "kernel_folder kernel_target",
+    ("ps", "base.rpc"): "addresses health listening",
+    ("ps.kernels", "base.jit"): "jit>decorators turns>compile_lock",
+    ("ps.net", "base"): "allocator watched_files",
+    ("ps.net", "base.rpc"): "arrivals backlog brief_calls call_threads certificates grpc_private grpc_server "
+    "http_calls http_connections http_intake http_server intake openapi service_keys slow_clients stream_window "
+    "tls tokens tracing undecodable web_server",
+    ("serving", "serving.client"): "roster service_client upstream",
+    ("serving", "serving.multiprocess"): "answering answering_process answering_processes early_fork "
+    "fork_client fork_server merged_metrics process_channel process_messages shared_model shared_port",
+    ("serving", "serving.predict"): "direct inputs predictor query",
+    ("serving", "serving.replica"): "changeover encoding evidence follower freshness replication row_memory "
+    "row_store served_blocks shard_set shard_tables store_replication weights",
+    ("serving", "serving.server"): "answers impressions json_messages metrics model_server model_set over_http "
+    "port_claims request_counts router served_models service traffic_split",
+    ("serving", "serving.sharded"): "other_parts part part_client part_exchange rows_service version_rules",
+    ("worker", "ingest"): "arrow events_pb2 events_pb2_grpc events_service joiner kafka log sink sources",
+    ("worker.kernels", "ingest.kernels"): "clicks draws joining",
+    ("worker.stream", "ingest.stream"): "event_times events prefetch",
+}  # fmt: skip
+_MOVED = {
+    f"trilith.{old}.{names[0]}": ".".join(filter(None, ("trilith", new, names[-1])))
+    for (old, new), modules in _TABLE.items()
+    for names in (module.split(">") for module in modules.split())
+}
+# This path is documented, so it is not deprecated.
+_KEPT = ("trilith.worker.events_service", "trilith.worker.events_service.client")
+
+
+def new_name(name: str) -> str | None:
+    """Return the present name of a module that moved, or None."""
+    package = name
+    while package and package not in _MOVED:
+        package = package.rpartition(".")[0]
+    return _MOVED[package] + name.removeprefix(package) if package and name not in _KEPT else None
+
+
+class MovedModules:
+    """An import hook that resolves an old name to the same module object as the new name."""
+
+    def find_spec(self, name: str, *_: object, **__: object) -> ModuleSpec | None:
+        new = new_name(name)
+        return ModuleSpec(name, self, origin=new) if new and find_spec(new) else None  # type: ignore[arg-type]
+
+    def create_module(self, _: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        old, new = module.__name__, str(new_name(module.__name__))
+        warnings.warn(f"{old} has moved to {new}", DeprecationWarning, stacklevel=2)
+        sys.modules[old] = import_module(new)
+
+
+def forward(old: str, new: str) -> Callable[[str], Any]:
+    """Return a `__getattr__` for module `old`, which finds the classes that are now in module `new`."""
+
+    def attribute(name: str) -> Any:
+        if not name[0].isupper() or not hasattr(module := import_module(new), name):
+            raise AttributeError(f"module {old!r} has no attribute {name!r}")
+        warnings.warn(f"{old}.{name} has moved to {new}", DeprecationWarning, stacklevel=2)
+        return getattr(module, name)
+
+    return attribute

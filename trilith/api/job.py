@@ -1,0 +1,120 @@
+"""A job as a program has it: a mapping or a file, and events from the program itself, if it likes."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from contextlib import contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from trilith.api.given_events import GivenEvents
+from trilith.api.loop import Loop
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import load_job, parse_job, resolve
+from trilith.job.plan import with_options
+from trilith.job.warmup import warm_up
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from trilith.cluster.progress import RunProgress
+    from trilith.job.job_file import Job as CheckedJob
+
+    Events = Iterable[Mapping[str, Any]]
+
+
+class Job:
+    """A job to train or serve, as often as one likes.
+
+    job: a job file, or a mapping with the same keys. There, a function may stand for its name
+    (`computed: {band: {function: price_band, of: {price: "number"}}}`), and `source` may be left out where events are
+    given. Nothing is read or started before train() or serve().
+    """
+
+    def __init__(self, job: Mapping[str, Any] | str | Path) -> None:
+        self._job = job
+
+    def train(
+        self, events: Events | None = None, *, max_examples: int | None = None
+    ) -> RunProgress:
+        """Learn to the end of the stream; how it went, with metrics. What was learned stays in the job's store.
+
+        events: records in the order of time, instead of the job's source; they are all taken first. Raises
+        JobFileError, SourceError, and what else ends a run.
+        """
+        with _log_of(events) as folder:
+            if events is not None and folder is not None:
+                given = GivenEvents(islice(events, max_examples), folder, SystemClock())
+                try:
+                    given.write()
+                finally:
+                    given.close()
+            plan = with_options(
+                resolve(self._checked(folder)), max_examples=max_examples, keep_going=False
+            )
+            with LocalRun(
+                plan,
+                clock=SystemClock(),
+                serve=False,
+                prepare=lambda: warm_up(plan, duty="training"),
+            ) as run:
+                return run.run()
+
+    @contextmanager
+    def serve(self, events: Events | None = None) -> Iterator[Loop]:
+        """Learn and serve in this process, for as long as the `with` lasts.
+
+        events: records as they come, instead of the job's source; the iterable may go on for ever, and is read
+        in a thread of its own. Raises JobFileError, SourceError, and what else hinders a start.
+        """
+        with _log_of(events) as folder:
+            job = self._checked(folder)
+            given = None
+            if events is not None and folder is not None:
+                given = GivenEvents(events, folder, SystemClock())
+            plan = resolve(job, follow=True)
+            with Loop(plan, given, actions=plan.actions) as loop:
+                yield loop
+
+    def _checked(self, log: Path | None) -> CheckedJob:
+        """The job with all keys checked. log: the stream that it reads instead of its source."""
+        if log is None and not isinstance(self._job, dict):
+            return load_job(Path(str(self._job)))
+        if isinstance(self._job, str | Path):
+            found = load_job(self._job)
+            root, folder = found.document.root, found.document.folder
+        else:
+            root, folder = _with_names(self._job), Path.cwd()
+        if log is not None:
+            root = {**root, "source": {"format": "log", "path": str(log)}}
+        return parse_job(json.dumps(root), file="job", folder=folder)
+
+
+@contextmanager
+def _log_of(events: Events | None) -> Iterator[Path | None]:
+    """A folder for the log of given events; None: there are none."""
+    if events is None:
+        yield None
+        return
+    with tempfile.TemporaryDirectory(prefix="trilith-") as folder:
+        yield Path(folder) / "given"
+
+
+def _with_names(value: Any) -> Any:
+    """A mapping with functions by their names, as a job file has them."""
+    if callable(value):
+        name = f"{value.__module__}:{value.__qualname__}"
+        if "<" in name:
+            raise SpecError(
+                f"{name} cannot be imported where the model is served; define the function at the top of a module"
+            )
+        return name
+    if isinstance(value, dict):
+        return {key: _with_names(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_with_names(one) for one in value]
+    return value

@@ -1,0 +1,148 @@
+"""A job that learns and serves in this process, while the program goes on."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Self
+
+from trilith.api.client import Client
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.certificates import to_own_server
+from trilith.base.rpc.tokens import first_of
+from trilith.cluster.errors import RunError
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job.open_events import events_address
+from trilith.job.warmup import warm_up
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.api.given_events import GivenEvents
+    from trilith.cluster.progress import RunProgress
+    from trilith.job.plan import Plan
+    from trilith.worker.ledger import BatchObserver
+    from trilith.worker.metrics.progressive import ProgressiveMetrics
+
+_LOOK_S = 0.02
+
+
+class Loop(Client):
+    """A Client of a job that runs in this process. Leaving the `with` ends the job in order."""
+
+    def __init__(
+        self,
+        plan: Plan,
+        given: GivenEvents | None = None,
+        *,
+        actions: str = "actions",
+        on_progress: Callable[[RunProgress], None] | None = None,
+        on_batch: BatchObserver | None = None,
+        say: Callable[[str], None] | None = None,
+    ) -> None:
+        """given: events that the program gives; they are taken as they come. on_progress, on_batch, say: see
+        LocalRun, which raises what this raises.
+        """
+        clock = SystemClock()
+        self._given = given
+        self._stop = threading.Event()
+        self._failure: BaseException | None = None
+        with ExitStack() as stack:
+            self._run = stack.enter_context(
+                LocalRun(
+                    plan,
+                    clock=clock,
+                    serve=True,
+                    on_progress=on_progress,
+                    on_batch=on_batch,
+                    say=say,
+                    prepare=lambda: warm_up(plan),
+                )
+            )
+            self._run.start_servers()
+            if given is not None:
+                given.write_beside()
+            events_at, own = self._run.events_address, plan.serve
+            super().__init__(
+                self._run.addresses,
+                None
+                if plan.events is None or events_at is None
+                else events_address(plan.events, events_at),
+                token=first_of(own.tokens),
+                tls=to_own_server(own.tls),
+                actions=actions,
+                clock=clock,
+            )
+            self._thread = threading.Thread(target=self._learn, name="loop", daemon=True)
+            self._thread.start()
+            stack.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    @property
+    def progress(self) -> RunProgress:
+        """How the job stands: examples learned, metrics, staleness. Raises what ended it, if anything did."""
+        self._check()
+        return self._run.progress()
+
+    @property
+    def admin_address(self) -> str | None:
+        """host:port at which ps-admin reaches the job; None: it has no admin service."""
+        return self._run.admin_address
+
+    @property
+    def page_url(self) -> str | None:
+        """Of the page that shows how the job stands; None: it has none."""
+        return self._run.page_url
+
+    @property
+    def metrics(self) -> ProgressiveMetrics:
+        """Progressive validation: each example predicted before it was learned from."""
+        self._check()
+        return self._run.metrics
+
+    @property
+    def address(self) -> str:
+        """host:port at which other processes can ask for predictions."""
+        return self._run.addresses[0]
+
+    def wait_for(self, examples: int, timeout_s: float = 60.0) -> RunProgress:
+        """Return once so many examples were learned, this time and before.
+
+        Raises TimeoutError, and what ended the job, if anything did.
+        """
+        clock = SystemClock()
+        until_s = clock.monotonic_s() + timeout_s
+        while (progress := self.progress).examples < examples:
+            if clock.monotonic_s() > until_s:
+                raise TimeoutError(f"{progress.examples:,} of {examples:,} examples were learned")
+            self._stop.wait(_LOOK_S)
+        return progress
+
+    def close(self) -> None:
+        """End the job in order: what was learned is saved where it has a store. Idempotent."""
+        if self._stop.is_set():
+            return
+        if self._given is not None:
+            self._given.close()
+        try:
+            super().close()
+        finally:
+            self._stop.set()
+            self._thread.join()
+            self._run.close()
+
+    def _learn(self) -> None:
+        try:
+            self._run.run(self._stop, hold=True)
+        except BaseException as error:  # noqa: BLE001  # raised to whoever asks next
+            self._failure = error
+
+    def _check(self) -> None:
+        if self._given is not None and self._given.error is not None:
+            raise RunError(
+                f"the given events ended with {self._given.error!r}"
+            ) from self._given.error
+        if self._failure is not None:
+            raise self._failure
