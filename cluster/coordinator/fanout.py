@@ -6,7 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from trilith.base.errors import PsError, ShardUnavailableError
 from trilith.cluster.coordinator.under_way import NOBODY
@@ -64,7 +64,8 @@ class Fanout:
         """prepare: called first in each of its threads."""
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix=name, initializer=prepare)
         self._changing = threading.Lock()
-        self._under_way: set[tuple[str, Hashable, str | None]] = set()
+        # Calls that outlasted their caller's wait, by name, key and process.
+        self._overdue: dict[tuple[str, Hashable, str | None], Future[Any]] = {}
 
     def each(
         self,
@@ -74,48 +75,51 @@ class Fanout:
         deadline_s: float,
         asked: Waiting = NOBODY,
     ) -> Answers[K, R]:
-        """do(key, value) for each, all at once; a call that takes longer than deadline_s goes on by
-        itself, and counts as ShardUnavailableError; also one to a process that is gone by then.
+        """Call `do(key, value)` for all entries concurrently, and collect the results and PsErrors.
 
-        So does a process whose call under the same name is still under way from before: whoever does not
-        answer is not asked again and again, and whoever has taken its place is; and all calls once this is
-        closed. What is no PsError is raised.
+        A call counts as ShardUnavailableError if it misses the deadline, its process dies, or the fanout is
+        closed. Such a call keeps running, and until it ends, later calls with the same `what` to the same
+        process fail at once, so that a hanging process cannot use up the threads.
 
-        asked: told whom it waits for. Raises OperationCancelledError; calls under way go on by themselves.
+        asked: Receives progress, and may raise OperationCancelledError.
         """
         answers: Answers[K, R] = Answers()
         futures: dict[K, Future[R]] = {}
         changed, under_way = threading.Condition(), set[K]()
 
-        def end(key: K, process: str | None) -> None:
-            self._end(what, key, process)
+        def end(key: K) -> None:
             with changed:
                 under_way.discard(key)
                 changed.notify_all()
 
+        calls = {key: (what, key, value.process) for key, value in of.items()}
+        with self._changing:
+            self._overdue = {call: one for call, one in self._overdue.items() if not one.done()}
+            overdue = set(self._overdue)
         for key, value in of.items():
-            process = value.process
-            if not self._begin(what, key, process):
-                answers.errors[key] = _late(what, key, "has not answered the call before")
+            if calls[key] in overdue:
+                answers.errors[key] = _late(what, key, "an earlier call is still unanswered")
                 continue
             under_way.add(key)
             try:
                 futures[key] = self._pool.submit(do, key, value)
             except RuntimeError:  # the pool is closed
-                end(key, process)
+                end(key)
                 answers.errors[key] = _late(what, key, "its coordinator has stopped")
             else:
-                futures[key].add_done_callback(
-                    lambda _, key=key, process=process: end(key, process)  # type: ignore[misc]
-                )
+                futures[key].add_done_callback(lambda _, key=key: end(key))  # type: ignore[misc]
         with changed:
             # concurrent.futures.wait() does not notice calls that a pool cancels as it closes.
             left_s = deadline_s
-            while left_s > 0 and any(of[key].is_up for key in under_way):
-                if not changed.wait_for(lambda: not under_way, min(left_s, _LOOK_S)):
-                    asked.waits_for(f"{_called(min(under_way, key=str))} to {what}")
-                left_s -= _LOOK_S
-            late = set(under_way)
+            try:
+                while left_s > 0 and any(of[key].is_up for key in under_way):
+                    if not changed.wait_for(lambda: not under_way, min(left_s, _LOOK_S)):
+                        asked.waits_for(f"{_called(min(under_way, key=str))} to {what}")
+                    left_s -= _LOOK_S
+            finally:
+                late = set(under_way)
+                with self._changing:
+                    self._overdue.update({calls[key]: futures[key] for key in late})
         asked.goes_on()
         for key, future in futures.items():
             if key in late:
@@ -140,17 +144,6 @@ class Fanout:
     def close(self) -> None:
         """Begin nothing more; does not wait for what hangs."""
         self._pool.shutdown(wait=False, cancel_futures=True)
-
-    def _begin(self, what: str, key: Hashable, process: str | None) -> bool:
-        with self._changing:
-            if (what, key, process) in self._under_way:
-                return False
-            self._under_way.add((what, key, process))
-            return True
-
-    def _end(self, what: str, key: Hashable, process: str | None) -> None:
-        with self._changing:
-            self._under_way.discard((what, key, process))
 
 
 def _late(what: str, key: Hashable, why: str) -> PsError:

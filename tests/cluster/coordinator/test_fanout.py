@@ -46,10 +46,25 @@ def test_failed_and_hanging_calls_do_not_affect_the_others() -> None:
     assert answers.results == {0: "a"}
     assert type(answers.errors[1]) is SpecError
     assert "no answer within 1 s" in str(answers.errors[2])
-    # A process is not called again while its first call is in flight.
+    # A process is not called again while its first call is overdue.
     again = fanout.each("call", {0: a, 2: c}, call, _LONG_S)
     assert again.results == {0: "a"}
-    assert "has not answered the call before" in str(again.errors[2])
+    assert "an earlier call is still unanswered" in str(again.errors[2])
+    fanout.close()
+
+
+def test_two_callers_can_make_the_same_call_at_once(scheduler: Scheduler) -> None:
+    """The status page and ps-admin both list the tables, for example."""
+    fanout, callees = Fanout(), {0: Callee("one")}
+
+    def slow(_: int, callee: Callee) -> str:
+        scheduler.sleep(1.0)
+        return callee.process
+
+    first = ThreadPoolExecutor(1).submit(fanout.each, "tables", callees, slow, _LONG_S)
+    scheduler.sleep(0.5)
+    assert fanout.each("tables", callees, slow, _LONG_S).results == {0: "one"}
+    assert first.result().results == {0: "one"}
     fanout.close()
 
 
