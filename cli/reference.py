@@ -31,7 +31,7 @@ def reference(
 ) -> None:
     """Print what a key of a job file means: its type, default and an example.
 
-    Without KEY, the keys at the top. docs/job-file.md has all of them on one page.
+    Without KEY, the keys at the top. docs/reference/job-file.md has all of them on one page.
 
     \b
     Examples:

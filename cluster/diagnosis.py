@@ -72,7 +72,7 @@ def _likely_cause(
         )
     by_example = in_one_process and train.grain != "batch" and len(plan.shards) == 1
     if by_example and plan.examples.features.statistics is None:
-        # See "Training example by example" in docs/workers.md.
+        # See "Training example by example" in docs/concepts/parallel-training.md.
         return (
             "training example by example lets the weights of known IDs drift away from zero, where new IDs start; "
             "set train.grain: batch, or add `statistics: auto`"

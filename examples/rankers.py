@@ -1,4 +1,4 @@
-"""PyTorch modules for `model: {kind: torch}`; docs/pytorch.md says what they are given."""
+"""PyTorch modules for `model: {kind: torch}`; docs/guides/pytorch.md says what they are given."""
 
 from itertools import pairwise
 

@@ -1,9 +1,9 @@
-"""Put what papers claim, and what teams run today, to the test. docs/evidence.md says what came of it.
+"""Put what papers claim, and what teams run today, to the test. docs/reference/evidence.md says what came of it.
 
     python -m experiments all                 everything, in about half an hour on 2 cores
     python -m experiments collisions sync     these; each takes minutes at most
     python -m experiments admission --full    whole streams and more seeds
-    python -m experiments all --docs          and put tables and plots into docs/evidence.md
+    python -m experiments all --docs          and put tables and plots into docs/reference/evidence.md
 
 Each writes NAME.md, NAME.json and NAME.png. It needs the extra `experiments`, and public data where TRILITH_DATA points.
 It ends with 1 where one could not be run; the others still are.
@@ -41,7 +41,7 @@ CLAIMS = {
     "forgetting": "what replay keeps of the past",
     "bandit": "what exploration costs and saves",
 }
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "evidence.md"
+PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "evidence.md"
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -57,7 +57,9 @@ def _parser() -> argparse.ArgumentParser:
     sizes.add_argument("--quick", action="store_true", help="to see that it works")
     parser.add_argument("--seeds", type=int, metavar="N", help="2 or more; default: 5")
     parser.add_argument("--out", type=Path, default=Path("runs/experiments"), metavar="FOLDER")
-    parser.add_argument("--docs", action="store_true", help=f"also write to docs/{PAGE.name}")
+    parser.add_argument(
+        "--docs", action="store_true", help=f"also write to docs/reference/{PAGE.name}"
+    )
     return parser
 
 

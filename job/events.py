@@ -69,7 +69,7 @@ class LabelSection(Section):
         "What is predicted, and how that is judged. logistic: the probability of a positive. squared: "
         "a number; poisson: a count; weighted_logistic: a time, such as that watched. fake_negative_weighted and "
         "fake_negative_calibration: the probability, where each positive also came as a negative before "
-        "(docs/labels.md).",
+        "(docs/guides/labels.md).",
         "squared",
         default="logistic",
     )

@@ -1,4 +1,4 @@
-"""What can stand in a job file, key by key, as its schema tells it: for docs/job-file.md and terminals."""
+"""What can stand in a job file, key by key, as its schema tells it: for docs/reference/job-file.md and terminals."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The keys of a job file, each checked by itself; job.resolve checks them together.
 
-Every key has a description and an example: `trilith job reference`, docs/job-file.md and editors show them.
+Every key has a description and an example: `trilith job reference`, docs/reference/job-file.md and editors show them.
 """
 
 from typing import Annotated, Literal

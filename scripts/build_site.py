@@ -1,10 +1,10 @@
 # ruff: noqa: INP001, T201  # a command, not a package
-"""Build the site of the docs, which needs no network to be built or read. `make docs` runs this.
+"""Build the documentation site, which needs no network to be built or read. `make docs` runs this script.
 
     python scripts/build_site.py [FOLDER]      default: runs/site; open its index.html
 
-The pages stay where the repository has them, so their links hold in both places. The menu is the table "Pages" of README.md.
-A broken link ends the build with 1.
+Pages keep their paths from the repository, so their links work in both places. The menu comes from the table "Documentation"
+in README.md. The exit code is 1 if a link is broken.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from typing import Any
 import trilith
 
 ROOT = Path(__file__).resolve().parents[1]
-API = "docs/api.md"
+API = "docs/reference/api.md"
 _LINK = re.compile(r"\]\((?!https?:|#)([^)\s#]+)(#[^)\s]*)?\)")
 _FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
+_MENU_ROW = re.compile(r"^\| (?:\*\*(.+?)\*\* )?\| \[(.+?)\]\((.+?)\) \|", re.MULTILINE)
 _LANGUAGES = {".yaml": "yaml", ".py": "python", ".proto": "protobuf", ".service": "ini"}
 # Tables keep short cells whole, and scroll on a phone.
 _STYLE = """
@@ -34,7 +35,7 @@ _STYLE = """
 
 
 def is_run(command: str) -> bool:
-    """Whether tests run a command that a page shows behind `$ `. `serve` has no end of its own; a cluster is tried elsewhere."""
+    """Return whether the tests run this command wherever a page shows it: it uses an example job and ends by itself."""
     words = command.split()
     return (
         words[:1] == ["trilith"]
@@ -44,22 +45,35 @@ def is_run(command: str) -> bool:
     )
 
 
-def with_labels(page: str) -> str:
-    """Each block of commands says whether tests run it, or it is an example."""
+def first_example_end(path: Path, page: str) -> int:
+    """Return the offset at which the first example of a tutorial or guide ends, or 0 for any other page.
 
-    def labelled(block: re.Match[str]) -> str:
+    The first example consists of all code blocks before the first `##` heading that follows a code block.
+    """
+    if path.parent.name not in ("tutorials", "guides") or not (first := _FENCE.search(page)):
+        return 0
+    prose = _FENCE.sub(lambda block: " " * len(block[0]), page)
+    heading = prose.find("\n## ", first.end())
+    return len(page) if heading < 0 else heading
+
+
+def with_labels(page: str, tested_until: int = 0) -> str:
+    """Label each block of commands as tested or as an example. `tested_until` is the end of the page's first example."""
+
+    def labeled(block: re.Match[str]) -> str:
         indent, language, text = block.groups()
         typed = re.findall(r"^ *\$ (.*)", text, re.MULTILINE)
         if not typed and language not in ("sh", "console"):
             return block[0]
-        label = "run by the tests" if typed and all(map(is_run, typed)) else "example"
+        tested = typed and (block.start() < tested_until or all(map(is_run, typed)))
+        label = "run by the tests" if tested else "example"
         return f'{indent}```{language or "console"} title="{label}"\n{text}{indent}```'
 
-    return _FENCE.sub(labelled, page)
+    return _FENCE.sub(labeled, page)
 
 
 def _as_page(path: Path) -> tuple[Path, str]:
-    """What a link leads to, as Markdown, and where that goes: a page, a folder's README or list, another file's text."""
+    """Return the site path and the Markdown for a link's target, which is a page, a folder or any other file."""
     if path.is_dir():
         if (path / "README.md").exists():
             return _as_page(path / "README.md")
@@ -68,13 +82,13 @@ def _as_page(path: Path) -> tuple[Path, str]:
         return path / "README.md", f"# {path.relative_to(ROOT)}\n\n{listed}"
     text = path.read_text("utf-8")
     if path.suffix == ".md":
-        return path, with_labels(text)
+        return path, with_labels(text, first_example_end(path, text))
     shown = f"````{_LANGUAGES.get(path.suffix, 'text')}\n{text}````\n"
     return path.with_name(f"{path.name}.md"), f"# {path.relative_to(ROOT)}\n\n{shown}"
 
 
 def stage(folder: Path) -> None:
-    """Write all that can be reached from the README as pages."""
+    """Write a page for every file that can be reached by links from the README."""
     waiting, seen = [ROOT / "README.md"], set()
     while waiting:
         page, text = _as_page(waiting.pop())
@@ -85,7 +99,7 @@ def stage(folder: Path) -> None:
         def followed(link: re.Match[str], base: Path = page.parent) -> str:
             target = (base / link[1]).resolve()
             if not target.exists():
-                return link[0]  # the build says where
+                return link[0]  # MkDocs reports the broken link
             if target.suffix == ".png":
                 shutil.copy(target, _made(folder / target.relative_to(ROOT)))
                 return link[0]
@@ -100,7 +114,7 @@ def stage(folder: Path) -> None:
         f"::: {getattr(trilith, name).__module__}.{name}\n    options:\n      heading: trilith.{name}\n\n"
         for name in trilith.__all__
     )
-    intro = "# Python reference\n\nAll that `import trilith` offers. [Python](python.md) shows it at work.\n\n"
+    intro = "# Python API\n\nThis page lists the public names of `trilith`. The [tutorial](../tutorials/python.md) has examples.\n\n"
     (folder / API).write_text(intro + entries, "utf-8")
     (folder / "site.css").write_text(_STYLE, "utf-8")
 
@@ -111,30 +125,32 @@ def _made(path: Path) -> Path:
 
 
 def menu() -> list[Any]:
-    """A section for each row of the README's table of pages."""
+    """Return the site's menu, made from the table of pages in the README."""
     readme = (ROOT / "README.md").read_text("utf-8")
-    sections = [
-        {title.capitalize(): [path for path, _ in _LINK.findall(pages)]}
-        for title, pages in re.findall(r"^\| \*\*(.+?)\*\* \| (.*) \|$", readme, re.MULTILINE)
-    ]
-    next(iter(sections[0].values())).extend([API, "examples/README.md"])
-    return [{"Trilith": "README.md"}, *sections]
+    sections: dict[str, list[dict[str, str]]] = {}
+    pages: list[dict[str, str]] = []
+    for section, title, path in _MENU_ROW.findall(readme):
+        if section:
+            pages = sections[section] = []
+        pages.append({title: path})
+    sections["Reference"].append({"Python API": API})
+    return [{"Trilith": "README.md"}, *({name: pages} for name, pages in sections.items())]
 
 
 def _slug(heading: str, separator: str) -> str:
-    """As GitHub makes it."""
+    """Return the anchor of a heading, as GitHub derives it."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", separator)
 
 
 def _settings() -> dict[str, Any]:
     def palette(mode: str, scheme: str, icon: str, other: str) -> dict[str, Any]:
         toggle = {"icon": f"material/{icon}", "name": f"Switch to {other} mode"}
-        colours = {"primary": "blue grey", "accent": "blue"}
+        colors = {"primary": "blue grey", "accent": "blue"}
         return {
             "media": f"(prefers-color-scheme: {mode})",
             "scheme": scheme,
             "toggle": toggle,
-        } | colours
+        } | colors
 
     api = {
         "docstring_style": None,
@@ -185,7 +201,7 @@ def _settings() -> dict[str, Any]:
 
 
 def build(site: Path) -> None:
-    """Raises mkdocs' Abort, a SystemExit, for a link that leads nowhere."""
+    """Build the site. A broken link raises MkDocs' `Abort`, which is a `SystemExit`."""
     from mkdocs.commands.build import build as build_pages
     from mkdocs.config import load_config
 
@@ -211,7 +227,9 @@ def main() -> None:
     logging.basicConfig(format="%(message)s")
     print(f"building {site} …", flush=True)
     build(site)
-    print(f"to read it with its search: python -m http.server --bind 127.0.0.1 --directory {site}")
+    print(
+        f"to browse it with search enabled, run: python -m http.server --bind 127.0.0.1 --directory {site}"
+    )
 
 
 if __name__ == "__main__":

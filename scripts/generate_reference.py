@@ -1,5 +1,5 @@
 # ruff: noqa: INP001, T201  # a command, not a package
-"""Writes docs/job-file.md from the schema of job files, or checks that it is current (--check)."""
+"""Writes docs/reference/job-file.md from the schema of job files, or checks that it is current (--check)."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
     from trilith.job.reference import Key, Part
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "job-file.md"
+PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "job-file.md"
 _INTRODUCTION = """\
 # The job file
 
 <!-- Written by `make reference` from the schema (job/). Change descriptions there, not here. -->
 
 Every key of a job file, from its schema. In a terminal: `trilith job reference train.metrics`, or any other
-key. [examples/](../examples/) has whole files; `trilith job validate FILE` checks one, and
+key. [examples/](../../examples/) has whole files; `trilith job validate FILE` checks one, and
 `trilith job schema` gives the schema to an editor.
 
 - Keys without a default are required. An unknown key is an error that names the nearest known one.

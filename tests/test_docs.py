@@ -1,7 +1,6 @@
-"""What the pages name is there: links, files, commands with their options, and keys of job files.
+"""Check that the links, files, commands, options and job file keys in the documentation exist.
 
-A command that names a file of examples/ is to be run as it stands: tests/cli/test_documented.py does. All others are
-examples, for a job of the reader's own, and are only parsed here.
+This module only parses commands. tests/cli/test_documented.py runs the examples.
 """
 
 from __future__ import annotations
@@ -28,13 +27,13 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = sorted(
     page.relative_to(ROOT)
-    for folder in (".", "docs", "docs/adr", "examples")
-    for page in (ROOT / folder).glob("*.md")
+    for pattern in ("*.md", "docs/**/*.md", "examples/*.md")
+    for page in ROOT.glob(pattern)
 )
 _PATH = re.compile(
     r"`((?:base|ps|model|ingest|worker|serving|job|cluster|tools|cli|proto|scripts|docs)/[\w/.]*)`"
 )
-_FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
+FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\((?!http)([^)\s#]*)#?([^)\s]*)\)")
 _HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
 _PROGRAMS = {
@@ -48,22 +47,22 @@ def text_of(page: Path) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """What a link may name behind the sign #, as GitHub makes it of headings."""
-    headings = _HEADING.findall(_FENCE.sub("", text_of(page)))
+    """Return the anchors that GitHub derives from the headings of a page."""
+    headings = _HEADING.findall(FENCE.sub("", text_of(page)))
     plain = [re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", heading).lower() for heading in headings]
     return {re.sub(r"[^\w\- ]", "", heading).replace(" ", "-") for heading in plain}
 
 
 def commands(page: Path) -> Iterator[list[str]]:
-    """Each call of a program of ours in the page's blocks, word by word."""
-    for indent, language, block in _FENCE.findall(text_of(page)):
+    """Yield the words of each `trilith` or `ps-admin` command in the code blocks of a page."""
+    for indent, language, block in FENCE.findall(text_of(page)):
         if language == "python":
             continue
         shown = re.search(r"^ *\$ ", block, re.MULTILINE) is not None
         for line in block.replace("\\\n", " ").splitlines():
             typed = line.removeprefix(indent)
             if shown and not typed.startswith("$ "):
-                continue  # what came back
+                continue  # output
             if not any(program in typed for program in _PROGRAMS):
                 continue
             words = shlex.split(typed.removeprefix("$ "), comments=True)
@@ -74,7 +73,7 @@ def commands(page: Path) -> Iterator[list[str]]:
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_every_link_leads_somewhere(page: Path) -> None:
-    for path, anchor in _LINK.findall(_FENCE.sub("", text_of(page))):
+    for path, anchor in _LINK.findall(FENCE.sub("", text_of(page))):
         target = (ROOT / page).parent / path if path else ROOT / page
         assert target.exists(), path
         assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
@@ -93,7 +92,7 @@ def test_every_command_and_option_is_there(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_every_name_that_a_program_imports_is_there(page: Path) -> None:
-    for _, language, block in _FENCE.findall(text_of(page)):
+    for _, language, block in FENCE.findall(text_of(page)):
         for node in ast.walk(ast.parse(block)) if language == "python" else ():
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("trilith"):
                 module = importlib.import_module(str(node.module))
@@ -128,7 +127,7 @@ def unknown_keys(value: Any, schema: Mapping[str, Any], definitions: Mapping[str
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_every_key_of_a_job_file_is_there(page: Path) -> None:
     schema = job_schema()
-    for _, language, block in _FENCE.findall(text_of(page)):
+    for _, language, block in FENCE.findall(text_of(page)):
         part = yaml.safe_load(block) if language == "yaml" else None
         if isinstance(part, dict) and set(part) & set(schema["properties"]):
             assert unknown_keys(part, schema, schema["$defs"]) == set()
@@ -138,6 +137,11 @@ def test_every_path_that_the_architecture_names_is_there() -> None:
     named = sorted(set(_PATH.findall(text_of(Path("docs/architecture.md")))))
     assert named
     assert [path for path in named if not (ROOT / path).exists()] == []
+
+
+def test_the_readme_lists_every_page_of_the_manual() -> None:
+    manual = {str(page) for page in PAGES if page.match("docs/*/*.md") and "adr" not in page.parts}
+    assert manual - {path for path, _ in _LINK.findall(text_of(Path("README.md")))} == set()
 
 
 def test_every_decision_is_in_the_index() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, urldefrag
@@ -18,7 +19,6 @@ from tests.test_docs import PAGES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
     from playwright.sync_api import Browser
 
@@ -66,7 +66,7 @@ def test_every_link_leads_somewhere_and_nothing_is_loaded_from_elsewhere(site: P
 
 
 def test_the_reference_has_all_that_the_package_offers(site: Path) -> None:
-    text = (site / "docs/api.html").read_text("utf-8")
+    text = (site / "docs/reference/api.html").read_text("utf-8")
     assert re.findall(r"<h2 [^>]*>\s*trilith\.(\w+)", text) == trilith.__all__
     assert "Job.serve" in text
 
@@ -86,10 +86,24 @@ def test_commands_are_run_by_tests_or_marked_as_examples(block: str, label: str 
     assert found == ([label] if label else [])
 
 
+def test_only_the_first_example_of_a_guide_is_marked_as_run() -> None:
+    block = "```console\n$ trilith train job.yaml\n## output\n```\n"
+    page = f"# Title\n\n## Example\n\n{block}\n{block}\n## Details\n\n{block}"
+    end = build_site.first_example_end(Path("docs/guides/page.md"), page)
+    labels = re.findall(r'title="(.*)"', build_site.with_labels(page, end))
+    assert labels == ["run by the tests", "run by the tests", "example"]
+    assert build_site.first_example_end(Path("docs/reference/page.md"), page) == 0
+
+
 @pytest.mark.parametrize("look", ["light", "dark", "phone"])
 def test_pages_fit_the_screen(browser: Browser, url: str, look: Look) -> None:
     with opened(browser, url, look) as page:
-        for name in ("index", "docs/evidence", "docs/job-file", "docs/api"):
+        for name in (
+            "index",
+            "docs/reference/evidence",
+            "docs/reference/job-file",
+            "docs/reference/api",
+        ):
             page.goto(f"{url}{name}.html")
             assert (
                 page.evaluate("document.documentElement.scrollWidth") == page.viewport_size["width"]

@@ -45,7 +45,7 @@ __all__ = [
     "describe_features",
 ]
 
-# By name, in the order of docs/job-file.md.
+# By name, in the order of docs/reference/job-file.md.
 KINDS: Mapping[str, type[Feature]] = {
     one.kind: one
     for one in (

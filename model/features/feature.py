@@ -42,7 +42,7 @@ def attribute_key() -> Any:
 class Feature:
     """The base of all kinds. A kind is a frozen dataclass in a file of its own, and an entry of `KINDS`.
 
-    kind: its name in a job file; its docstring is what docs/job-file.md says of it. Its fields that are a key() are
+    kind: its name in a job file; its docstring is what docs/reference/job-file.md says of it. Its fields that are a key() are
     those of the job file, beside those of every kind (name, column, slot, table), which are in job.features. No
     field is called like a property of the base that means something else.
 

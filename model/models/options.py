@@ -41,14 +41,14 @@ def hidden_key() -> Any:
 
 
 def kind_key() -> Any:
-    """The name of a kind, which docs/job-file.md explains by the class."""
+    """The name of a kind, which docs/reference/job-file.md explains by the class."""
     return field(kw_only=True, metadata={"title": "Kind"})
 
 
 class ModelOptions:
     """The base of all kinds of model: a class each, which is the `model` section of a job file as well.
 
-    Its fields are the options, and last `kind`, a Literal; its docstring is what docs/job-file.md says of it. It stands
+    Its fields are the options, and last `kind`, a Literal; its docstring is what docs/reference/job-file.md says of it. It stands
     beside its model, and in trilith.model.models.registry.
 
     by_example: whether a kernel can learn it example by example (worker.example_learners). has_layers: whether some of it

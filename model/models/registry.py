@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.model.models.options import ModelOptions
 
-# In the order of docs/job-file.md.
+# In the order of docs/reference/job-file.md.
 _KINDS: Sequence[type[ModelOptions]] = (
     LogisticModel,
     FmModel,

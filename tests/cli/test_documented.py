@@ -1,53 +1,148 @@
-"""The commands of README.md and docs/ that name a file of examples/ do what the page shows."""
+"""Run the examples in the documentation.
+
+The test of a page runs the first example of a tutorial or guide, and then every other `$ trilith` command that uses a file of
+examples/. It works in a temporary folder with a copy of examples/, and replaces the page's ports with free ones.
+
+- A block whose first line is a comment with a file name is written to that file. Other Python blocks are executed.
+- Each command after `$ ` must succeed; it is repeated while its error says to try again. `trilith serve` keeps running until the test ends.
+- Metrics with four decimals in a table row of the shown output must match.
+- `<!-- tested by FILE::TEST -->` names another test that covers the first example, for instance because it needs a cluster.
+"""
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
-from scripts.build_site import is_run
-from tests.e2e.processes import ROOT
+from scripts.build_site import first_example_end, is_run
+from tests.conditions import until
 from tests.e2e.serving import serving
-from tests.test_docs import PAGES, commands, text_of
+from tests.ports import free_port
+from tests.test_docs import FENCE, PAGES, ROOT, commands, text_of
+from trilith.cli.admin.app import app as ps_admin
 from trilith.cli.app import app
 from trilith.job import load_job, resolve
 
 pytestmark = pytest.mark.system
 
-_COMMAND = re.compile(r"^\$ trilith (.*examples/.*)\n((?:[^`$].*\n|\n)*)", re.MULTILINE)
+_APPS = {"trilith": app, "ps-admin": ps_admin}
+_COMMAND = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
+_FILE_NAME = re.compile(r"# ([\w-]+\.\w+)\n")
+_ADDRESS = re.compile(r"127\.0\.0\.1:(8\d{3})\b")
 _ROW = re.compile(r"^│ (.+?) +│ +(0\.\d{4})[ │]", re.MULTILINE)
-_RUN = [
-    (page, command, shown)
-    for page in PAGES
-    for command, shown in _COMMAND.findall(text_of(page))
-    if is_run(f"trilith {command}")
-]
+_TESTED_BY = re.compile(r"<!-- tested by (\S+)::(\w+) -->")
+_MANUAL = [page for page in PAGES if page.parent.name in ("tutorials", "guides")]
 
 
-@pytest.mark.parametrize(
-    ("page", "command", "shown"), _RUN, ids=[f"{one[0].stem}: {one[1][:50]}" for one in _RUN]
-)
-def test_figures_come_out_as_shown(
-    page: Path, command: str, shown: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def steps(page: Path) -> list[tuple[str, str, str]]:
+    """Return the steps of a page's test: ("file", name, text), ("python", code, "") or ("command", line, shown output)."""
+    text = text_of(page)
+    end = 0 if _TESTED_BY.search(text) else first_example_end(page, text)
+    found = []
+    for match in FENCE.finditer(text):
+        _, language, block = match.groups()
+        is_first = match.start() < end
+        if is_first and (name := _FILE_NAME.match(block)):
+            found.append(("file", name[1], block))
+        elif is_first and language == "python":
+            found.append(("python", block, ""))
+        else:
+            typed = _COMMAND.findall(block.replace("\\\n", " "))
+            found += [("command", line, shown) for line, shown in typed if is_first or is_run(line)]
+    return found
+
+
+def start_server(words: list[str], servers: ExitStack) -> None:
+    log = Path(f"server-{len(list(Path().glob('server-*.log')))}.log")
+    with log.open("w") as output:
+        server = servers.enter_context(subprocess.Popen(words, stdout=output, stderr=output))
+    servers.callback(server.kill)
+    until(
+        lambda: server.poll() is not None or re.search(r"serving \S+ on ", log.read_text()),
+        "the server has started",
+    )
+    assert server.poll() is None, log.read_text()
+
+
+def run(line: str, servers: ExitStack, patch: pytest.MonkeyPatch) -> str:
+    """Run a command and return its output. Trilith's own commands run in this process, which saves their startup time."""
+    words = shlex.split(os.path.expandvars(line), comments=True)
+    if words[0] == "export":
+        patch.setenv(*words[1].split("=", 1))
+        return ""
+    with patch.context() as once:
+        while re.match(r"[A-Z_]+=", words[0]):
+            once.setenv(*words.pop(0).split("=", 1))
+        if words[:2] == ["trilith", "serve"]:
+            start_server(words, servers)
+            return ""
+        if words[0] not in _APPS or {"|", ">", "&&"} & set(words):
+            shell = ["bash", "-o", "pipefail", "-c", line]
+            done = subprocess.run(shell, capture_output=True, text=True, timeout=120, check=False)
+            assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+            return done.stdout
+        if words[1] in ("compare", "tune"):  # same results, without starting more processes
+            words += ["--processes", "1"]
+        results = []
+
+        def has_finished() -> bool:
+            results.append(CliRunner().invoke(_APPS[words[0]], words[1:]))
+            return results[-1].exit_code == 0 or "try again" not in results[-1].output.lower()
+
+        until(has_finished, lambda: results[-1].output)
+    assert results[-1].exit_code == 0, f"{line}\n{results[-1].output}"
+    return results[-1].output
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if steps(page)], ids=str)
+def test_the_examples_of_a_page_run(
+    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last digit may be another on another processor."""
-    shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    if any("import torch" in text for _, _, text in steps(page)) and not find_spec("torch"):
+        pytest.skip("needs the torch extra")
+    port = cache(lambda _: free_port())
+
+    def with_free_ports(text: str) -> str:
+        return _ADDRESS.sub(lambda address: f"127.0.0.1:{port(address[1])}", text)
+
+    for job in shutil.copytree(ROOT / "examples", tmp_path / "examples").glob("*.yaml"):
+        job.write_text(with_free_ports(job.read_text()))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "160")
-    words = shlex.split(command, comments=True)
-    if words[0] in ("compare", "tune"):  # to the same figures, without the start of others
-        words += ["--processes", "1"]
-    result = CliRunner().invoke(app, words)
-    assert result.exit_code == 0, result.output
-    printed = _ROW.findall(result.output)
-    for name, figure in _ROW.findall(shown):
-        figures = [float(its) for other, its in printed if other == name]
-        assert min(abs(each - float(figure)) for each in figures) < 2e-4, name
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    with ExitStack() as servers:
+        for kind, subject, text in steps(page):
+            if kind == "file":
+                Path(subject).write_text(with_free_ports(text))
+            elif kind == "python":
+                exec(with_free_ports(subject), {"__name__": "__main__"})  # noqa: S102
+            else:
+                printed = _ROW.findall(run(with_free_ports(subject), servers, monkeypatch))
+                for name, shown in _ROW.findall(text):
+                    # The last digit may differ on another CPU.
+                    values = [float(value) for other, value in printed if other == name]
+                    assert any(abs(value - float(shown)) < 2e-4 for value in values), name
+
+
+@pytest.mark.parametrize("page", _MANUAL, ids=str)
+def test_every_tutorial_and_guide_starts_with_a_tested_example(page: Path) -> None:
+    text = text_of(page)
+    if other := _TESTED_BY.search(text):
+        assert f"def {other[2]}(" in text_of(Path(other[1]))
+    else:
+        example = text[: first_example_end(page, text)]
+        assert re.search(r"^(\$ |```python\n(?!# \S+\n))", example, re.MULTILINE)
 
 
 def test_the_first_job_answers_what_pages_ask() -> None:
@@ -63,6 +158,6 @@ def test_the_first_job_answers_what_pages_ask() -> None:
             assert result.exit_code == 0, result.output
             assert "recipes@" in result.output
         [program] = re.findall(
-            r"```python\n(.*?)```", text_of(Path("docs/first-job.md")), re.DOTALL
+            r"```python\n(.*?)```", text_of(Path("docs/tutorials/first-job.md")), re.DOTALL
         )
         exec(program.replace("127.0.0.1:8500", run.addresses[0]), {})  # noqa: S102

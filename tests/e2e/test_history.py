@@ -282,8 +282,8 @@ def test_progress_is_told_in_words() -> None:
 
 @pytest.mark.system
 def test_the_example_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (ROOT / "docs" / "history.md").read_text(encoding="utf-8")
-    found = re.search(r"```yaml\n(.*?)```", page, re.DOTALL)
+    page = (ROOT / "docs" / "guides" / "retraining.md").read_text(encoding="utf-8")
+    found = re.search(r"```yaml\n(job: clicks-.*?)```", page, re.DOTALL)
     assert found is not None
     (tmp_path / "clicks.yaml").write_text(found[1])
     begin_us = int(np.datetime64("2026-11-30", "us").astype(np.int64))

@@ -1,4 +1,4 @@
-"""Jobs that count: as docs/statistics.md has them, trained, served and gone on with."""
+"""Jobs that count: as docs/guides/features.md has them, trained, served and gone on with."""
 
 from __future__ import annotations
 
@@ -27,8 +27,22 @@ pytestmark = pytest.mark.system
 
 PAGES, SHOWN, ARTICLES = 600, 5, 60
 NOW_US = 1_700_000_000_000_000
-YAML = re.compile(r"```yaml\n(.*?)```", re.DOTALL)
-NEWS, SHOP, RATINGS = YAML.findall((ROOT / "docs" / "statistics.md").read_text())
+NEWS = """\
+job: news
+source: {format: csv, path: shown.csv}
+event_time: {column: shown_at, unit: s}
+label: {column: click}
+features:
+  - {name: user, kind: categorical}
+  - {name: article, kind: categorical}
+  - {name: section, kind: categorical}
+statistics: auto
+model: {kind: deepfm}
+train: {metrics: {impression: page}}
+"""
+SHOP, RATINGS = re.findall(
+    r"```yaml\n(statistics: .*\n)```", (ROOT / "docs" / "guides" / "features.md").read_text()
+)
 
 
 def write_log(folder: Path) -> None:

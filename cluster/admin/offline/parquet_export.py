@@ -55,7 +55,7 @@ _ABOUT = (
     "The dense variable 'linear' is the bias and the weights of numbers. The logit starts at the log-odds of "
     "the observed rate, the second value of 'base_rate', or at the job's initial_bias where it has one. Numbers "
     "that have 'quantiles' are given to the model as their normal scores. With a variable 'labels.…' in place of "
-    "'base_rate', labels are numbers, or several: docs/labels.md says what follows from it."
+    "'base_rate', labels are numbers, or several: docs/guides/labels.md says what follows from it."
 )
 
 
