@@ -1,4 +1,4 @@
-"""Measure unit costs, and compute from them the machines and the limits of a large job (docs/sizing.md).
+"""Measure unit costs, and compute from them the machines and the limits of a large job (docs/guides/sizing.md).
 
     python -m benchmarks.sizing [--events-per-s 2e6] [--rows 1e10] [--shards 32] [--batch-size 4096] [--parts 16]
                                 [--quick] [--json FILE]

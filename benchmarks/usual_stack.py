@@ -3,7 +3,7 @@
     python -m benchmarks.usual_stack      (needs the bench extra, and redis-server)
 
 It is built with care: Redis on a Unix socket, one MGET a request with each key once, orjson, a traced module on one thread.
-It takes the JSON of docs/http.md. It prints its port as benchmarks.predict_server does, and ends with its input.
+It takes the JSON of docs/reference/http-api.md. It prints its port as benchmarks.predict_server does, and ends with its input.
 """
 
 from __future__ import annotations

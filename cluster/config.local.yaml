@@ -1,28 +1,28 @@
-# Trilith on machines you already have: `ray up` over SSH. Edit what is marked CHANGE.
+# A Ray cluster for Trilith on your own machines, started with `ray up` over SSH. Edit the lines marked CHANGE.
 #
-#   make wheel                                    once, and after every change of the code
-#   ray get-auth-token --generate                 once: who does not know this token is refused
-#   ray up cluster/config.local.yaml              from the root of the checkout: paths are relative
+#   make wheel                                    repeat after every code change
+#   ray get-auth-token --generate                 once; Ray rejects clients without this token
+#   ray up cluster/config.local.yaml              run from the root of the repository
 #   ray exec cluster/config.local.yaml 'trilith train ~/trilith/jobs/JOB.yaml --cluster auto'
 #   ray down cluster/config.local.yaml            stops Ray on the head; see the end of this file
 #
-# The machine you run this on needs ssh and rsync, and `ray` of the same version as the wheel's
-# (.venv/bin/ray). The others need an SSH server, rsync, and the same Python, 3.11 or newer.
+# Your machine needs ssh, rsync, and the Ray version that the wheel uses (.venv/bin/ray).
+# The cluster's machines need an SSH server, rsync, and the same Python version, 3.11 or newer.
 
 cluster_name: trilith
 
 provider:
     type: local
-    head_ip: 192.0.2.10             # CHANGE: the machine that the others find Ray at
-    worker_ips:                     # CHANGE: all others; [] for a cluster of one machine
+    head_ip: 192.0.2.10             # CHANGE: the address of Ray's head node
+    worker_ips:                     # CHANGE: the other machines; [] for a one-machine cluster
         - 192.0.2.11
         - 192.0.2.12
 
 auth:
-    ssh_user: trilith               # CHANGE: who may log in on all of them
-    ssh_private_key: ~/.ssh/id_ed25519    # CHANGE; the head uses a copy of it to reach the others
+    ssh_user: trilith               # CHANGE: a user that can log in on every machine
+    ssh_private_key: ~/.ssh/id_ed25519    # CHANGE; the head gets a copy, to reach the other machines
 
-# Copied by rsync to every machine. REMOTE: LOCAL.
+# rsync copies these paths to every machine. The format is REMOTE: LOCAL.
 file_mounts:
     ~/trilith/wheel: dist
     # Pins the libraries: Ray rejects a machine that was set up later with a newer Ray.
@@ -31,12 +31,12 @@ file_mounts:
     ~/trilith/ray.env: cluster/ray.env  # Ray's timeouts, and Redis for the head
     ~/.ray/auth_token: ~/.ray/auth_token
 
-# Run on every machine, at each `ray up`: each does nothing where it has been done.
+# Each `ray up` runs these commands on every machine. They are safe to repeat.
 setup_commands:
     - test -x ~/trilith/venv/bin/python || python3 -m venv ~/trilith/venv
     # `ray up` never deletes files, so remove all wheels but the one that was copied last.
     - ls -tc ~/trilith/wheel/trilith-*.whl | tail -n +2 | xargs -r -d '\n' rm
-    # The libraries first, then the wheel once more: a new build may bear the same version.
+    # Install the dependencies, and then reinstall the wheel, because a new build may have the same version.
     # CHANGE: for a store on S3 or for torch models, add "s3fs" or "torch" to the next line.
     - ~/trilith/venv/bin/pip install --quiet -c ~/trilith/constraints.txt ~/trilith/wheel/trilith-*.whl
     - ~/trilith/venv/bin/pip install --quiet --force-reinstall --no-deps ~/trilith/wheel/trilith-*.whl
@@ -44,13 +44,13 @@ setup_commands:
     - grep -qs trilith/ray.env ~/.bashrc || echo '. ~/trilith/ray.env' >> ~/.bashrc
     - trilith --version
 
-# What a machine offers besides cores and memory is said on that machine, in ~/trilith/resources.json:
-# {"shard": 1} there and `cluster: {resources: {shard: {custom: {shard: 1}}}}` in the job file keep one
-# shard to each of those machines. Without the file it offers cores and memory.
+# Declare a machine's custom resources in ~/trilith/resources.json on that machine. For example, to place one shard
+# on each of some machines, write {"shard": 1} there, and `cluster: {resources: {shard: {custom: {shard: 1}}}}`
+# in the job file. Without resources.json, a machine offers only CPUs and memory.
 #
-# RAY_AUTH_MODE must be the same on every machine and in the shell that you call `ray` from.
-# `ray stop` ends all of Ray on a machine, also what was not begun from here. On machines with several
-# networks, add --node-ip-address with the address that the others know them by.
+# RAY_AUTH_MODE must be the same on every machine and in the shell where you run `ray`.
+# `ray stop` stops all Ray processes on a machine, including those of other clusters. If a machine has several
+# networks, add --node-ip-address with the address that the other machines use for it.
 head_start_ray_commands:
     - ray stop
     - >-
@@ -66,7 +66,7 @@ worker_start_ray_commands:
         RAY_AUTH_MODE=token ray start --address=$RAY_HEAD_IP:6379
         --resources="$(cat ~/trilith/resources.json 2>/dev/null || echo '{}')" --disable-usage-stats
 
-# `ray down` leaves Ray running on worker_ips. To stop it there, for each of them:
+# `ray down` leaves Ray running on worker_ips. To stop it, run this command for each of those machines:
 #   ssh trilith@192.0.2.11 '~/trilith/venv/bin/ray stop'
-# The block store (`store.url` of the job) must be a folder that all of them mount at the same path, or
-# an address such as s3://bucket/prefix: a store on one machine's own disk is refused.
+# The checkpoint store (the job's `store.url`) must be a folder that all machines mount at the same path, or
+# a URL such as s3://bucket/prefix. A job rejects a store on one machine's local disk.

@@ -1,6 +1,6 @@
-# Logistic regression with FTRL-Proximal on the Avazu click log, one example after another.
+# Logistic regression with FTRL-Proximal on the Avazu click log, trained one example at a time.
 #
-# Data: train.csv as published, plain or gzip. Its hour (YYMMDDHH) is the event time.
+# Data: the published train.csv, plain or gzip. Its column `hour` (YYMMDDHH) is the event time.
 #   trilith train examples/avazu-lr.yaml
 job: avazu-lr
 
@@ -22,7 +22,7 @@ features:
   - {name: device_model, kind: categorical}
   - {name: device_type, kind: categorical}
   - {name: device_conn_type, kind: categorical}
-  # There are millions of these and most never come back: a row at the second sight, for a week.
+  # Most of these millions of IDs never return. Admit an ID on its second occurrence, and expire it after a week.
   - {name: device_id, kind: categorical, admission: {after: 2}, ttl: 7d}
   - {name: device_ip, kind: categorical, admission: {after: 2}, ttl: 7d}
   - {name: site_x_banner, kind: cross, of: [site_id, banner_pos]}

@@ -1,4 +1,4 @@
-# DeepFM over the fields of the Criteo display advertising challenge.
+# DeepFM on the data of the Criteo Display Advertising Challenge.
 #
 # Data: train.txt as published (label, 13 integers, 26 hashed categories), plain or gzip.
 #   trilith train examples/criteo-deepfm.yaml
@@ -8,7 +8,7 @@ source:
   format: criteo
   path: ${TRILITH_DATA:-../../shared/data}/criteo-10k/train.txt.gz
 
-# The log has no timestamps: its order stands in for time.
+# The log has no timestamps, so event times are derived from the record order.
 event_time: {records_per_s: 500}
 
 features:
@@ -22,11 +22,11 @@ tables:
     optimizer: {kind: rowwise_adagrad, learning_rate: 0.05}
     initializer: {kind: normal, scale: 0.01}
     capacity_rows: 50_000_000
-    on_full: evict    # the longest unseen go first
+    on_full: evict    # evict the least recently seen IDs first
 
 dense:
   optimizer: {kind: adagrad, learning_rate: 0.02}
 
 train:
-  batch_size: 256    # 4096 suits the whole log of 45 million records
+  batch_size: 256    # use 4096 for the full log of 45 million records
   metrics: {window: 1s}    # 500 records

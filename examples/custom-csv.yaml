@@ -1,5 +1,5 @@
-# Your own data without a line of Python: a CSV with names of its own, a column of several values,
-# and ISO timestamps. The data is made up: who was shown which recipe, and whether it was cooked.
+# Train on your own CSV file without writing Python. This file has custom column names, a multi-valued column
+# and ISO timestamps. The data is synthetic: each row says whether a reader cooked a recipe that was shown.
 #
 #   trilith job validate examples/custom-csv.yaml
 #   trilith train examples/custom-csv.yaml
@@ -9,12 +9,12 @@ job: recipes
 
 source:
   format: csv
-  path: data/recipes.csv    # relative to this file; a folder or a glob does as well
-  order_by: shown_at        # leave it out where the file is in the order of time
+  path: data/recipes.csv    # relative to this file; can also be a folder or a glob
+  order_by: shown_at        # omit this if the file is already sorted by time
 
 event_time: {column: shown_at, unit: iso}
 
-label: {column: cooked}     # 0 and 1; of a number say e.g. positive_if: ">= 4"
+label: {column: cooked}     # 0 or 1; for other numbers, add a rule such as positive_if: ">= 4"
 
 features:
   - {name: reader, kind: categorical, ttl: 90d}
@@ -37,9 +37,9 @@ serve:
   listen: 127.0.0.1:8500
   sync_interval: 250ms
 
-# Keep what is learned, so that the next run goes on from there (see synthetic.yaml):
+# Save checkpoints, so that the next run resumes from them (see synthetic.yaml):
 # store: {url: ../runs/custom-csv-store}
-# Operate the job from elsewhere with ps-admin:
+# Allow ps-admin to control the job from other machines:
 # admin:
 #   listen: 0.0.0.0:8600
 #   tokens: [{env: TRILITH_ADMIN_TOKEN}]

@@ -1,18 +1,18 @@
-# Which of the headlines shown together gets the click? The log has a line for each page, with lists of what
-# was on it. Nothing to download: trilith train examples/headlines.yaml
+# Rank the headlines of a slate by click probability. The synthetic log has one line per slate, with lists of
+# the headlines shown. The data is included: trilith train examples/headlines.yaml
 
 job: headlines
 
 source:
-  format: jsonl                 # csv and tsv do as well, with explode.separator; parquet and arrow have lists
+  format: jsonl                 # csv and tsv need explode.separator; parquet and arrow have list columns
   path: data/headlines.jsonl
 
 event_time: {column: at, unit: iso}
 
-# An example for each headline. Features, and requests, know it as headline and section.
+# Make one example per headline. Features and requests use the names `headline` and `section`.
 explode:
   columns: {headline: shown, section: sections}
-  positive_in: clicked          # a list of those clicked; positive_at: has their places instead
+  positive_in: clicked          # the list of clicked headlines; use positive_at for their positions
   position: position
 
 features:
@@ -25,5 +25,5 @@ features:
 model: {kind: logistic}
 
 train:
-  batch_size: 32                # examples; a page is never split
-  metrics: {window: 1d, group_by: [section]}    # and GAUC, NDCG@10 and MRR, within each page
+  batch_size: 32                # counted in examples; a slate is never split
+  metrics: {window: 1d, group_by: [section]}    # GAUC, NDCG@10 and MRR are also computed per slate

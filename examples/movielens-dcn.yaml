@@ -1,6 +1,6 @@
-# DCN-v2: cross layers beside an MLP.
+# DCN-v2: cross layers in parallel with an MLP.
 #
-# Data: MovieLens 1M (ratings.dat, users.dat, movies.dat), read in the order of time.
+# Data: MovieLens 1M (ratings.dat, users.dat, movies.dat), read in time order.
 #   trilith train examples/movielens-dcn.yaml
 job: movielens-dcn
 
@@ -30,5 +30,5 @@ dense:
   optimizer: {kind: adam, learning_rate: 0.001}
 
 train:
-  batch_size: 8    # see movielens-fm.yaml
+  batch_size: 8    # small batches: users rate many movies in a row, and each rating helps to predict the next
   metrics: {window: 7d, group_by: [gender]}

@@ -1,6 +1,6 @@
-# DeepFM: a factorisation machine and an MLP over the same embeddings.
+# DeepFM: a factorization machine and an MLP that share their embeddings.
 #
-# Data: MovieLens 1M (ratings.dat, users.dat, movies.dat), read in the order of time.
+# Data: MovieLens 1M (ratings.dat, users.dat, movies.dat), read in time order.
 #   trilith train examples/movielens-deepfm.yaml
 job: movielens-deepfm
 
@@ -30,5 +30,5 @@ dense:
   optimizer: {kind: adam, learning_rate: 0.001}
 
 train:
-  batch_size: 8    # see movielens-fm.yaml
+  batch_size: 8    # small batches: users rate many movies in a row, and each rating helps to predict the next
   metrics: {window: 7d, group_by: [gender]}

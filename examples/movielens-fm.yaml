@@ -1,6 +1,6 @@
-# A factorisation machine over users and movies, at its defaults.
+# A factorization machine over users and movies, with default settings.
 #
-# Data: MovieLens 1M (ratings.dat), read in the order of time.
+# Data: MovieLens 1M (ratings.dat), read in time order.
 #   trilith train examples/movielens-fm.yaml
 #   trilith serve examples/movielens-fm.yaml
 job: movielens-fm
@@ -17,6 +17,6 @@ features:
 
 model: {kind: fm, dim: 16}
 
-# It learns from one rating after another: people rate many films in a row, and what one taught helps with the next.
+# The model trains on one rating at a time. Users rate many movies in a row, and each rating helps to predict the next.
 train:
   metrics: {window: 7d}

@@ -1,6 +1,6 @@
-# Logistic regression with FTRL-Proximal, one example after another (McMahan et al. 2013).
+# Logistic regression with FTRL-Proximal, trained one example at a time (McMahan et al. 2013).
 #
-# Data: MovieLens 1M (ratings.dat, users.dat, movies.dat), read in the order of time.
+# Data: MovieLens 1M (ratings.dat, users.dat, movies.dat), read in time order.
 #   trilith train examples/movielens-lr.yaml
 job: movielens-lr
 
@@ -22,5 +22,5 @@ tables:
 
 train:
   grain: example
-  batch_size: 1024    # positions between two pushes; learning itself is example by example
+  batch_size: 1024    # records per push to the shard; the weights still change after each example
   metrics: {window: 7d}

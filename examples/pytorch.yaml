@@ -1,5 +1,5 @@
-# A PyTorch module of one's own (rankers.py, beside this file) over what each reader cooked before,
-# and the best of all recipes. Needs the extra torch. The data is made up.
+# A custom PyTorch module (in rankers.py) that attends to each reader's cooking history, with top-k retrieval
+# over all recipes. It needs the extra `torch`. The data is synthetic.
 #
 #   trilith serve examples/pytorch.yaml
 #   trilith recommend -t 127.0.0.1:8500 -x reader=anna,device=phone -k 3 -w "minutes<=30"

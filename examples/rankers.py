@@ -1,4 +1,4 @@
-"""PyTorch modules for `model: {kind: torch}`; docs/guides/pytorch.md says what they are given."""
+"""Example PyTorch modules for `model: {kind: torch}`. docs/guides/pytorch.md describes their inputs."""
 
 from itertools import pairwise
 
@@ -7,7 +7,7 @@ from torch import nn
 
 
 def mlp(*widths):
-    """Layers with ReLU between them. The last begins at zero, so it adds nothing before it has learned something."""
+    """Build an MLP with ReLU activations. The last layer starts at zero, so the untrained MLP outputs zero."""
     layers = []
     for width, out in pairwise(widths):
         layers += [nn.Linear(width, out), nn.ReLU()]
@@ -18,7 +18,7 @@ def mlp(*widths):
 
 
 class DeepFm(nn.Module):
-    """What `kind: deepfm` computes."""
+    """DeepFM in PyTorch, equivalent to the built-in `kind: deepfm`."""
 
     def __init__(self, shapes, hidden=(256, 128)):
         super().__init__()
@@ -32,7 +32,7 @@ class DeepFm(nn.Module):
 
 
 class Ranker(nn.Module):
-    """What is shown attends to what the user did before; layers weigh that against all else."""
+    """A ranker in which the candidate item attends to the user's history. An MLP combines the result with all other features."""
 
     def __init__(self, shapes, item, hidden=(64, 32)):
         super().__init__()

@@ -1,19 +1,19 @@
-# The same made-up click log on a Ray cluster: two shards with a hot copy each, two workers, two replicas.
+# DeepFM on a synthetic click log, on a Ray cluster: two shards with one standby each, two workers and two replicas.
 #
-# Data: none. Start a cluster on this machine as in docs/cluster.md#a-cluster; then
+# The job generates its data. Start a local cluster as in docs/guides/cluster.md#example, and then run:
 #   trilith serve examples/synthetic-cluster.yaml --cluster auto
 #   trilith stop examples/synthetic-cluster.yaml
-# Without --cluster it runs in one process. What the cluster section says: docs/cluster.md.
+# Without --cluster, the job runs in one process and ignores the `cluster` section.
 job: synthetic-cluster
 
 source:
   format: synthetic
   records: 50_000_000
-  partitions: 4          # each is read by one worker
-  records_per_s: 1000    # of event time
+  partitions: 4          # one worker reads each partition
+  records_per_s: 1000    # the rate in event time
 
 features:
-  # An id of which there is a new one every moment: a row at the second sight, until unseen for an hour.
+  # New users appear constantly. Admit an ID on its second occurrence, and expire it after an hour without events.
   - {name: user, kind: categorical, column: user_id, admission: {after: 2}, ttl: 1h}
   - {name: item, kind: categorical, column: item_id, ttl: 1h}
   - {name: segment, kind: categorical, column: user_segment}
@@ -40,23 +40,23 @@ train:
 
 serve:
   replicas: 2
-  listen: 127.0.0.1:8500    # and 8501; 0.0.0.0:8500 lets others reach them
+  listen: 127.0.0.1:8500    # the second replica uses 8501; for remote clients, use 0.0.0.0 and tokens
   sync_interval: 250ms
 
-# Every machine must reach it: a folder they share, or s3://bucket/folder.
+# Every machine must reach the store. Use a shared folder or s3://bucket/folder.
 store:
   url: ../runs/synthetic-cluster/store
   keep: {checkpoints: null, age: 1h, bytes: 20GiB}
 
 admin:
-  listen: 127.0.0.1:8600    # a port that stays, for clients that ask the job where replicas are
+  listen: 127.0.0.1:8600    # a fixed port, so that clients can discover the replicas
 
 cluster:
   shards: 2
   standbys: 1
   workers: 2
   replicas: 2
-  resources:                # of the machines, for each process; 4.1 cores in all
+  resources:                # reserved for each process; 4.1 CPUs in total
     shard: {num_cpus: 0.5}
     worker: {num_cpus: 0.5}
     replica: {num_cpus: 0.5}

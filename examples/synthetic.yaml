@@ -1,6 +1,6 @@
-# DeepFM on a made-up click log that never stands still: ids come and go, tastes drift.
+# DeepFM on a synthetic click log with drift: IDs appear and disappear, and user preferences change.
 #
-# Data: none.
+# The job generates its data.
 #   trilith train examples/synthetic.yaml --max-examples 1000000
 #   trilith serve examples/synthetic.yaml
 job: synthetic
@@ -8,10 +8,10 @@ job: synthetic
 source:
   format: synthetic
   records: 5_000_000
-  records_per_s: 1000    # of event time
+  records_per_s: 1000    # the rate in event time
 
 features:
-  # An id of which there is a new one every moment: a row at the second sight, until unseen for an hour.
+  # New users appear constantly. Admit an ID on its second occurrence, and expire it after an hour without events.
   - {name: user, kind: categorical, column: user_id, admission: {after: 2}, ttl: 1h}
   - {name: item, kind: categorical, column: item_id, ttl: 1h}
   - {name: segment, kind: categorical, column: user_segment}
@@ -38,11 +38,11 @@ train:
 
 serve:
   replicas: 2
-  listen: 127.0.0.1:8500    # and 8501
+  listen: 127.0.0.1:8500    # the second replica uses 8501
   sync_interval: 250ms
 
-# Nothing is lost, whatever dies: a checkpoint every second, of which an hour is kept; the next
-# trilith train goes on from the last. ps-admin shows them, and takes the job back to one.
+# Uncomment this section to save a checkpoint every second and keep an hour of them. The next run then
+# resumes from the newest checkpoint. ps-admin lists checkpoints and rolls back to them.
 # store:
 #   url: ../runs/synthetic-store    # or s3://bucket/folder
 #   keep: {checkpoints: null, age: 1h, bytes: 20GiB}

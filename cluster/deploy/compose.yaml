@@ -1,4 +1,4 @@
-# One process on one machine. It needs the wheel in dist/ and the tokens in secrets/: docs/deploy.md.
+# One process on one machine. It needs the wheel in dist/ and the tokens in secrets/. See docs/guides/deploy.md.
 #
 #   docker compose -f cluster/deploy/compose.yaml up --build --wait
 name: trilith
@@ -10,7 +10,7 @@ services:
       context: .
       dockerfile: Containerfile
       additional_contexts: {wheel: ../../dist}
-    ports:    # without 127.0.0.1, other machines reach them
+    ports:    # remove 127.0.0.1 to accept other machines
       - 127.0.0.1:8080:8080    # HTTP
       - 127.0.0.1:8500:8500    # Predict over gRPC
       - 127.0.0.1:8600:8600    # events over gRPC
@@ -28,7 +28,7 @@ services:
       interval: 5s
       timeout: 3s
       start_period: 5m
-    stop_grace_period: 90s    # serve.notice, serve.grace, and a minute for a store that is slow
+    stop_grace_period: 90s    # serve.notice + serve.grace + one minute for a slow store
     restart: unless-stopped
 
 volumes:

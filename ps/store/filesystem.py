@@ -233,7 +233,7 @@ _ADVICE = {
     "RequestTimeTooSkewed": "set the clock of this machine",
     "SignatureDoesNotMatch": "check the secret key, and that no proxy changes headers",
     "SlowDown": "let the job save less often (store.checkpoint_every)",
-    "NotImplemented": "this server lacks a part of S3 that stores need: see docs/store.md",
+    "NotImplemented": "this server lacks a part of S3 that stores need: see docs/guides/checkpoints.md",
 }
 
 

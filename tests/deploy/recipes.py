@@ -96,7 +96,7 @@ def unit(instance: str) -> dict[str, str]:
 
 
 def of_unit(instance: str) -> Recipe:
-    """The release and the tokens are where docs/deploy.md puts them."""
+    """The release and the tokens are where docs/guides/deploy.md puts them."""
     said = unit(instance)
     mounts = {
         f"/var/lib/{said['StateDirectory']}": "state",

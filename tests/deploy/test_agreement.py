@@ -17,7 +17,7 @@ from trilith.job import parse_job, resolve
 from trilith.job.open_source import NoSource
 from trilith.job.resolve_runtime import Spread
 
-# So long a stop waits for a store that is slow (docs/operations.md).
+# So long a stop waits for a store that is slow (docs/guides/operations.md).
 SAVING_S = 60
 JOB = Path("/etc/trilith/job.yaml")
 ONE, RAY = objects("one"), objects("ray")

@@ -75,7 +75,7 @@ def test_compose_goes_from_nothing_to_a_model_that_outlives_the_container(site, 
     assert best(ask(first.machine)) is None
     check = recipes.compose()["services"]["shop"]["healthcheck"]["test"]
     assert first.run(*check[1:]).returncode == 0
-    page = (ROOT / "docs" / "deploy.md").read_text()
+    page = (ROOT / "docs" / "guides" / "deploy.md").read_text()
     curl = re.search(r"^curl .*?[^\\]$", page, re.DOTALL | re.MULTILINE)[0]
     (tmp_path / "secrets").symlink_to("tokens")
     there = "nsenter", f"--net={first.machine.network}", "bash", "-c"
@@ -143,7 +143,7 @@ def test_a_pod_learns_where_the_one_beside_it_is_killed(site) -> None:
 
 def test_instances_of_the_unit_follow_each_other_on_the_same_ports(site) -> None:
     host = site.machine()
-    line = re.search(r"grep -q '(.*?)'", (ROOT / "docs" / "deploy.md").read_text())[1]
+    line = re.search(r"grep -q '(.*?)'", (ROOT / "docs" / "guides" / "deploy.md").read_text())[1]
     old = site.start(recipes.of_unit("a"), host)
     old.says(line)
     old.answers("/readyz")

@@ -28,7 +28,7 @@ from trilith.job import load_job, resolve
 
 pytestmark = pytest.mark.system
 
-PAGE = (Path(__file__).parents[2] / "docs" / "http.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "http-api.md").read_text()
 FEATURES = [{"name": name, "kind": "categorical"} for name in ("user", "item")]
 SERVE = {**LOOP["serve"], "http": "127.0.0.1:0", "impressions": {"item": "item"}}
 # By the language of a block of the page: what runs it, and what it needs.

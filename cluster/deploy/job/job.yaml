@@ -1,11 +1,11 @@
-# The job of all recipes: it ranks items, writes what it showed, and learns from the clicks that come back.
-# Put yours in its place, and keep what stands below `model`. This folder is copied into the image: no secrets here.
+# The job that all recipes run. It ranks items, logs impressions and trains on clicks.
+# Replace it with your job, but keep the sections below `model`. This folder is copied into the image, so put no secrets here.
 job: shop
 
 source: {format: log, path: /var/lib/trilith/events/examples}
 join:
   labels: {click: {window: 10m}}
-  policy: fake_negatives    # a click is learned at once, not when its window ends
+  policy: fake_negatives    # train on a click at once, without waiting for its window to end
 label: {column: click, loss: fake_negative_weighted}
 
 features:
@@ -19,7 +19,7 @@ store: {url: /var/lib/trilith/store}
 
 events:
   path: /var/lib/trilith/events
-  listen: 0.0.0.0:8600    # processes that wait pass events on to the one that learns
+  listen: 0.0.0.0:8600    # waiting processes forward events to the training process
   tokens: [{file: "${TRILITH_SECRETS:-/run/secrets/trilith}/events.token"}]
 
 serve:
@@ -28,14 +28,14 @@ serve:
   metrics: 0.0.0.0:9100
   tokens: [{file: "${TRILITH_SECRETS:-/run/secrets/trilith}/predict.token"}]
   impressions: {item: item}
-  notice: 5s    # until every load balancer has heard of a stop
+  notice: 5s    # time for all load balancers to notice a shutdown
   grace: 5s
 
-# Read only with --cluster: kubernetes/ray has room for it.
+# This section applies only with --cluster. The recipe kubernetes/ray has enough capacity for it.
 cluster:
   shards: 2
   workers: 1
   replicas: 2
-  start_timeout: 10m    # pods may wait for a machine
+  start_timeout: 10m    # pods may have to wait for a node
   resources:
-    events: {num_cpus: 0.5}    # the head then has room for it and the coordinator, and for nothing else
+    events: {num_cpus: 0.5}    # only this service and the coordinator then fit on the head

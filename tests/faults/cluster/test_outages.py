@@ -242,7 +242,7 @@ def cut_off_a_host(site: Site) -> float:
 
 
 def stop_the_job(site: Site) -> None:
-    """Ray 2.61's head crashes when the job's room is released after these outages. Follow docs/failures.md then."""
+    """Ray 2.61's head crashes when the job's room is released after these outages. Follow docs/concepts/failures.md then."""
 
     def stop() -> int:
         return site.trilith(site.stable, f"stop {site.file}", "stop.log").wait(200)

@@ -1,4 +1,4 @@
-# One process, on a disk of one machine: kubectl apply -k cluster/deploy/kubernetes/one
+# One pod with a volume on one node: kubectl apply -k cluster/deploy/kubernetes/one
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [trilith.yaml]

@@ -3,7 +3,7 @@ kind: Deployment
 metadata: {name: shop}
 spec:
   replicas: 1
-  # The new pod serves the checkpoints of the old one, and learns once that has ended.
+  # The new pod serves the old pod's checkpoints, and starts training when the old pod has exited.
   strategy:
     type: RollingUpdate
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
@@ -13,10 +13,10 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: shop}
     spec:
-      terminationGracePeriodSeconds: 90    # serve.notice, serve.grace, and a minute for a store that is slow
+      terminationGracePeriodSeconds: 90    # serve.notice + serve.grace + one minute for a slow store
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Pods share a ReadWriteOnce volume only on one machine.
+      # Pods can share a ReadWriteOnce volume only if they run on the same node.
       affinity:
         podAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -39,7 +39,7 @@ spec:
             - {name: grpc, containerPort: 8500}
             - {name: grpc-events, containerPort: 8600}
             - {name: metrics, containerPort: 9100}
-          # /healthz answers while a model is loaded, however long that takes.
+          # /healthz responds even while a large model is loading.
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 1
@@ -53,7 +53,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          resources:    # CHANGE: docs/sizing.md
+          resources:    # CHANGE: see docs/guides/sizing.md
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 2Gi}
           securityContext:
@@ -80,7 +80,7 @@ spec:
   ports:
     - {name: http, port: 8080, targetPort: http}
     - {name: grpc, port: 8500, targetPort: grpc}
-    - {name: grpc-events, port: 8600, targetPort: grpc-events}    # only the pod that learns listens there
+    - {name: grpc-events, port: 8600, targetPort: grpc-events}    # only the training pod listens on this port
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

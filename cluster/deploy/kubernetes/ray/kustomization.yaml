@@ -1,4 +1,4 @@
-# The job on a Ray cluster, where KubeRay's operator runs: kubectl apply -k cluster/deploy/kubernetes/ray
+# The job on a Ray cluster. It requires the KubeRay operator: kubectl apply -k cluster/deploy/kubernetes/ray
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [trilith.yaml]

@@ -8,7 +8,7 @@ spec:
       metadata:
         labels: {app.kubernetes.io/part-of: shop}
       spec:
-        terminationGracePeriodSeconds: 90    # serve.notice, serve.grace, and a minute for a store that is slow
+        terminationGracePeriodSeconds: 90    # serve.notice + serve.grace + one minute for a slow store
         automountServiceAccountToken: false
         enableServiceLinks: false
         securityContext: &user
@@ -21,8 +21,8 @@ spec:
         containers:
           - name: ray
             image: trilith-shop
-            # KubeRay leaves a command with `ray start` as it is. The job begins with the head, and SIGTERM stops it in order.
-            # Its one CPU is for the coordinator and the events service, which could not follow a node that is replaced.
+            # KubeRay does not modify a command that contains `ray start`. The job starts with the head and stops gracefully on SIGTERM.
+            # The head's one CPU is for the coordinator and the events service, which cannot move to a replacement node.
             command: [bash, -c]
             args:
               - >-
@@ -31,14 +31,14 @@ spec:
                 && exec trilith serve /etc/trilith/job.yaml --cluster auto --plain
             ports:
               - {name: gcs-server, containerPort: 6379}
-              - &metrics {name: metrics, containerPort: 8070}    # Ray's; KubeRay's default, 8080, is serve.http
-            # Who does not know the token is refused by Ray.
+              - &metrics {name: metrics, containerPort: 8070}    # Ray's metrics; KubeRay's default port, 8080, is taken by serve.http
+            # Ray rejects clients without this token.
             env: &env
               - {name: RAY_AUTH_MODE, value: token}
               - name: RAY_AUTH_TOKEN
                 valueFrom:
                   secretKeyRef: {name: shop, key: ray.token}
-              # cluster/ray.env explains these.
+              # cluster/ray.env explains these variables.
               - {name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "3600"}
               - {name: RAY_health_check_period_ms, value: "400"}
               - {name: RAY_health_check_timeout_ms, value: "3000"}
@@ -68,7 +68,7 @@ spec:
           - &tmp {name: tmp, emptyDir: {}}
   workerGroupSpecs:
     - groupName: nodes
-      replicas: 2    # CHANGE, with num-cpus and resources: room for the job's cluster section
+      replicas: 2    # CHANGE, together with num-cpus and resources, to fit the job's `cluster` section
       minReplicas: 2
       maxReplicas: 2
       rayStartParams:
@@ -102,8 +102,8 @@ spec:
             - *tokens
             - *tmp
 ---
-# Replica N listens on the job's ports plus N, in whichever pod Ray has put it. So this name stands for the addresses of all
-# pods, and a client takes the one that accepts its connection.
+# Replica N listens on the job's ports plus N, in whichever pod Ray chooses. This name therefore resolves to all pods,
+# and a client uses the first address that accepts its connection.
 apiVersion: v1
 kind: Service
 metadata: {name: shop}
@@ -122,7 +122,7 @@ kind: PersistentVolumeClaim
 metadata: {name: shop}
 spec:
   accessModes: [ReadWriteMany]
-  storageClassName: shared    # CHANGE: a file system that all machines mount, with locks
+  storageClassName: shared    # CHANGE: a file system with file locks that all nodes can mount
   resources:
     requests: {storage: 20Gi}
 ---

@@ -1,4 +1,4 @@
-"""The commands of docs/cluster.md start a Ray node for a user whose home directory is empty."""
+"""The commands of docs/guides/cluster.md start a Ray node for a user whose home directory is empty."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.ports import free_port
 
 pytestmark = pytest.mark.system
 
-PAGE = Path(__file__).parents[4] / "docs" / "cluster.md"
+PAGE = Path(__file__).parents[4] / "docs" / "guides" / "cluster.md"
 CONNECT = """
 import sys
 from trilith.cluster.errors import ClusterUnreachableError
