@@ -1,6 +1,6 @@
-"""From Arrow columns to NumPy arrays, with exact types.
+"""Typed conversions from Arrow columns to NumPy arrays.
 
-Arrow's annotations are partial: results pass through Any here and nowhere else.
+Arrow's type annotations are incomplete, so this module confines the resulting uses of Any.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
     Column = pa.Array[Any]
 
-# A part of a column of at most this size is searched value by value, not halved again.
+# Slices up to this size are checked value by value instead of being bisected further.
 _HALVE_ABOVE = 8
 
 
 def nulls(column: Column) -> Bool:
-    """bool[n], True for nulls."""
+    """Return a bool[n] mask of the column's nulls."""
     if not column.null_count:
         return np.zeros(len(column), np.bool_)
     mask: Bool = column.is_null().to_numpy(zero_copy_only=False)
@@ -32,7 +32,7 @@ def nulls(column: Column) -> Bool:
 
 
 def filled_words(column: Column) -> I64:
-    """An integer column as int64[n], 0 for null; uint64 keeps its bits. Read-only, as of text_buffers()."""
+    """Convert an integer column to read-only int64[n], with 0 for null. uint64 values keep their bits."""
     whole: Any = column.fill_null(0) if column.null_count else column
     unsigned = pt.is_unsigned_integer(column.type)
     values: I64 = whole.to_numpy().astype(np.uint64 if unsigned else np.int64, copy=False)
@@ -42,7 +42,7 @@ def filled_words(column: Column) -> I64:
 
 
 def filled_floats(column: Column) -> F64:
-    """A column of numbers as float64[n], NaN for null; read-only, it may be the column's memory."""
+    """Convert a numeric column to float64[n], with NaN for null. Do not modify it: it may be a view."""
     whole: Any = column
     if pt.is_integer(column.type) and not column.null_count:
         numbers: F64 = whole.to_numpy().astype(np.float64)
@@ -53,9 +53,9 @@ def filled_floats(column: Column) -> F64:
 
 
 def text_buffers(column: Column) -> tuple[I32, U8]:
-    """Views of a non-empty string column: its starts, int32[n + 1], and its bytes. They cannot be written to.
+    """Return read-only views of a non-empty string column's offsets (int32[n + 1]) and bytes.
 
-    Whether Arrow's own buffers can depends on who made them, and kernels are compiled for each kind of array.
+    Arrow buffers may or may not be writable, and numba would compile each kernel for both cases.
     """
     buffers: list[Any] = column.buffers()
     starts = np.frombuffer(buffers[1], np.int32)[column.offset : column.offset + len(column) + 1]
@@ -65,7 +65,7 @@ def text_buffers(column: Column) -> tuple[I32, U8]:
 
 
 def take(column: Column, rows: I64) -> Column:
-    """The rows of a column, int64[k]; null for -1."""
+    """Select rows (int64[k]) from a column. The index -1 gives null."""
     absent = rows < 0
     index: Any = pa.array(rows, mask=absent) if absent.any() else pa.array(rows)
     taken: Column = column.take(index)
@@ -73,7 +73,7 @@ def take(column: Column, rows: I64) -> Column:
 
 
 def dictionary(column: Column) -> tuple[Column, I64]:
-    """The distinct values, and each row's index among them: int64[n], -1 for null."""
+    """Return a column's distinct values and each row's index among them (int64[n], -1 for null)."""
     encoded: Any = column if isinstance(column, pa.DictionaryArray) else column.dictionary_encode()
     codes: Any = encoded.indices
     if codes.null_count:
@@ -83,10 +83,10 @@ def dictionary(column: Column) -> tuple[Column, I64]:
 
 
 def plain(column: Column) -> Column:
-    """The column in the plainest type of its kind: any text as string, any bytes as binary.
+    """Convert a column to its simplest Arrow type, such as string for all string types.
 
-    Dictionaries and run-end encodings are decoded; a UUID is its 36 characters; other extension types
-    are what they are stored as.
+    Dictionary and run-end encodings are decoded. UUIDs become 36-character strings, and other extension types
+    become their storage type.
     """
     kind = column.type
     if pt.is_string(kind) or pt.is_integer(kind) or pt.is_floating(kind):
@@ -119,24 +119,20 @@ def _storage(column: Any) -> list[Any]:
 
 @dataclass(frozen=True, slots=True)
 class Lists:
-    """A column of n lists: list i holds values[offsets[i]:offsets[i + 1]]; offsets: int64[n + 1].
-
-    Null is an empty list.
-    """
+    """A column of n lists, where list i is values[offsets[i]:offsets[i + 1]]. Null is an empty list."""
 
     offsets: I64
     values: Column
 
     @property
     def column(self) -> Column:
-        """The lists as one Arrow column."""
         starts: Any = pa.array(self.offsets.astype(np.int32))
         lists: Column = pa.ListArray.from_arrays(starts, self.values)
         return lists
 
 
 def is_list(kind: pa.DataType) -> bool:
-    """Whether a column of this type holds lists, of any Arrow type for them."""
+    """Return whether an Arrow type is one of the list types."""
     return pt.is_nested(kind) and bool(
         pt.is_list(kind)
         or pt.is_large_list(kind)
@@ -147,7 +143,7 @@ def is_list(kind: pa.DataType) -> bool:
 
 
 def lists_of(column: Column) -> Lists:
-    """A column as lists; a scalar is a list of one."""
+    """Convert a column to lists. A scalar becomes a list of one value."""
     offsets = np.zeros(len(column) + 1, np.int64)
     whole: Any = plain(column)
     if is_list(whole.type):
@@ -159,7 +155,7 @@ def lists_of(column: Column) -> Lists:
 
 
 def empty_text(column: Column) -> Bool:
-    """bool[n], True for nulls and empty strings of a string column."""
+    """Return a bool[n] mask of the nulls and empty strings in a string column."""
     zero: Any = pa.scalar(0, pa.int32())
     lengths: Any = pc.call_function("binary_length", [column])
     empty: Any = pc.equal(lengths.fill_null(0), zero)
@@ -168,23 +164,22 @@ def empty_text(column: Column) -> Bool:
 
 
 def empty_as_null(column: Column) -> Column:
-    """A string column with empty strings as null."""
+    """Replace the empty strings in a string column with null."""
     empty = empty_text(column)
     return without(column, empty) if empty.any() else column
 
 
 def trimmed(column: Column) -> Column:
-    """A string column without whitespace around its values; blank values become null."""
+    """Strip whitespace from the values of a string column, and replace blank values with null."""
     bare: Any = pc.call_function("utf8_trim_whitespace", [column])
     return empty_as_null(bare)
 
 
 def castable(column: Column, to: pa.DataType, pattern: str) -> tuple[Column, Bool | None]:
-    """The column cast, with null for text that cannot be cast, and a mask of that text.
+    """Cast a string column, with null for values that fail, and return it with a mask of the failures.
 
-    The mask is bool[n], or None if all text could be cast, which takes one cast. Otherwise text
-    that does not match pattern (RE2) has failed, and the rest is halved until its failures are
-    found. Values are not cast one by one because a failed cast is expensive in Arrow.
+    The mask is bool[n], or None if all values succeed, which takes a single cast. Otherwise, values that do
+    not match `pattern` (RE2) fail at once and the rest are bisected, because failed casts are expensive.
     """
     whole = _cast(column, to)
     if whole is not None:
@@ -202,7 +197,7 @@ def castable(column: Column, to: pa.DataType, pattern: str) -> tuple[Column, Boo
 
 
 def without(column: Column, mask: Bool) -> Column:
-    """The column with null where mask is True."""
+    """Replace the column's values with null where `mask` is True."""
     chosen: Any = pa.array(mask)
     nothing: Any = pa.scalar(None, column.type)
     kept: Column = pc.if_else(chosen, nothing, column)
@@ -210,7 +205,7 @@ def without(column: Column, mask: Bool) -> Column:
 
 
 def _mark_failures(column: Column, to: pa.DataType, start: int, failed: Bool) -> None:
-    """Mark in failed the values of column, at least one, that cannot be cast."""
+    """Set `failed` for the values that cannot be cast. The column must contain at least one."""
     n = len(column)
     if n <= _HALVE_ABOVE:
         for i in range(n):

@@ -1,4 +1,4 @@
-"""From raw columns to a training batch: features, labels, event times, and the bad rows."""
+"""Assemble raw columns into a training batch of features, labels and event times, and list the bad rows."""
 
 from __future__ import annotations
 
@@ -32,9 +32,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class BadRow:
-    """A row of the raw columns that is not in the batch.
+    """An input row that was rejected from the batch.
 
-    reason: one of few texts, so that they can be counted. value: the value to blame, for people.
+    reason: One of a few fixed strings, so that reasons can be counted. value: The offending value, for
+        display.
     """
 
     row: int
@@ -44,8 +45,9 @@ class BadRow:
 
 @dataclass(frozen=True, slots=True)
 class Assembled:
-    """The batch of the good rows and the list of the bad ones, both in order. numbers: those of the batch whose means are taken
-    (Statistics.numbers_of); None: there are none.
+    """A batch of the valid rows and a list of the rejected rows, both in input order.
+
+    numbers: The numeric columns that statistics average (Statistics.numbers_of), or None.
     """
 
     batch: Batch
@@ -55,11 +57,11 @@ class Assembled:
 
 @dataclass(frozen=True, slots=True)
 class ExampleSpec:
-    """How examples are made of raw columns. Serving uses the same features.
+    """The recipe for turning raw columns into training examples. Serving uses the same features.
 
-    explode: how a record becomes several examples, before they are assembled; None: it is one. named:
-    features whose ids keep their names. weight: None: every example counts once. sampling: of the negatives;
-    None: all are learned from. checks: of columns; rows that fail one are not learned from.
+    explode: Splits a record into several examples before assembly. named: Features whose original ID strings
+        are kept. weight: The example weight, 1 by default. sampling: Negative sampling, if any.
+    checks: Column checks. Rows that fail a check are not trained on.
     """
 
     features: FeatureSpec
@@ -73,14 +75,14 @@ class ExampleSpec:
 
     @property
     def answers(self) -> tuple[str, ...]:
-        """Names of what is predicted: a probability, another number, or something for each label."""
+        """The names of the model's outputs: "probability", "prediction", or one name per label."""
         loss = self.label.loss
         several = tuple(f"prediction_{name}" for name in loss.heads)
         return several or ("prediction" if loss.of_numbers else "probability",)
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The names of the raw columns it reads, each once."""
+        """The distinct names of the required raw columns."""
         if self.explode is None:
             named = [*self.features.columns, *self.label.columns]
             named += [] if self.weight is None else [self.weight.column]
@@ -96,7 +98,7 @@ class ExampleSpec:
 
     @property
     def optional_columns(self) -> tuple[str, ...]:
-        """The names of the raw columns that it reads if the source has them."""
+        """The names of the raw columns that are read if the source has them."""
         return (*self.features.logged, *self._slate_columns)
 
     @property
@@ -110,11 +112,11 @@ class ExampleSpec:
         spans: Spans = (),
         ingest_us: int | None = None,
     ) -> Assembled:
-        """A training batch of the usable rows.
+        """Build a training batch from n raw rows, and report rows with invalid values as bad rows.
 
-        columns: n rows. event_ts_us: int64[n]. spans: the parts of the stream that the batch covers,
-        including records without an example. A row with an unusable value is a bad row. Raises
-        FeatureError for a missing column or one of a wrong type.
+        event_ts_us: int64[n]. spans: The stream offsets that the batch covers, including records without
+            examples.
+        Raises FeatureError if a column is missing or has the wrong type.
         """
         columns, _ = self.features.with_computed(columns)
         rows = Rows(columns, event_ts_us, self.features.missing)
@@ -151,7 +153,7 @@ class ExampleSpec:
 
 
 def select(batch: Batch, rows: I64) -> Batch:
-    """The batch of some of its rows, int64[k], in the given order; spans and ingest_us stay."""
+    """Return a batch of the given rows (int64[k]), in that order, with the same spans and ingest_us."""
     labels: F32 | None = None if batch.labels is None else batch.labels[rows]
     return Batch(
         size=len(rows),
@@ -169,7 +171,7 @@ def select(batch: Batch, rows: I64) -> Batch:
 
 
 def concatenated(batches: Sequence[Batch]) -> Batch:
-    """The examples of one or more batches of the same features, one after another; all else is the first one's."""
+    """Concatenate one or more batches with the same features. Batch-level fields come from the first."""
     first = batches[0]
     labels = [batch.labels for batch in batches if batch.labels is not None]
     weights = [batch.weights for batch in batches if batch.weights is not None]

@@ -1,4 +1,4 @@
-"""What a model is given and what it returns: batches, lookups, inputs and gradients."""
+"""The data that models take and return: batches, lookups, inputs and gradients."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class FidColumn:
-    """The fids of one feature for every example of a batch.
+    """The feature IDs of one feature for every example of a batch.
 
-    fids: uint64[m]. offsets: int64[size + 1], example i has fids[offsets[i]:offsets[i + 1]]; None:
-    every example has exactly one fid (m == size), which is the common and fast case.
+    fids: uint64[m]. offsets: int64[size + 1]; example i has fids[offsets[i]:offsets[i + 1]]. If offsets is
+        None, every example has exactly one fid, which is the common and fast case.
     """
 
     fids: U64
@@ -30,11 +30,11 @@ class FidColumn:
 
     @staticmethod
     def empty(size: int) -> FidColumn:
-        """Of so many examples, none of which has a fid."""
+        """Return a column of `size` examples that have no feature IDs."""
         return FidColumn(np.empty(0, np.uint64), np.zeros(size + 1, np.int64))
 
     def part(self, rows: slice) -> FidColumn:
-        """Those of examples that follow one another: views."""
+        """Return a view of a contiguous range of examples."""
         if self.offsets is None:
             return FidColumn(self.fids[rows])
         offsets = self.offsets[rows.start : rows.stop + 1]
@@ -42,11 +42,11 @@ class FidColumn:
 
     @property
     def lengths(self) -> I64:
-        """How many fids each example has, int64[size]."""
+        """The number of feature IDs in each example, int64[size]."""
         return np.ones(len(self.fids), np.int64) if self.offsets is None else np.diff(self.offsets)
 
     def take(self, rows: I64, most: int | None = None) -> FidColumn:
-        """Those of some examples, int64[k], in the given order. most: of each the first, so many; None: all."""
+        """Select examples (int64[k]) in the given order, keeping at most the first `most` IDs of each."""
         if self.offsets is None:
             return FidColumn(self.fids[rows])
         begins = self.offsets[rows]
@@ -59,7 +59,7 @@ class FidColumn:
 
     @staticmethod
     def concatenated(columns: Sequence[FidColumn]) -> FidColumn:
-        """The examples of several, one after another."""
+        """Concatenate the examples of several columns."""
         fids = np.concatenate([column.fids for column in columns])
         if all(column.offsets is None for column in columns):
             return FidColumn(fids)
@@ -68,29 +68,28 @@ class FidColumn:
 
 
 class IdTexts(NamedTuple):
-    """fids: uint64[n], unique. texts: object[n], the canonical text of each as UTF-8 bytes."""
+    """Unique feature IDs (uint64[n]) and their original canonical strings (object[n] of UTF-8 bytes)."""
 
     fids: U64
     texts: npt.NDArray[np.object_]
 
     def among(self, fids: U64) -> IdTexts:
-        """Those of some fids, uint64[n]."""
+        """Return only the entries whose feature IDs are in `fids`."""
         places = np.flatnonzero(np.isin(self.fids, fids))
         return IdTexts(self.fids[places], self.texts[places])
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Examples in columns.
+    """A batch of examples, stored by column.
 
-    columns: by feature name, in the order of the FeatureSpec. dense: float32[size, dense_width].
-    event_ts_us: int64[size]. The other fields are empty when predicting. labels: float32[size], as the
-    loss takes them (model.loss). spans: the parts of the stream that the batch covers, including rejected
-    records. ingest_us: when the batch was read. names: the texts of ids whose names are kept; None: none are.
-    weights: float32[size], how many examples each counts for; None: one. sampling: how its negatives were chosen
-    from more; None: all are there. exact: complex128[size, k], the values of FeatureSpec.filtered_numbers, to be stored
-    (model.features.exact_numbers); None: there are none. ranks: int64[size], of each example's partition (ps.event_order);
-    None: all are 0.
+    columns: Feature IDs by feature name, in FeatureSpec order. dense: float32[size, dense_width].
+    event_ts_us: int64[size]. The remaining fields are unset for inference.
+    labels: float32[size], as the loss expects them (model.loss). ingest_us: When the batch was read.
+    spans: The stream offsets that the batch covers, including rejected records.
+    names: The original strings of the IDs whose names are kept. sampling: The negative sampling applied.
+    weights: float32[size], 1 by default. ranks: int64[size], partition ranks (ps.event_order), 0 by default.
+    exact: complex128[size, k], the FeatureSpec.filtered_numbers to store (model.features.exact_numbers).
     """
 
     size: int
@@ -107,14 +106,14 @@ class Batch:
     ranks: I64 | None = None
 
     def example_counts(self, labels: F32) -> F32 | None:
-        """How many examples of the stream each stands for, float32[size]; None: one."""
+        """Return how many stream examples each example represents (float32[size]), or None if all are 1."""
         if self.sampling is None or self.sampling.correction == "weight":
             return self.weights
         counts = self.sampling.counts(labels)
         return counts if self.weights is None else counts * self.weights
 
     def part(self, rows: slice, spans: Spans) -> Batch:
-        """The batch of examples that follow one another, which cover these spans: views."""
+        """Return a view of a contiguous range of examples, which covers the given stream spans."""
         columns = {name: column.part(rows) for name, column in self.columns.items()}
         names = self.names
         if names is not None:
@@ -136,11 +135,11 @@ class Batch:
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """The unique fids of one table in a batch, and the index of every occurrence among them.
+    """A batch's unique feature IDs for one table, and the index of each occurrence among them.
 
-    fids: uint64[u], unique. counts: uint32[u], occurrences in the batch. inverse: by feature name,
-    int64[m] aligned with that feature's FidColumn.fids, values in [0, u). whole: those of all features, one after
-    another, where they lie so.
+    fids: uint64[u]. counts: uint32[u], occurrences in the batch. inverse: By feature name, int64[m] indices
+        into fids, aligned with the feature's FidColumn.fids. whole: All of `inverse` as one array, if
+        contiguous.
     """
 
     fids: U64
@@ -149,7 +148,7 @@ class Lookup:
     whole: I64 | None = None
 
     def places(self, names: Sequence[str]) -> I64:
-        """The inverse of some features, one after another; to be read only."""
+        """Return the concatenated inverse indices of the named features. Do not modify the result."""
         if self.whole is not None and [*names] == [*self.inverse]:
             return self.whole
         return np.concatenate([self.inverse[name] for name in names])
@@ -159,8 +158,8 @@ class Lookup:
 class Inputs:
     """The input of a forward pass: the batch, its lookups, and the parameters pulled for it.
 
-    lookups and rows are by table; rows[t]: float32[u, width], aligned with lookups[t].fids. dense:
-    variables by name.
+    lookups and rows are keyed by table. rows[t] is float32[u, width], aligned with lookups[t].fids. dense
+    holds the dense variables by name.
     """
 
     batch: Batch

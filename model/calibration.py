@@ -1,4 +1,4 @@
-"""Learning from a sample of the negatives, and predicting as if from all of them."""
+"""Negative sampling, and the correction that keeps predictions calibrated for the full stream."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class NegativeSampling:
-    """A share `rate` of the negatives is learned from, in (0, 1], and this makes up for it.
+    """The fraction `rate`, in (0, 1], of negatives that are trained on, and the correction for it.
 
-    weight: each of them counts 1 / rate times (McMahan et al. 2013, section 4.3). log_odds: each counts once, and
-    the model learns odds that are 1 / rate times too large; predictions are q = p / (p + (1 - p) / rate) (He et al.
-    2014, section 6.3). Raises ModelError for another rate.
+    With "weight", each kept negative has weight 1 / rate (McMahan et al. 2013, section 4.3). With "log_odds",
+    the model learns odds that are 1 / rate times too large, and predictions are corrected to q = p / (p + (1
+    - p) / rate) (He et al. 2014, section 6.3). Raises ModelError if the rate is out of range.
     """
 
     rate: float
@@ -31,15 +31,15 @@ class NegativeSampling:
 
     @property
     def shift(self) -> float:
-        """What is added to the logits that the model learned, to predict for the whole stream."""
+        """The offset added to the model's logits to calibrate them for the unsampled stream."""
         return float(np.log(self.rate)) if self.correction == "log_odds" else 0.0
 
     def counts(self, labels: F32) -> F32:
-        """How many examples of the stream each stands for that was kept: float32[n]."""
+        """Return how many stream examples each kept example represents, as float32[n]."""
         return np.where(labels > 0, np.float32(1), np.float32(1 / self.rate))
 
     def predictions(self, probabilities: F32) -> F32:
-        """What the model says of the whole stream, by what it says of the sample: float32[n]."""
+        """Correct probabilities learned on the sample so that they apply to the full stream (float32[n])."""
         if self.correction == "weight":
             return probabilities
         p = probabilities.astype(np.float64)

@@ -1,4 +1,4 @@
-"""Candidates of one request: examples that share many of their fields, of which only predictions are wanted."""
+"""Inference on the candidates of one request, which share many of their fields."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 
 
 class Candidates(NamedTuple):
-    """n examples of a layout whose fields have one fid an example, all in one table.
+    """The n candidates of a request, for a layout with one feature ID per field and a single table.
 
-    order: int64[fields], the numbers of the fields in the layout: first those that all examples share, of which there
-    are `shared`. places: int64[shared + others * n], the row of each shared field, then those of the examples, field by
-    field. fids: uint64[u], unique. rows: float32[u, width], theirs. numbers: float32[n, dense_width]. dense: the
-    variables by name.
+    order: int64[fields], field indices in the layout, starting with the `shared` fields common to all
+        candidates. places: int64[shared + others * n], the row of each shared field, then the candidates'
+        rows, field by field. fids: uint64[u], unique. rows: float32[u, width]. numbers: float32[n,
+        dense_width]. dense: The dense variables by name.
     """
 
     layout: FeatureLayout
@@ -36,11 +36,11 @@ class Candidates(NamedTuple):
     dense: Mapping[str, F32]
 
     def with_numbers(self, numbers: F32) -> Candidates:
-        """The same with other dense inputs."""
+        """Return these candidates with different dense inputs."""
         return self if numbers is self.numbers else self._replace(numbers=numbers)
 
     def inputs(self) -> Inputs:
-        """The same for a model's forward(), which knows nothing of what they share."""
+        """Expand the candidates into regular inputs for a model's forward(), repeating the shared fields."""
         fields, n, shared = self.layout.fields, self.size, self.shared
         whole = np.empty((len(fields), n), np.int64)
         whole[self.order[:shared]] = self.places[:shared, None]
@@ -61,15 +61,15 @@ class Candidates(NamedTuple):
 
 
 class CandidateModel(Protocol):
-    """A model that computes once what candidates share."""
+    """A model that computes the shared fields of a request's candidates only once."""
 
     def forward_candidates(self, candidates: Candidates) -> F32:
-        """What forward() gives for candidates.inputs(), to the rounding of float32."""
+        """Return the same logits as forward(candidates.inputs()), up to float32 rounding."""
         ...
 
 
 def forward_candidates(model: Model, candidates: Candidates) -> F32:
-    """The logits of candidates, float32[n] or [n, heads], by any model."""
+    """Return the candidates' logits (float32[n] or [n, heads]), using the model's fast path if it has one."""
     # Not isinstance(): with a protocol, that takes as long as a small forward pass.
     if hasattr(model, "forward_candidates"):
         return cast("CandidateModel", model).forward_candidates(candidates)

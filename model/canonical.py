@@ -1,12 +1,12 @@
-"""The canonical text of one value: what all carriers of it agree on.
+"""The canonical string of a value, which is the same regardless of its data type or file format.
 
-- A whole number in digits: "12", also of 12.0, of a decimal 12.00 and of the texts "12.0", "1.2e+10" and
-  "1.2E10" that programs write for a float; another number as Python prints its float64: "12.5", "1e-07".
-- A boolean, and the texts True, TRUE, False and FALSE: "true" or "false".
-- A date, and a timestamp at midnight: "2024-01-03"; another timestamp: "2024-01-03 10:11:12.5", in UTC,
-  its fraction without trailing zeros.
-- Bytes: the UTF-8 text that they are. A UUID: its 36 characters.
-- Other text: itself.
+- Integers are digits: "12", also for 12.0, the decimal 12.00 and the string "12.0". Strings such as "1.2e+10"
+  and "1.2E10" are expanded too. Other numbers print as Python's float64: "12.5", "1e-07".
+- Booleans, and the strings True, TRUE, False and FALSE, become "true" or "false".
+- Dates and midnight timestamps become "2024-01-03". Other timestamps become "2024-01-03 10:11:12.5", in UTC
+  and without trailing zeros.
+- Bytes are decoded as UTF-8, and a UUID becomes its 36 characters.
+- Other strings are unchanged.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 _WHOLE = re.compile(r"(-?(?:0|[1-9][0-9]*))(?:\.0+)?")
-# As C, Python and Arrow print large floats, and as Java does. No plus or point, no number: 12e5 is an id.
+# Large floats as C, Python, Arrow and Java print them. Without a plus or a point, 12e5 is an ID.
 _EXPONENT = re.compile(r"-?[0-9](?:(?:\.[0-9]+)?e\+[0-9]{2,3}|\.[0-9]+E[0-9]{1,3})")
 BOOLEANS: Mapping[str, str] = MappingProxyType(
     {"True": "true", "TRUE": "true", "False": "false", "FALSE": "false"}
@@ -33,7 +33,7 @@ BOOLEANS: Mapping[str, str] = MappingProxyType(
 
 
 def canonical_text(text: str) -> str:
-    """The canonical text of the value that a text stands for."""
+    """Return the canonical form of the value that a string represents."""
     whole = _WHOLE.fullmatch(text)
     if whole is not None:
         return "0" if whole[1] == "-0" else whole[1]
@@ -43,15 +43,15 @@ def canonical_text(text: str) -> str:
 
 
 def is_whole(canonical: str) -> bool:
-    """Whether a canonical text is a whole number."""
+    """Return whether a canonical string is an integer."""
     return _WHOLE.fullmatch(canonical) is not None
 
 
 def text_of(value: object) -> str | None:
-    """The text that a Python value is written as; canonical but for text, which stays as it is.
+    """Convert a Python value to its canonical string. Strings are returned unchanged.
 
-    None for None, NaN and NaT. Raises TypeError for a type that has no text here, and
-    UnicodeDecodeError for bytes that are not UTF-8.
+    Returns None for None, NaN and NaT. Raises TypeError for an unsupported type, and UnicodeDecodeError for
+    bytes that are not UTF-8.
     """
     if value is None or isinstance(value, str):
         return value
@@ -69,7 +69,7 @@ def text_of(value: object) -> str | None:
         return value.decode()
     if isinstance(value, UUID):
         return str(value)
-    raise TypeError(f"{type(value).__name__} has no canonical text")
+    raise TypeError(f"cannot convert a value of type {type(value).__name__} to a canonical string")
 
 
 def _number_text(value: float | np.floating | Decimal) -> str | None:
@@ -83,7 +83,7 @@ def _number_text(value: float | np.floating | Decimal) -> str | None:
 
 
 def _whole_digits(value: float) -> str:
-    # By way of Decimal, as Python refuses to print an int of more than 4,300 digits.
+    # Use Decimal, because Python does not print an int with more than 4,300 digits.
     return format(Decimal(int(value)), "f")
 
 

@@ -1,4 +1,4 @@
-"""Checks of raw columns: a row whose value is out of range, or not there, is not learned from."""
+"""Checks on raw columns that exclude rows with missing or out-of-range values from training."""
 
 from __future__ import annotations
 
@@ -17,18 +17,28 @@ SUBJECT = "check"
 
 @section
 class ColumnCheckSection:
-    """What a column may hold. A record that fails is quarantined."""
+    """The values allowed in a column. Records that fail the check are quarantined."""
 
     min: float | None = key(
-        "The least number that may be. null: any.", 0, ge=-1e300, le=1e300, default=None
+        "Smallest value allowed in the column. If null, there is no lower bound.",
+        0,
+        ge=-1e300,
+        le=1e300,
+        default=None,
     )
     max: float | None = key(
-        "The largest number that may be. null: any.", 10_000, ge=-1e300, le=1e300, default=None
+        "Largest value allowed in the column. If null, there is no upper bound.",
+        10_000,
+        ge=-1e300,
+        le=1e300,
+        default=None,
     )
-    required: bool = key("Whether a record without a value fails, too.", True, default=False)
+    required: bool = key(
+        "Whether to quarantine records that have no value in the column.", True, default=False
+    )
 
     def apply(self, name: str, rows: Rows) -> None:
-        """Reject the rows that fail in a column. Raises FeatureError if there is no such column."""
+        """Reject the rows that fail this check in column `name`. Raises FeatureError if it is missing."""
         if self.min is not None or self.max is not None:
             numbers = rows.numbers(SUBJECT, name)
             if numbers.unreadable is not None:

@@ -1,6 +1,6 @@
-"""Columns that a function of one's own computes, the same in training and in serving.
+"""Columns computed by user-defined functions, identically in training and serving.
 
-A function is given whole columns and must depend on nothing else: what a model learned from is what it is asked with.
+A function receives whole columns and must depend on nothing else, to avoid training-serving skew.
 """
 
 from __future__ import annotations
@@ -28,20 +28,21 @@ if TYPE_CHECKING:
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
 
-# Of rows that a function is asked twice for.
+# The number of rows computed twice to check that a function is deterministic.
 _ASKED_TWICE = 256
-# The subject of rejections for what a function raised.
+# The subject reported when a row is rejected because a function raised.
 SUBJECT = "computed"
 
-# number: float64[n], NaN where there is none. text: a list of n texts, None where there is none. Both are lists of lists
-# for a column of lists; numbers, texts: for any column.
+# How a function receives a column. number: float64[n], NaN if missing. text: a list of n strings, None if
+# missing. Both give lists of lists for a list column; numbers and texts do so for any column.
 Kind = Literal["number", "text", "numbers", "texts"]
 
 
 @dataclass(frozen=True, slots=True)
 class ComputedColumn:
-    """name: of the new column; it hides one of the records. of: the columns that it is computed from, and as
-    what the function is given them, in order. function: returns n values, or n lists of values.
+    """A column computed by a user-defined function. It hides any input column with the same name.
+
+    of: The input columns in argument order, and the kind of each. function: Returns n values or n lists.
     """
 
     name: str
@@ -50,11 +51,11 @@ class ComputedColumn:
 
     @property
     def failures(self) -> str:
-        """The name of the column that says why the function failed for a row, where it did for any."""
+        """The name of the extra column that holds each row's error if the function fails on any row."""
         return f"function of {self.name}"
 
     def failed(self, columns: pa.RecordBatch) -> Mapping[str, Bool]:
-        """The rows for which the function failed, bool[n], by the kind of error, as with_computed() wrote them down."""
+        """Return a bool[n] mask of the failed rows for each exception type that with_computed() recorded."""
         if self.failures not in columns.schema.names:
             return {}
         told = columns.column(self.failures).to_pylist()
@@ -64,10 +65,10 @@ class ComputedColumn:
     def compute(
         self, columns: Mapping[str, Column], size: int, missing: MissingTexts
     ) -> tuple[Column, Column | None]:
-        """The column of so many rows, and that of failures; None: there are none. columns: what it is computed
-        from; one of a single value holds for all rows.
+        """Compute `size` rows, and return the column and a column of errors (None if no row failed).
 
-        Raises FeatureError if the function returns another number of values.
+        An input column with a single value is broadcast to all rows.
+        Raises FeatureError if the function returns the wrong number of values.
         """
         given = [_given(columns[name], kind, size, missing) for name, kind in self.of.items()]
         parts: list[Column] = []
@@ -79,7 +80,7 @@ class ComputedColumn:
     def _compute(
         self, given: Sequence[Any], size: int, parts: list[Column], failures: list[str | None]
     ) -> None:
-        """Add the values of so many rows to parts; where the function fails, those of each half."""
+        """Append the values of `size` rows to `parts`, bisecting the rows if the function raises."""
         try:
             found = self.function(*given)
             column: Any = found if isinstance(found, pa.Array) else pa.array(found)
@@ -95,7 +96,9 @@ class ComputedColumn:
             failures += [None] * size
         if len(column) != size:
             raise FeatureError(
-                self.name, f"its function returned {len(column)} values for {size} rows"
+                self.name,
+                f"the function returned {len(column)} values for {size} rows; return one value per "
+                "row",
             )
         parts.append(column)
 
@@ -106,8 +109,9 @@ def with_computed(
     shared: pa.RecordBatch | None = None,
     missing: MissingTexts = USUAL_MISSING,
 ) -> tuple[pa.RecordBatch, pa.RecordBatch | None]:
-    """The columns with the computed ones. each: n rows. shared: one row that holds for all of them; what needs
-    nothing else is computed once. Raises FeatureError for a column that is missing.
+    """Add the computed columns to `each` (n rows) and `shared` (one row that applies to all).
+
+    A column that needs only shared inputs is computed once. Raises FeatureError if an input is missing.
     """
     for one in computed:
         of_all = [] if shared is None else shared.schema.names
@@ -133,9 +137,9 @@ def unsteady(
     columns: pa.RecordBatch,
     missing: MissingTexts = USUAL_MISSING,
 ) -> list[str]:
-    """The columns whose functions give the first rows other values when they are asked again.
+    """Return the computed columns whose functions give different values when called twice on the same rows.
 
-    Such a function keeps a state, draws at random or reads a clock. What cannot be computed is met, and told, elsewhere.
+    Such a function is stateful, random or reads a clock. Errors are ignored here and reported elsewhere.
     """
     found: list[str] = []
     rows = columns.slice(0, _ASKED_TWICE)
@@ -153,15 +157,16 @@ def unsteady(
 
 
 def unsteady_note(name: str) -> str:
-    """What a person is told of a column that unsteady() has found."""
+    """Return the warning for a computed column whose function is not deterministic."""
     return (
-        f"computed.{name}: asked twice for the same rows, its function gives other values. So it counts, draws or reads a clock, and "
-        "the model is asked with other numbers than it learned from. `statistics: auto` counts ids the same in training and serving"
+        f"computed.{name}: the function returned different values for the same rows, so serving would "
+        "see different inputs than training. Remove any state, randomness or clock reads. To count IDs "
+        "consistently in training and serving, use `statistics: auto`"
     )
 
 
 def _are_same(one: Any, other: Any) -> bool:
-    """Whether two values are equal, but for rounding; NaN is NaN."""
+    """Return whether two values are equal up to rounding, treating NaN as equal to NaN."""
     if isinstance(one, list) and isinstance(other, list):
         return len(one) == len(other) and all(map(_are_same, one, other))
     if isinstance(one, float) and isinstance(other, float):
@@ -170,13 +175,13 @@ def _are_same(one: Any, other: Any) -> bool:
 
 
 def imported(path: str, folder: Path) -> Callable[..., Any]:
-    """The function "module:name"; modules beside the job file are found as well.
+    """Import the function "module:name", also searching the job file's directory.
 
-    Raises FeatureError where there is none.
+    Raises FeatureError if there is no such function.
     """
     module, colon, name = path.partition(":")
     if not (module and colon and name):
-        raise FeatureError(path, "is no function; write MODULE:NAME")
+        raise FeatureError(path, "not a valid function reference; write MODULE:NAME")
     sys.path.insert(0, str(folder))
     try:
         found: Any = importlib.import_module(module)
@@ -187,13 +192,13 @@ def imported(path: str, folder: Path) -> Callable[..., Any]:
     finally:
         sys.path.remove(str(folder))
     if not callable(found):
-        raise FeatureError(path, "is no function")
+        raise FeatureError(path, "the imported object is not callable")
     function: Callable[..., Any] = found
     return function
 
 
 def other_source(path: str, folder: Path) -> Path | None:
-    """The file from which this process has the module of "module:name", if one of that name in a folder is another text."""
+    """Return the file of the already imported module of "module:name" if it differs from that in `folder`."""
     module = path.partition(":")[0]
     own, known = (
         folder / f"{module.replace('.', '/')}.py",
@@ -205,7 +210,7 @@ def other_source(path: str, folder: Path) -> Path | None:
 
 
 def _given(column: Column, kind: Kind, size: int, missing: MissingTexts) -> Any:
-    """What the function gets. A single text is repeated as one object, so that a long one is in memory once."""
+    """Convert a column to a function argument. A broadcast string is one shared object, to save memory."""
     repeated = size if len(column) == 1 else 1
     match kind:
         case "text":

@@ -1,4 +1,4 @@
-"""The errors of features and models."""
+"""Exceptions raised by features and models."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from trilith.base.errors import PortableError
 
 
 class ModelError(PortableError):
-    """The base of all errors of this package."""
+    """The base class of all feature and model errors."""
 
 
 class FeatureError(ModelError):
-    """A feature specification or a column cannot be used; names the feature."""
+    """A feature's specification or input column is invalid."""
 
     def __init__(self, feature: str, reason: str) -> None:
         self.feature = feature
@@ -19,16 +19,16 @@ class FeatureError(ModelError):
 
 
 class UnknownModelError(ModelError):
-    """There is no built-in model of this kind."""
+    """No built-in model has the requested kind."""
 
     def __init__(self, kind: str, known: list[str]) -> None:
         self.kind = kind
         self.known = known
-        super().__init__(f"there is no model {kind!r}; the models are {', '.join(known)}")
+        super().__init__(f"unknown model {kind!r}; the available models are {', '.join(known)}")
 
 
 class ModelOptionsError(ModelError):
-    """A model does not have these options, or cannot work with their values."""
+    """A model was given unknown options or invalid option values."""
 
     def __init__(self, kind: str, problems: list[str]) -> None:
         self.kind = kind
@@ -37,17 +37,17 @@ class ModelOptionsError(ModelError):
 
 
 class BackwardBeforeForwardError(ModelError):
-    """backward was called without a forward pass before it, or twice after one."""
+    """backward() was called without a preceding forward pass, or twice after the same one."""
 
     def __init__(self) -> None:
-        super().__init__(
-            "backward needs a forward pass before it; call forward with the batch first"
-        )
+        super().__init__("backward() needs a forward pass first; call forward() with the batch")
 
 
 class MissingExtraError(ModelError):
-    """A feature needs an optional library that is not installed."""
+    """An operation needs an optional dependency that is not installed."""
 
     def __init__(self, extra: str, what: str) -> None:
         self.extra = extra
-        super().__init__(f"{what} needs an extra: pip install 'trilith[{extra}]'")
+        super().__init__(
+            f"{what} needs an optional dependency; install Trilith with the '{extra}' extra"
+        )

@@ -1,4 +1,4 @@
-"""Turns at compiling: of the processes that want the same kernel at the same time, one compiles it, the others load it."""
+"""A cross-process compile lock: one process compiles a kernel, and the others wait and load it."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-# Longer than any kernel takes to compile, on a busy machine too. Whoever waits in vain compiles it as well.
+# Longer than any kernel takes to compile, even on a busy machine. After this, a waiter compiles it too.
 _PATIENCE_S = 120.0
 _LOOK_S = 0.02
 
 
 def compile_in_turn(dispatcher: Any) -> None:
-    """Have a dispatcher of numba that caches on disk do so. A job on a cluster starts many processes at once, each of which would
-    compile the same for a minute.
+    """Make a disk-caching numba dispatcher compile under a cross-process lock.
 
-    numba has one thread of a process compile at a time, and kernels do not call each other in circles. So turns end.
+    Otherwise each process of a starting job would spend a minute compiling the same kernels. This cannot
+    deadlock, because numba compiles in one thread per process and kernels have no call cycles.
     """
     cache, compiler = dispatcher._cache, dispatcher._compiler  # noqa: SLF001  numba has no public names for them
     compile_alone, save = compiler.compile, cache.save_overload
@@ -39,7 +39,7 @@ def compile_in_turn(dispatcher: Any) -> None:
         return found
 
     compiler.compile = compile_or_load
-    # numba saves what compile() returns, which is done by then.
+    # numba would save the result of compile() again, but it is already saved.
     cache.save_overload = _leave_it
 
 
@@ -49,7 +49,7 @@ def _leave_it(types: Any, compiled: Any) -> None:
 
 @contextmanager
 def _turn(index: Path) -> Iterator[None]:
-    """Alone, among processes that do this for the same file; a folder that cannot be written is no reason to fail."""
+    """Hold an exclusive lock for a cache index file, or run unlocked if its directory is not writable."""
     lock = index.with_suffix(".lock")
     fd = -1
     with suppress(OSError):
@@ -62,7 +62,7 @@ def _turn(index: Path) -> Iterator[None]:
         _wait_for(fd)
         yield
     finally:
-        # Those that wait have the file open. Whoever comes now makes another, and finds the kernel in the cache.
+        # Waiters already have the file open. A later process creates a new one and finds the kernel cached.
         with suppress(OSError):
             lock.unlink()
         os.close(fd)

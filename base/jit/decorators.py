@@ -1,4 +1,4 @@
-"""The decorators that every kernel wears, and where compiled kernels are cached."""
+"""Decorators that compile kernels with numba, and the on-disk cache of compiled kernels."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from trilith.base.jit.kernel_folder import Filling, KernelFolder, folder_in_use,
 
 logger = logging.getLogger(__name__)
 
-# Of brief_kernel: some ten nanoseconds each.
+# The most elements that a brief_kernel should process, at about 10 ns each.
 BRIEF = 4_096
-# Ours that were imported, by name: ps.kernels.pull.pull.
+# Trilith's imported kernels by name, such as ps.kernels.pull.pull.
 KERNELS: dict[str, Any] = {}
 CALLS: dict[object, list[dict[str, str]]] = {}
 
 _Fn = TypeVar("_Fn", bound=Callable[..., Any])
-# _nrt is not in numba's annotations: no reference counting, so what allocates does not compile.
+# _nrt=False (missing from numba's annotations) disables reference counting, so allocations fail to compile.
 _njit: Any = partial(numba.njit, nogil=True, error_model="numpy", _nrt=False)
 _core: Any = numba.core
 
@@ -48,10 +48,9 @@ def _folder_digest(folder: Path) -> str:
 
 
 def _tie_cache_to_folders(dispatcher: Any, fn: Callable[..., Any]) -> None:
-    """Make cached code depend on every kernel source, not only on the file fn stands in.
+    """Invalidate the cached code of `fn` when any kernel source changes, not only its own file.
 
-    numba compares the time stamp of fn's own file; a change to a function that was inlined
-    from another file would go on running the old code.
+    numba checks only the timestamp of the function's own file, so it misses changes to inlined functions.
     """
     cache_file = dispatcher._cache._cache_file  # noqa: SLF001  numba has no public name for it
     stamps = (repr(dispatcher.targetoptions), _folder_digest(Path(inspect.getfile(fn)).parent))
@@ -59,7 +58,7 @@ def _tie_cache_to_folders(dispatcher: Any, fn: Callable[..., Any]) -> None:
     load_index = cache_file._load_index  # noqa: SLF001
 
     def load_known_index() -> Any:
-        """What was cached; nothing where it is of an older version, whose types are no more."""
+        """Load the cache index, or return an empty one if it refers to types that no longer exist."""
         try:
             return load_index()
         except (AttributeError, ImportError):
@@ -69,10 +68,10 @@ def _tie_cache_to_folders(dispatcher: Any, fn: Callable[..., Any]) -> None:
 
 
 def _enable_cache(dispatcher: Any, fn: Callable[..., Any]) -> None:
-    """Cache compiled code on disk, as numba chooses or else in a temporary folder, if there is one.
+    """Cache compiled code in numba's default location, or else in a temporary directory if possible.
 
-    numba raises if neither the folder of the sources nor the user's can be written, as in a container
-    with a read-only root.
+    numba raises if neither the source directory nor the user's cache is writable, as in a read-only
+    container.
     """
     try:
         dispatcher.enable_caching()
@@ -80,7 +79,7 @@ def _enable_cache(dispatcher: Any, fn: Callable[..., Any]) -> None:
         if not _cache_in_temporary_folder():
             return
         dispatcher.enable_caching()
-    # Raises OSError by default: a disk that has become full must not end what can run without it.
+    # numba raises OSError by default, but a full disk must not stop a process that can run uncached.
     dispatcher._cache._guard_against_spurious_io_errors = _without_cache  # noqa: SLF001
     dispatcher._cache.load_overload = partial(_load_overload, dispatcher._cache)  # noqa: SLF001
     _tie_cache_to_folders(dispatcher, fn)
@@ -88,9 +87,9 @@ def _enable_cache(dispatcher: Any, fn: Callable[..., Any]) -> None:
 
 
 def _load_overload(cache: Any, signature: Any, target: Any) -> Any:
-    """Cached code, without what numba loads first of its compiler: half a second for each process.
+    """Load cached code without initializing numba's compiler, which saves half a second per process.
 
-    Kernels use nothing of its runtime, and what is not cached has the compiler loaded by compiling.
+    Kernels do not use numba's runtime, and a cache miss initializes the compiler anyway.
     """
     with _without_cache():
         return cache._load_overload(signature, target)  # noqa: SLF001
@@ -106,27 +105,29 @@ def _without_cache() -> Iterator[None]:
 
 @cache
 def _tell_of_failing_cache(why: str) -> None:
-    logger.warning("compiled kernels are not cached: %s", why)
+    logger.warning("cannot cache compiled kernels: %s", why)
 
 
 @cache
 def _cache_in_temporary_folder() -> bool:
-    """Let this process and its children cache in a temporary folder; False if there is none."""
-    advice = "set NUMBA_CACHE_DIR to a folder that can be written and stays"
+    """Make this process and its children cache in a temporary directory. Return False if there is none."""
+    advice = "set NUMBA_CACHE_DIR to a writable, persistent directory"
     try:
         folder = _own_temporary_folder()
     except OSError:
-        logger.warning("compiled kernels are cached nowhere, so every start compiles: %s", advice)
+        logger.warning(
+            "compiled kernels cannot be cached, so every start recompiles them: %s", advice
+        )
         return False
     os.environ["NUMBA_CACHE_DIR"] = str(folder)
     config: Any = numba.config
     config.reload_config()
-    logger.warning("compiled kernels are cached in %s: %s", folder, advice)
+    logger.warning("compiled kernels are cached in the temporary directory %s: %s", folder, advice)
     return True
 
 
 def _own_temporary_folder() -> Path:
-    """The same at every start, unless another user has taken its name: cached code is run."""
+    """Return this user's fixed cache directory, or a new one if others could plant code in it."""
     folder = Path(tempfile.gettempdir()) / f"trilith-kernels-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
     found = folder.lstat()
@@ -139,18 +140,20 @@ def _own_temporary_folder() -> Path:
 @cache
 def _tell_of_other_numba(why: str) -> None:
     logger.warning(
-        "numba %s has other private parts than this version of Trilith knows (%s). Compiled kernels are cached nowhere, so "
-        "every start compiles, which takes a minute: install a numba that is known, or a newer Trilith",
+        "numba %s has internals that this Trilith version does not support (%s). Compiled kernels "
+        "cannot be cached, so every start spends about a minute compiling. Install a supported numba "
+        "version or upgrade Trilith.",
         numba.__version__,
         why,
     )
 
 
 class _FolderFirst:
-    """In place of a dispatcher's cache: kernels compiled ahead of time (base.jit.kernel_folder), then the usual cache.
+    """A cache that tries precompiled kernels (base.jit.kernel_folder) before numba's regular cache.
 
-    That is opened when a kernel is missed, so a process that finds all of them writes nothing. Code of the folder runs as it is,
-    beside what numba compiles for this very processor. numba calls it under the lock of its compiler.
+    The regular cache is opened only on a miss, so a process that finds all its kernels writes nothing.
+    Precompiled code runs unchanged alongside code compiled for this CPU. numba calls this under its compiler
+    lock.
     """
 
     def __init__(self, dispatcher: Any, fn: Callable[..., Any], name: str) -> None:
@@ -169,7 +172,9 @@ class _FolderFirst:
                 parts = pickle.loads(code)  # noqa: S301  # it is machine code, which is run
                 return _core.compiler.CompileResult._rebuild(target, *parts)  # noqa: SLF001
             except (AttributeError, ImportError, TypeError) as error:
-                folder.missed(self._name, types, f"does not load with this numba ({error})")
+                folder.missed(
+                    self._name, types, f"cannot be loaded by this numba version ({error})"
+                )
         if not self._is_open:
             self._is_open = True
             self._open_usual(folder)
@@ -189,7 +194,7 @@ class _FolderFirst:
             dispatcher._cache = self  # noqa: SLF001
 
     def _offer_to(self, folder: Filling, cache_file: Any) -> None:
-        """What goes into the usual cache or comes out of it: once numba has loaded code, it cannot give it back."""
+        """Copy code to `folder` as it enters or leaves the cache, since numba cannot export loaded code."""
         load, save, dumps = cache_file.load, cache_file.save, _core.serialize.dumps
 
         def offered(key: Any, parts: Any) -> Any:
@@ -207,9 +212,9 @@ def _spelled(signature: Any) -> str:
 
 
 def kernel(fn: _Fn) -> _Fn:
-    """Compile fn on first use, cached on disk, without the GIL, allocations or reference counts.
+    """Compile a function with numba on first use, and cache the result on disk.
 
-    Division by zero follows IEEE (error_model="numpy"), so no kernel can raise.
+    The kernel releases the GIL and cannot allocate. Division by zero follows IEEE 754, so it never raises.
     """
     return _cached(_njit(), fn)
 
@@ -224,7 +229,7 @@ def _cached(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
         else:
             _enable_cache(dispatcher, fn)
     except AttributeError as error:
-        # Not with numba's cache as it is, which does not know when a file changes whose functions are inlined.
+        # Run uncached, because numba's unmodified cache misses changes to inlined functions.
         _tell_of_other_numba(str(error))
         dispatcher = compiled(fn)
     if is_ours:
@@ -247,20 +252,20 @@ def called_with(**arrays: str) -> Callable[[_Fn], _Fn]:
 
 
 def brief_kernel(fn: _Fn) -> _Fn:
-    """Like kernel, but with the GIL: for calls with no more than BRIEF elements, among threads that all want it.
+    """Compile a function like `kernel`, but keep the GIL. Use this for calls with at most BRIEF elements.
 
-    To give it away and get it back takes two switches between threads, which is longer than such a call.
+    Releasing and reacquiring a contended GIL costs two thread switches, which takes longer than such a call.
     """
     return _cached(_njit(nogil=False), fn)
 
 
 def inlined(fn: _Fn) -> _Fn:
-    """Like kernel, for functions that only other kernels call: LLVM inlines them, nothing is cached."""
+    """Compile a helper that only other kernels call. LLVM inlines it, and it is not cached separately."""
     dispatcher = _njit(forceinline=True)(fn)
     return cast("_Fn", dispatcher)
 
 
 def seldom(fn: _Fn) -> _Fn:
-    """Like inlined, for what is called seldom: left out of line, so that its caller stays small."""
+    """Compile a rarely called kernel helper without forcing inlining, so that its callers stay small."""
     dispatcher = _njit()(fn)
     return cast("_Fn", dispatcher)

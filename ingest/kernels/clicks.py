@@ -22,16 +22,16 @@ _EFFECT, _KIND, _EXTRA, _COUNT, _PHASE, _NUMBER, _LISTED = range(10, 17)
 _SEGMENT_EFFECT, _DEVICE_EFFECT, _CATEGORY_EFFECT, _TAG_EFFECT, _PAIR_EFFECT = range(20, 25)
 _USER_SLOT, _ITEM_SLOT, _FIELD = range(30, 33)
 
-# An id is its slot plus this times its generation: below 2^48 for 2^24 generations.
+# An ID is its popularity slot + ID_STRIDE * its generation, which is below 2^48 for 2^24 generations.
 ID_STRIDE = 1 << 24
-# The last share of an id's life, in which its successor fades in.
+# The final fraction of an ID's lifetime, during which its successor fades in.
 _FADE = 0.25
 MAX_LISTED = 3
 
 
 @inlined
 def _occupant(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -> np.int64:
-    """The id in a popularity slot at a time; slots change ids gradually, at different times."""
+    """Return the ID that holds a popularity slot at a given time. Slots change IDs gradually."""
     generation = age + uniform(mixed(mixed(seed, salt), slot))
     whole = np.int64(generation)
     faded = (generation - whole - (1.0 - _FADE)) / _FADE
@@ -42,7 +42,7 @@ def _occupant(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -> 
 
 @inlined
 def _level(bits: np.uint64, n: Whole) -> np.int64:
-    """One of n levels, the first the most frequent."""
+    """Draw one of n levels, with lower levels more frequent."""
     u = uniform(bits)
     return np.int64(u * u * n)
 
@@ -70,13 +70,13 @@ def make_clicks(
     truth: F64,
     malformed: Bool,
 ) -> None:
-    """Records first, first + stride, ...: n = len(clicks), filled in place.
+    """Generate the synthetic records first, first + stride, ... in place, n = len(clicks) in total.
 
-    population: float64[7]: users, user exponent, user life s, items, item exponent, item life s,
-    growth of both per record. effects: float64[11], in the order of ClickEffects. levels: int64[4]:
-    segments, devices, categories, tags. integers: int64[7, n]: time, user, item, segment, device,
-    category, position. reals: float32[2, n]: age, price. tags and interests: int64[3 n];
-    *_offsets: int32[n + 1]. noise: int64[k, n]. truth: float64[n]. malformed: bool[n].
+    population: float64[7]: users, user exponent, user lifetime (s), items, item exponent, item lifetime (s),
+        and growth of both per record. effects: float64[11], in the order of ClickEffects. levels: int64[4]:
+        segments, devices, categories, tags. integers: int64[7, n]: time, user, item, segment, device,
+        category, position. reals: float32[2, n]: age, price. tags, interests: int64[3 n]. *_offsets: int32[n
+        + 1]. noise: int64[k, n]. truth: float64[n]. malformed: bool[n].
     """
     n_tags = 0
     n_interests = 0
@@ -178,10 +178,10 @@ def make_wide_clicks(
     truth: F64,
     malformed: Bool,
 ) -> None:
-    """Records of many fields, first, first + stride, ...: n = len(clicks), filled in place.
+    """Generate the n = len(clicks) many-field synthetic records first, first + stride, ... in place.
 
-    cardinalities: float64[c], ids per field. categories: int64[c, n]. numbers: float32[d, n], whole
-    numbers with a long tail. truth: float64[n]. malformed: bool[n]. scale: the logit's deviation.
+    cardinalities: float64[c], IDs per field. categories: int64[c, n]. numbers: float32[d, n], long-tailed
+        integers. truth: float64[n]. malformed: bool[n]. scale: The standard deviation of the logit.
     """
     n_categories = len(cardinalities)
     per_field = scale / math.sqrt(n_categories + len(numbers))

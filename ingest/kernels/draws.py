@@ -1,4 +1,4 @@
-"""Counter-based randomness: a draw is a function of a key, so records can be made in any order."""
+"""Counter-based random numbers. Each draw depends only on a key, so records can be generated in any order."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _MULTIPLIER_2 = np.uint64(0x94D049BB133111EB)
 
 @inlined
 def mixed(key: np.uint64, salt: Whole) -> np.uint64:
-    """A 64-bit hash of (key, salt)."""
+    """Return a 64-bit hash of (key, salt)."""
     z = key + _WEYL * (np.uint64(salt) + np.uint64(1))
     z = (z ^ (z >> np.uint64(30))) * _MULTIPLIER_1
     z = (z ^ (z >> np.uint64(27))) * _MULTIPLIER_2
@@ -29,13 +29,13 @@ def mixed(key: np.uint64, salt: Whole) -> np.uint64:
 
 @inlined
 def uniform(bits: np.uint64) -> float:
-    """A float64 in [0, 1) from the high 53 bits."""
+    """Convert the high 53 bits of a hash to a uniform float64 in [0, 1)."""
     return np.float64(bits >> np.uint64(11)) * (1.0 / 9007199254740992.0)
 
 
 @inlined
 def normal(bits: np.uint64) -> float:
-    """Roughly standard normal: the sum of four 16-bit uniforms (Irwin-Hall), within +-3.5."""
+    """Convert a hash to a roughly standard normal value within +-3.5 (a sum of four 16-bit uniforms)."""
     low = np.uint64(0xFFFF)
     total = (
         np.float64(bits & low)
@@ -48,9 +48,9 @@ def normal(bits: np.uint64) -> float:
 
 @inlined
 def zipf_rank(u: float, n: float, exponent: float) -> np.int64:
-    """A rank in [0, n) with P(rank) falling as (rank + 1) ** -exponent, by inverting the integral.
+    """Convert a uniform `u` in [0, 1) to a rank in [0, n), with P(rank) ~ (rank + 1) ** -exponent.
 
-    u: uniform in [0, 1). The continuous bounded Pareto law, rounded down to ranks.
+    This inverts the CDF of the bounded Pareto distribution and rounds down.
     """
     if exponent == 1.0:
         x = math.exp(u * math.log(n + 1.0))

@@ -1,6 +1,6 @@
-"""An index of 128-bit keys, lists of actions by impression, and what is due.
+"""Joiner kernels: an index of 128-bit join keys, per-impression action lists, and deadline tracking.
 
-An entry is a key that was seen, of an impression, an action or both; entries are numbered as they come.
+An entry is a join key seen in an impression, an action or both. Entries are numbered in arrival order.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ FIRST, LAST, LARGEST = 0, 1, 2
 @called_with(matrices="keys")
 @kernel
 def entries_of(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I32) -> np.int64:
-    """Write the entry of each key to out, int32[n]; keys that are new get the next ones.
+    """Write each key's entry to `out` (int32[n]), adding entries for new keys. Return the new entry count.
 
-    slots: int32[2^k], -1 where empty, more than `used` will be. low, high: the halves of the keys of
-    entries, with room for all new ones. keys: uint64[n, 2]. Returns how many entries there are then.
+    slots: int32[2^k], a hash table that never fills up; -1 means empty. low, high: The two halves of each
+        entry's key, with space for all new keys. keys: uint64[n, 2].
     """
     mask = np.uint64(slots.shape[0] - 1)
     n_entries = np.int64(used)
@@ -47,10 +47,10 @@ def entries_of(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I32) 
 
 @kernel
 def link(heads: I32, following: I32, owners: I32, begin: Int, end: Int) -> None:
-    """Put actions [begin, end) into the lists of their entries.
+    """Prepend actions [begin, end) to the linked lists of their entries.
 
-    heads: the newest action of an entry, -1: none. following: the action after each, likewise.
-    owners: the entry of each action.
+    heads: Each entry's newest action, or -1. following: Each action's next older action, or -1.
+    owners: Each action's entry.
     """
     for action in range(begin, end):
         following[action] = heads[owners[action]]
@@ -59,7 +59,7 @@ def link(heads: I32, following: I32, owners: I32, begin: Int, end: Int) -> None:
 
 @kernel
 def set_due(due_us: I64, bounds_us: I64, entries: I32, times_us: I64) -> None:
-    """Let entries be due at times_us, int64[n]. bounds_us: the lower bound of each block."""
+    """Set the entries' due times to `times_us` (int64[n]), and update each block's lower bound."""
     for i in range(entries.shape[0]):
         entry = np.int64(entries[i])
         due_us[entry] = times_us[i]
@@ -69,9 +69,9 @@ def set_due(due_us: I64, bounds_us: I64, entries: I32, times_us: I64) -> None:
 
 @kernel
 def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) -> np.int64:
-    """Write the entries that are due at until_us or before to out, ascending, and let them be due never.
+    """Write the entries that are due by `until_us` to `out` in ascending order, and clear their due times.
 
-    Returns how many there are; at most len(out) are taken.
+    Returns the number of entries written, which is at most len(out).
     """
     n = np.int64(0)
     for block in range(bounds_us.shape[0]):
@@ -92,7 +92,7 @@ def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) ->
 
 @kernel
 def count_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int) -> np.int64:
-    """How many entries are due at until_us or before."""
+    """Count the entries that are due by `until_us`."""
     n = np.int64(0)
     for block in range(bounds_us.shape[0]):
         if bounds_us[block] <= until_us:
@@ -104,7 +104,7 @@ def count_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int) -> np.int64
 
 @kernel
 def count_actions(entries: I32, heads: I32, following: I32) -> np.int64:
-    """How many actions some entries have."""
+    """Count the actions of the given entries."""
     n = np.int64(0)
     for i in range(entries.shape[0]):
         action = heads[entries[i]]
@@ -142,12 +142,12 @@ def choose_actions(
     out_values: F64,
     out_delays_us: I64,
 ) -> None:
-    """Choose the action that counts for each impression and label: by event time, then by position in the stream.
+    """Choose the action that determines each label of each impression, by event time and then stream order.
 
-    entries: int32[n]; shown_us: int64[n], when. labels, values, times_us: of each action. windows_us and
-    keeps: of each of k labels, how long after its impression an action counts, and which of several.
-    early_us: how long before it one counts, as at once. out_values, out_delays_us: [n, k]; a delay of -1:
-    there is no action.
+    entries: int32[n]. shown_us: int64[n], the impression times. labels, values, times_us: One per action.
+    windows_us, keeps: For each of k labels, the attribution window and the rule for choosing among actions.
+    early_us: An action up to this long before its impression counts as immediate.
+    out_values, out_delays_us: [n, k]. A delay of -1 means that there is no action.
     """
     for i in range(entries.shape[0]):
         out_delays_us[i, :] = -1
@@ -159,7 +159,7 @@ def choose_actions(
             delay = times_us[action] - shown_us[i]
             value = values[action]
             if -early_us <= delay <= windows_us[label]:
-                # Shifted until the end, so that early actions keep their order and -1 stays free.
+                # Offset delays for now, so that early actions keep their order and -1 still means none.
                 delay += early_us
                 had = out_delays_us[i, label]
                 had_value = out_values[i, label]

@@ -1,12 +1,13 @@
-"""Target attention over a history, and its derivative (DIN: Zhou et al. 2018, section 4.3).
+"""Kernels for target attention over a history, and its gradient (DIN: Zhou et al. 2018, section 4.3).
 
-Of an example with the target's vector q and a history of vectors h_0 … h_{L-1}, latest first:
+For an example with target embedding q and history embeddings h_0 … h_{L-1}, latest first:
 
     units_k = relu(h_k @ W[0] + (h_k * q) @ W[1] + q @ W[2] + by_place[k])
     pooled  = sum over k of (1 / L + units_k . out) * h_k
 
-W: float32[3, dim, UNITS]. by_place: float32[PLACES, UNITS]; later entries share the last. Shares need not add up to 1, so that
-many fitting entries say more than one. All arrays are flat; a vector is what follows `lead` floats in a row of `width`.
+W is float32[3, dim, UNITS]. by_place is float32[PLACES, UNITS]; later positions share its last row. The
+attention weights are not normalized, so many relevant entries count for more than one. All arrays are flat.
+An embedding starts `lead` floats into a row of `width` floats.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.kernels.embedding import add_scaled
 from trilith.ps.kernels.intrinsics import add_16_floats, copy_16_floats, load, store
 
-# One vector of the processor.
+# One SIMD vector.
 UNITS = 16
 PLACES = 16
 
@@ -56,10 +57,10 @@ def attend(
     shares: F32,
     pooled: F32,
 ) -> None:
-    """Add the pooled vector of each example to its row of pooled, float32[n, width].
+    """Add each example's attention-pooled embedding to its row of `pooled` (float32[n, width]).
 
-    targets: int64[n], entries: int64[m], their rows. offsets: int64[n + 1]. own: float32[dim + 1, UNITS], scratch. units:
-    float32[m, UNITS] and shares: float32[m] are written, for the derivative.
+    targets (int64[n]) and entries (int64[m]) index `rows`. offsets: int64[n + 1]. own: float32[dim + 1,
+    UNITS], scratch. units (float32[m, UNITS]) and shares (float32[m]) are written for the backward pass.
     """
     dim = width - lead
     part = dim * UNITS
@@ -67,7 +68,7 @@ def attend(
         begin, end = load(offsets, i), load(offsets, i + 1)
         if begin == end:
             continue
-        # The target makes one matrix and one bias, for all entries.
+        # Fold the target into one matrix and one bias that all history entries share.
         q = load(targets, i) * width + lead
         _fill(own)
         for d in range(dim):
@@ -107,9 +108,9 @@ def attend_gradient(
     dby_place: F32,
     dout: F32,
 ) -> None:
-    """Add the gradients of attend(), summed over examples, to the last four.
+    """Add the gradients of attend(), summed over examples, to drows, dweight, dby_place and dout.
 
-    units is overwritten by its gradient. turned: float32[UNITS, dim], down: float32[dim + 1, UNITS], scratch.
+    Overwrites `units` with its gradient. Scratch: turned, float32[UNITS, dim]; down, float32[dim + 1, UNITS].
     """
     dim = width - lead
     part = dim * UNITS

@@ -1,4 +1,4 @@
-"""A factorisation machine over candidates that share fields: what is shared is computed once."""
+"""Factorization machine kernels that score many candidates and compute their shared fields only once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _ZERO = np.float32(0)
 
 @kernel
 def add_weights(rows: F32, places: I64, shared: Int, logits: F32) -> None:
-    """logits[i] += the weights of a candidate's rows; a row is a weight. places: see add_pairs."""
+    """Add each candidate's linear weights to its logit. Rows have width 1; see add_pairs() for `places`."""
     n = logits.shape[0]
     base = _ZERO
     for f in range(shared):
@@ -32,7 +32,7 @@ def add_weights(rows: F32, places: I64, shared: Int, logits: F32) -> None:
 
 @brief_kernel
 def add_weights_of_few(rows: F32, places: I64, shared: Int, logits: F32) -> None:
-    """add_weights() of no more than BRIEF places."""
+    """Run add_weights() without releasing the GIL, for at most BRIEF row indices."""
     add_weights(rows, places, shared, logits)
 
 
@@ -49,11 +49,11 @@ def add_pairs(
     x: F32,
     width: Int,
 ) -> None:
-    """logits[i] += weights and interactions of a candidate's rows (model.kernels.interaction); vectors go into x.
+    """Add each candidate's linear and pairwise terms to its logit, and copy its embeddings to `x`.
 
-    rows: float32[u, 1 + dim]. places: int64[shared + others * n], the row of each shared field, then those of the n
-    candidates, field by field. own: float32[u], sums: float32[2 * dim], both scratch. x_shared: float32[shared * dim], x:
-    float32[n, width], where vectors lie in the order of places; width 0: they are not wanted.
+    rows: float32[u, 1 + dim]. places: int64[shared + others * n], the row of each shared field, then the rows
+        of the n candidates, field by field. Scratch: own, float32[u]; sums, float32[2 * dim]. x_shared
+        (float32[shared * dim]) and x (float32[n, width]) get the embeddings in that order, unless width is 0.
     """
     n = logits.shape[0]
     if n == 0:
@@ -96,5 +96,5 @@ def add_pairs_of_few(
     x: F32,
     width: Int,
 ) -> None:
-    """add_pairs() of no more than BRIEF places."""
+    """Run add_pairs() without releasing the GIL, for at most BRIEF row indices."""
     add_pairs(rows, dim, places, shared, own, sums, logits, x_shared, x, width)

@@ -1,8 +1,8 @@
-"""From unique rows to one vector per example and feature, and from gradients back to rows.
+"""Kernels that gather embeddings per example and feature, and scatter their gradients back to unique rows.
 
-A row is [linear weight, if lead is 1 | vector]. Every array is flat and contiguous, whatever its shape in
-the comments. Offsets are those of a FidColumn; a pooled feature without values is a vector of zeros.
-Scattering adds occurrence by occurrence in the order of the batch, so the same batch gives the same bits.
+A row is [linear weight, if lead is 1 | embedding]. All arrays are flat and contiguous, whatever their
+documented shape. Offsets are those of a FidColumn. A pooled feature without values yields zeros. Gradients
+are added in batch order, so the result is deterministic.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def add_scaled(
 def gather(
     rows: F32, width: Int, lead: Int, inverse: I64, columns: I64, linear: F32, out: F32
 ) -> None:
-    """linear[i] += the weights of an example's rows; out[i, columns[f]:+dim] = the vector of field f.
+    """Add each example's linear weights to linear[i], and copy field f's embedding to out[i, columns[f]:].
 
     rows: float32[u, width]. inverse: int64[fields, n]. linear: float32[n]. out: float32[n, D].
     """
@@ -66,9 +66,9 @@ def scatter(
     lead: Int,
     grads: F32,
 ) -> None:
-    """The derivative of gather: grads (float32[u, width]) += each occurrence's gradient.
+    """Backpropagate through gather(): add each occurrence's gradient to `grads` (float32[u, width]).
 
-    times: what dvectors are multiplied by. columns: -1 where a field has no vectors there.
+    times: The factor applied to dvectors. columns: -1 for a field that has no embedding in dvectors.
     """
     n, fields = dlinear.shape[0], columns.shape[0]
     if n == 0:
@@ -96,7 +96,7 @@ def gather_pooled(
     linear: F32,
     out: F32,
 ) -> None:
-    """Like gather, for offsets[i + 1] - offsets[i] rows summed, or averaged, into example i.
+    """Like gather(), but sum or average the offsets[i + 1] - offsets[i] rows of example i.
 
     inverse: int64[m]. offsets: int64[n + 1].
     """
@@ -132,7 +132,7 @@ def scatter_pooled(
     lead: Int,
     grads: F32,
 ) -> None:
-    """The derivative of gather_pooled."""
+    """Backpropagate through gather_pooled(), adding the row gradients to `grads`."""
     n = dlinear.shape[0]
     if n == 0:
         return

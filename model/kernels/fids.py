@@ -1,4 +1,4 @@
-"""Fids of integers, of text and of pairs of fids."""
+"""Kernels that compute feature IDs (fids) from integers, strings and pairs of fids."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _PAIR = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio: makes a pair's ord
 
 _PLUS, _E, _CAPITAL_E = 43, 101, 69  # in ASCII
 
-# Room for the few texts that stand for something else; a power of two.
+# The size of the hash table for the few strings that are aliases of other values. A power of two.
 ALIAS_SLOTS = 512
 
 
 @inlined
 def integer_identity(word: np.uint64) -> np.uint64:
-    """The word itself below 2^48, else 48 bits of its hash; negative integers are large words."""
+    """Return the integer itself if it is in [0, 2^48), and otherwise 48 bits of its hash."""
     if word < _IDENTITY_LIMIT:
         return word
     return xxh3_of_word(word) & _IDENTITY_MASK
@@ -42,7 +42,7 @@ def fids_of_words(words: U64, prefix: np.uint64, out: U64) -> None:
     for i in range(len(words)):
         seen |= load(words, i)
     if seen < _IDENTITY_LIMIT:
-        # Small ids, the common case, are their own identity: no branch, so the loop vectorises.
+        # Small IDs, the common case, need no hashing. This loop has no branch, so it vectorizes.
         for i in range(len(words)):
             store(out, i, prefix | load(words, i))
         return
@@ -52,7 +52,7 @@ def fids_of_words(words: U64, prefix: np.uint64, out: U64) -> None:
 
 @inlined
 def _is_zero_fraction(text: U8, at: int, end: int) -> bool:
-    """Whether text[at:end] is a point and one zero or more."""
+    """Return whether text[at:end] is a decimal point followed by one or more zeros."""
     if end - at < 2 or text[at] != POINT:
         return False
     for i in range(at + 1, end):
@@ -63,7 +63,7 @@ def _is_zero_fraction(text: U8, at: int, end: int) -> bool:
 
 @inlined
 def _means(identity: np.uint64, aliases: U64) -> np.uint64:
-    """What a hashed identity stands for: itself, unless it is one of the aliases."""
+    """Return the identity that an alias maps to, or `identity` itself if it is not an alias."""
     at = np.int64(identity & np.uint64(ALIAS_SLOTS - 1))
     while aliases[2 * at] != np.uint64(0):
         if aliases[2 * at] == identity:
@@ -76,7 +76,7 @@ def _means(identity: np.uint64, aliases: U64) -> np.uint64:
 def fid_of_text(
     text: U8, begin: int, end: int, prefix: np.uint64, missing: np.uint64, aliases: U64
 ) -> tuple[np.uint64, bool]:
-    """The fid of text[begin:end], and whether it needs a closer look instead; as fids_of_texts."""
+    """Return the feature ID of text[begin:end], and whether it needs the slow path (see fids_of_texts)."""
     if begin == end:
         return missing, False
     negative = text[begin] == MINUS
@@ -109,12 +109,12 @@ def fids_of_texts(
     out: U64,
     other: Bool,
 ) -> int:
-    """Fids of strings; marks those that need a closer look, which are few.
+    """Compute the feature IDs of strings, flag those that need the slow path, and return how many do.
 
-    starts: int32[n + 1] into text: uint8[m]. missing: the fid of the empty text. aliases: an open hash
-    table of ALIAS_SLOTS pairs, identity and what it stands for; 0 ends a chain. out: uint64[n], set
-    where other (bool[n]) is False. Other are texts over LONGEST bytes, and what may be a float that
-    prints with an exponent, or a whole number over 64 bits with a fraction. Returns how many.
+    starts: int32[n + 1], offsets into text (uint8[m]). missing: The fid of the empty string. aliases: An open
+        hash table of ALIAS_SLOTS (identity, replacement) pairs; 0 ends a chain. out: uint64[n], set where
+        other (bool[n]) is False. The slow path takes strings over LONGEST bytes, possible floats with an
+        exponent, and integers over 64 bits that have a fractional part.
     """
     others = 0
     for i in range(len(out)):
@@ -130,7 +130,7 @@ def fids_of_texts(
 
 @inlined
 def _has_exponent(text: U8, begin: int, end: int) -> bool:
-    """Whether text[begin:end], 4 bytes or more, may end as large floats print: e+10, e+308, or .5E7."""
+    """Return whether text[begin:end] (4 bytes or more) may end in an exponent, such as e+10 or .5E7."""
     for i in range(max(begin + 1, end - 5), end - 1):
         if text[i] == _E and text[i + 1] == _PLUS:
             return True

@@ -1,11 +1,11 @@
-"""Second-order interactions of a factorisation machine (Rendle 2010, lemma 3.1), from rows and back to them.
+"""Kernels for the pairwise terms of a factorization machine and their gradients (Rendle 2010, lemma 3.1).
 
-The sum over pairs of fields of <v_f, v_g> is (|sum v|^2 - sum |v|^2) / 2. The second term is the same wherever a
-row occurs, so it is computed once a row, as is its derivative.
+The sum of <v_f, v_g> over all pairs of fields is (|sum v|^2 - sum |v|^2) / 2. The second term and its
+gradient depend only on the row, so they are computed once per unique row.
 
-A row is [linear weight | vector of dim]. Every array is flat and contiguous, whatever its shape in the comments.
-x: float32[n, D], what layers read; columns: int64[fields], where in it the vector of each field is, or -1 where it
-is not in it.
+A row is [linear weight | embedding of size dim]. All arrays are flat and contiguous, whatever their
+documented shape. x (float32[n, D]) is the input of the dense layers. columns (int64[fields]) gives the offset
+of each field's embedding in x, or -1 if x omits the field.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _ONE = np.float32(1)
 def gather_pairs(
     rows: F32, dim: Int, inverse: I64, columns: I64, own: F32, logits: F32, sums: F32, x: F32
 ) -> None:
-    """Add an example's rows to its sum of vectors, what each has by itself to its logit; put vectors into x.
+    """Add each example's embeddings to `sums` and their per-row terms to `logits`, and copy them to `x`.
 
     rows: float32[u, 1 + dim]. inverse: int64[fields, n]. own: float32[u], scratch. logits: float32[n]. sums:
-    float32[n, dim].
+        float32[n, dim].
     """
     n, fields, width = logits.shape[0], columns.shape[0], dim + 1
     if n == 0:
@@ -53,7 +53,7 @@ def gather_pairs(
 
 @kernel
 def add_pooled(x: F32, column: Int, dim: Int, logits: F32, sums: F32) -> None:
-    """gather_pairs() for a field whose pooled vectors are in x already."""
+    """Do the work of gather_pairs() for a field whose pooled embeddings are already in `x`."""
     n = logits.shape[0]
     for i in range(n):
         at = i * (x.shape[0] // n) + column
@@ -95,9 +95,9 @@ def scatter_pairs(
     dim: Int,
     grads: F32,
 ) -> None:
-    """The derivative of gather_pairs() and add_squares(), into grads: float32[u, 1 + dim], zeros before.
+    """Backpropagate through gather_pairs() and add_squares() into `grads` (float32[u, 1 + dim], zeroed).
 
-    pulls: float32[n, dim], dlogits * sums. dx: float32[n, D], the derivative by x; times: what to multiply it by.
+    pulls: float32[n, dim], dlogits * sums. dx: float32[n, D], the gradient of x, which is scaled by `times`.
     """
     n, fields, width = dlogits.shape[0], columns.shape[0], dim + 1
     if n == 0:
@@ -122,7 +122,7 @@ def scatter_pairs(
 def pooled_gradient(
     dlogits: F32, pulls: F32, x: F32, column: Int, dim: Int, share: np.float32, dx: F32
 ) -> None:
-    """The same for a pooled field: dx[i] += share * (pulls[i] - dlogits[i] * x[i]), in its columns."""
+    """Backpropagate through add_pooled(): dx[i] += share * (pulls[i] - dlogits[i] * x[i]) in its columns."""
     n = dlogits.shape[0]
     for i in range(n):
         at = i * (x.shape[0] // n) + column

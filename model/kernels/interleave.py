@@ -1,4 +1,4 @@
-"""Columns of fids to fids by example."""
+"""A kernel that transposes feature IDs from one array per column to example-major order."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from trilith.base.arrays import I64, U64, Int
 from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.intrinsics import load, load_word, store
 
-# Examples per block: with forty columns, what is read and written fits the L1 cache.
+# Examples per block. With 40 columns, a block's input and output fit in the L1 cache.
 _BLOCK = 64
 _WORD_BYTES = 8
 

@@ -47,7 +47,7 @@ def cross(x0: F32, x: F32, z: F32, bias: F32, out: F32) -> None:
 @called_with(matrices="x0 z dout dx0 dz")
 @kernel
 def cross_gradient(x0: F32, z: F32, dout: F32, dx0: F32, dz: F32, dbias: F32) -> None:
-    """The derivative of cross: dx0 += dout * z, dz = dout * x0, dbias = column sums of dz."""
+    """Backpropagate through cross(): dx0 += dout * z, dz = dout * x0, dbias = column sums of dz."""
     for j in range(x0.shape[1]):
         dbias[j] = np.float32(0)
     for i in range(x0.shape[0]):

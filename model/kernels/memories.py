@@ -1,4 +1,4 @@
-"""What ids did last before each page, read and remembered in the order of the stream."""
+"""A kernel that reads and updates sequence features slate by slate, in stream order."""
 
 from __future__ import annotations
 
@@ -25,11 +25,12 @@ def recall(
     out: U64,
     offsets: I64,
 ) -> None:
-    """Example i gets the bits of the latest entries of its row before its page: out[offsets[i]:offsets[i + 1]], latest first.
+    """Look up each example's latest entries from before its slate, then record the slate's own events.
 
-    places: int64[n], the row of each; -1: none. pages: int64[p + 1], where they begin. happened: bool[n], which of them leave an entry,
-    of ticks, orders (ps.event_order) and bits, int64[n]. rows: uint32[u * width], which get these; noted: of the same shape, gets them alone. most: entries
-    for each example. out: uint64[n * most]. offsets: int64[n + 1].
+    Example i gets up to `most` values, latest first, in out[offsets[i]:offsets[i + 1]] (uint64[n * most]).
+    `places` (int64[n]) holds each example's row or -1, and `pages` (int64[p + 1]) the slate offsets. Examples
+    flagged in `happened` add an entry of ticks, orders (ps.event_order) and bits (int64[n] each) to both
+    `rows` and `noted` (uint32[u * width] each).
     """
     found = 0
     offsets[0] = 0

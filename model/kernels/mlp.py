@@ -1,7 +1,7 @@
-"""A perceptron for a request's candidates, over weights that were packed once a version.
+"""An MLP kernel that scores a request's candidates with weights packed once per model version.
 
-BLAS packs the weights at each call, which costs as much as the product where there are few rows, and shares the work among
-threads that others need.
+BLAS repacks the weights on every call, which for few rows costs as much as the product. It also spreads the
+work over threads that other requests need.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.kernels.tile import COLUMNS, ROWS, multiply_row, multiply_rows
 from trilith.ps.kernels.intrinsics import load, store
 
-# Examples that go through all layers together: what is between two layers stays in the second-level cache, and takes as
-# little memory for 10,000 candidates as for these. A multiple of ROWS.
+# The number of examples that pass through all layers together, so that activations stay in the L2 cache and
+# memory does not grow with the number of candidates. A multiple of ROWS.
 AT_ONCE = 128
 _ZERO = np.float32(0)
 _NO_FLOOR = np.float32(-np.inf)
@@ -50,7 +50,7 @@ def _add_some(
     h: F32,
     logits: F32,
 ) -> None:
-    """The same for the examples from begin to end, of m; base: what the first layer gets from `shared` and its bias."""
+    """Run add_mlp() on examples begin to end of m. `base` is the first layer's bias plus its shared part."""
     size, depth, at = end - begin, x.shape[0] // m, np.int64(0)
     identity = given + depth
     for p in range(0, widths[1], COLUMNS):
@@ -114,11 +114,11 @@ def add_mlp(
 ) -> None:
     """logits[i] += out . relu(... relu([shared | x[i]] @ W0 + b0) ...).
 
-    shared: float32[S]. x: float32[m, E], m being the next multiple of ROWS of len(logits); what the last rows hold does not
-    matter. lines: int64[S + E + max(widths)], the line of W0 that each input is multiplied by, then 0, 1, 2 ...
-    widths: int64[layers + 1], of the inputs and of each layer, these multiples of COLUMNS. packed: the weights of each
-    layer in panels of 16 columns, and its biases; then `out`, as wide as the last layer. base: float32[widths[1]], h:
-    float32[2 * min(m, AT_ONCE) * max(widths[1:])], scratch.
+    shared: float32[S]. x: float32[m, E], where m is len(logits) rounded up to a multiple of ROWS; padding is
+        ignored. lines: int64[S + E + max(widths)], the row of W0 for each input, followed by 0, 1, 2, ...
+        widths: int64[layers + 1], the input width and the layer widths (multiples of COLUMNS). packed: Each
+        layer's weights in panels of 16 columns and its biases, then `out`, as wide as the last layer.
+        Scratch: base, float32[widths[1]]; h, float32[2 * min(m, AT_ONCE) * max(widths[1:])].
     """
     n, given = logits.shape[0], shared.shape[0]
     if n == 0:

@@ -1,4 +1,4 @@
-"""Numbers written in text: whole ones, and those that one division makes exact."""
+"""Kernels that parse integers, and decimals that one division converts exactly, from strings."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ if TYPE_CHECKING:
 INT64_MIN_MAGNITUDE = np.uint64(1 << 63)
 _UINT64_MAX_TENTH = np.uint64((1 << 64) // 10)  # the largest number that may take another digit
 _UINT64_MAX_LAST = np.uint64(((1 << 64) - 1) % 10)
-_EXACT = np.uint64(1 << 53)  # a float64 holds every whole number up to here
-# The powers of ten that a float64 holds.
+_EXACT = np.uint64(1 << 53)  # a float64 represents every integer up to this one
+# The powers of ten that a float64 represents exactly.
 _POWERS = np.array([10.0**places for places in range(23)])
 
 ZERO, POINT, MINUS = 48, 46, 45  # in ASCII
-# After so many strings it is clear whether most of them are others.
+# The number of strings sampled to decide whether most of a column needs the slow path.
 _TRIAL = 64
 
 
 @inlined
 def digits_of(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
-    """The number at the beginning of text[begin:end], where it ends, and whether 64 bits hold it."""
+    """Parse the leading digits of text[begin:end]; return (value, end offset, whether it fits 64 bits)."""
     value = np.uint64(0)
     fits = True
     at = begin
     while at < end:
-        digit = np.uint64(text[at]) - np.uint64(48)  # below "0" wraps round to a large number
+        digit = np.uint64(text[at]) - np.uint64(48)  # bytes below "0" wrap to a large number
         if digit > np.uint64(9):
             break
         if at - begin >= 19 and (
@@ -46,9 +46,9 @@ def digits_of(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
 @called_with(read_only="starts text")
 @kernel
 def whole_numbers(starts: I32, text: U8, out: I64, other: Bool) -> int:
-    """The strings that are digits, with a minus or not, as int64; returns how many others there are.
+    """Parse strings of digits with an optional minus sign as int64, and return how many failed to parse.
 
-    starts: int32[n + 1] into text: uint8[m]. out: int64[n], 0 where other (bool[n]) is True.
+    starts: int32[n + 1], offsets into text (uint8[m]). out: int64[n], 0 where other (bool[n]) is True.
     """
     others = 0
     for i in range(len(out)):
@@ -68,11 +68,11 @@ def whole_numbers(starts: I32, text: U8, out: I64, other: Bool) -> int:
 @called_with(read_only="starts text")
 @kernel
 def decimals(starts: I32, text: U8, out: F64, other: Bool) -> int:
-    """The strings that are plain decimals ("-12.50") as float64; returns how many others there are.
+    """Parse plain decimal strings such as "-12.50" as float64, and return how many failed to parse.
 
-    starts: int32[n + 1] into text: uint8[m]. out: float64[n], correctly rounded; NaN for the empty string
-    and where other (bool[n]) is True: exponents, blanks, too many digits. Gives up, and returns n, where
-    most of the first strings are others.
+    starts: int32[n + 1], offsets into text (uint8[m]). out: float64[n], correctly rounded. It is NaN for an
+        empty string and where other (bool[n]) is True: exponents, spaces or too many digits. If most of the
+        first strings fail, the kernel stops early and returns n.
     """
     n = len(out)
     others = 0
@@ -87,7 +87,7 @@ def decimals(starts: I32, text: U8, out: F64, other: Bool) -> int:
         digits, places = 0, -1
         mantissa = np.uint64(0)
         while at < end:
-            digit = np.uint64(text[at]) - np.uint64(ZERO)  # below "0" wraps round to a large number
+            digit = np.uint64(text[at]) - np.uint64(ZERO)  # bytes below "0" wrap to a large number
             if digit <= np.uint64(9):
                 mantissa = mantissa * np.uint64(10) + digit
                 digits += 1

@@ -1,4 +1,4 @@
-"""Measures of what was shown at once, compared within the page."""
+"""Kernels that compare a statistic between the items of a slate (the items shown together)."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ import numpy as np
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import called_with, inlined, kernel
 
-# What a page does with a measure.
+# How a statistic is transformed within its slate.
 PLAIN, LEAD, RANK, SIZE = 0, 1, 2, 3
-# To compare all with all is quicker than to sort them.
+# Up to this slate size, comparing all pairs is faster than sorting.
 SHORT_PAGE = 32
 
 
 @inlined
 def _sort(values: F32, size: Int) -> None:
-    """Have the first of some numbers rise (Shell's sort, with the gaps of Ciura 2001)."""
+    """Sort values[:size] in ascending order (Shellsort with the gaps of Ciura 2001)."""
     for gap in (701, 301, 132, 57, 23, 10, 4, 1):
         for i in range(gap, size):
             value, j = values[i], i
@@ -29,7 +29,7 @@ def _sort(values: F32, size: Int) -> None:
 
 @inlined
 def _count_below(ordered: F32, size: Int, value: np.float32, equal: bool) -> Int:
-    """How many of the first numbers, which rise, are below a value; or equal to it as well."""
+    """Count the elements of the sorted ordered[:size] that are below `value`, or also equal if `equal`."""
     low, left = np.int64(0), size
     while left > 0:
         half = left >> 1
@@ -46,7 +46,7 @@ def _count_below(ordered: F32, size: Int, value: np.float32, equal: bool) -> Int
 def within_page(
     measured: F32, begin: Int, end: Int, inputs: I64, ordered: F32, out: F32, first: Int
 ) -> None:
-    """See within_pages()."""
+    """Compute the model inputs of one slate; see within_pages()."""
     size = end - begin
     for k in range(len(inputs)):
         m, context, column = inputs[k, 0], inputs[k, 1], first + k
@@ -86,11 +86,11 @@ def within_page(
 @called_with(matrices="measured inputs out")
 @kernel
 def within_pages(measured: F32, pages: I64, inputs: I64, ordered: F32, out: F32) -> None:
-    """Inputs from measures: as they are, less the mean of their page, or as ranks within it.
+    """Turn statistics into model inputs: unchanged, minus the slate mean, or ranked within the slate.
 
-    measured: float32[m, n]. pages: int64[p + 1]. inputs: int64[k, 2]: number of the measure, and what the page does. ordered:
-    float32[n], scratch. out: float32[n, k]. The rank is the share of the page that is lower, those that are equal counting half; NaN,
-    a mean of nothing, has none.
+    measured: float32[m, n]. pages: int64[p + 1], slate offsets. inputs: int64[k, 2], the statistic's index
+        and its transform. ordered: float32[n], scratch. out: float32[n, k]. A rank is the fraction of the
+        slate with a lower value, where ties count half. NaN (a mean of no values) stays NaN.
     """
     for page in range(len(pages) - 1):
         within_page(measured, pages[page], pages[page + 1], inputs, ordered, out, 0)

@@ -1,4 +1,4 @@
-"""Numbers on the scale of a normal distribution, by their place among quantiles."""
+"""Kernels that map numbers to normal scores by their position among quantiles."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _write_scores(
                 out[i, column] = np.float32(0)
             continue
         begin = 0
-        while begin < q:  # the means of scores that share a quantile
+        while begin < q:  # average the scores that share a quantile
             end = begin + 1
             while end < q and known[end] <= known[begin]:
                 end += 1
@@ -68,12 +68,12 @@ def _write_scores(
 def normal_scores(
     values: F32, columns: I64, quantiles: F32, scores: F32, level: F32, out: F32
 ) -> None:
-    """Write values, float32[n, k], into out, and the normal scores of some columns in their place.
+    """Copy `values` (float32[n, k]) to `out`, replacing the given columns with their normal scores.
 
-    columns: int64[c]. quantiles: float32[c, 1 + q], a count and then the quantiles at scores (float32[q],
-    rising). level: float32[q], scratch. Between two quantiles scores are interpolated; a value that several
-    quantiles share has the mean of their scores; beyond them all it has the last. NaN has 0, the middle, and
-    so has everything in a column whose count is 0.
+    columns: int64[c]. quantiles: float32[c, 1 + q], a count followed by the quantile at each of `scores`
+        (float32[q], ascending). level: float32[q], scratch. Scores are interpolated between quantiles and
+        clamped outside them. A value equal to several quantiles gets the mean of their scores. NaN maps to 0,
+        as does every value of a column whose count is 0.
     """
     _write_scores(values, columns, quantiles, scores, level, out)
 
@@ -83,5 +83,5 @@ def normal_scores(
 def normal_scores_of_few(
     values: F32, columns: I64, quantiles: F32, scores: F32, level: F32, out: F32
 ) -> None:
-    """The same, of few values."""
+    """Run normal_scores() without releasing the GIL, for small inputs."""
     _write_scores(values, columns, quantiles, scores, level, out)

@@ -1,6 +1,6 @@
-"""What a layer makes of each row, added up by example, and the derivative of that.
+"""Kernels that sum a layer's per-row outputs by example, and compute the gradient of that sum.
 
-Every array is flat and contiguous, whatever its shape in the comments.
+All arrays are flat and contiguous, whatever their documented shape.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def add_shares(shares: F32, places: I64, width: Int, out: F32) -> None:
 
 @kernel
 def sum_shares(given: F32, places: I64, width: Int, sums: F32) -> None:
-    """The derivative: sums[r] = the sum of given[i] over all i and f with places[f, i] == r.
+    """Backpropagate through add_shares(): sums[r] = the sum of given[i] wherever places[f, i] == r.
 
     given: float32[n, width]. sums: float32[u, width].
     """

@@ -1,4 +1,4 @@
-"""The logistic function of few logits, of which each may be no number."""
+"""A sigmoid kernel for small arrays that also detects non-finite logits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from trilith.ps.kernels.losses import sigmoid
 
 @kernel
 def sigmoids(logits: F32, out: F32) -> bool:
-    """out[i] = 1 / (1 + exp(-logits[i])), float32[n]; False: a logit is not finite."""
+    """Write the sigmoid of each logit to `out` (float32[n]), and return whether all logits are finite."""
     finite = True
     for i in range(len(logits)):
         finite &= math.isfinite(logits[i])
@@ -21,5 +21,5 @@ def sigmoids(logits: F32, out: F32) -> bool:
 
 @brief_kernel
 def sigmoids_of_few(logits: F32, out: F32) -> bool:
-    """sigmoids() of no more than BRIEF logits."""
+    """Run sigmoids() without releasing the GIL, for at most BRIEF logits."""
     return sigmoids(logits, out)

@@ -1,4 +1,4 @@
-"""What the stream knew of ids before each page, read and counted in the order of the stream."""
+"""Kernels that read and update per-ID statistics slate by slate, in stream order."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ from trilith.ps.kernels.tallies import (
     reach,
 )
 
-# What is measured of an id.
+# The kinds of statistic.
 COUNT, RATE, AGE, SINCE, MEAN = 0, 1, 2, 3, 4
-# Seconds since what never happened: half a year.
+# The elapsed time reported for an event that never happened: about half a year.
 NEVER_S = float(1 << 24)
-# How many views the rate of all ids counts for in that of one, and how many numbers their mean.
+# Smoothing: the global rate or mean counts as this many observations of each ID.
 _PRIOR = 10.0
 
 
 @kernel
 def outline(groups: U64, event_ts_us: I64, pages: I64, ticks: I64) -> Int:
-    """Where pages begin, and their end, into pages: int64[n + 1]; how many entries that are. ticks: int64[n], of the events.
+    """Write the slate offsets to `pages` (int64[n + 1]), and return how many offsets were written.
 
-    groups: uint64[n], equal within a page.
+    groups: uint64[n], equal within a slate. ticks: int64[n], set to the tick of each event.
     """
     n, count = len(groups), 0
     for i in range(n):
@@ -73,11 +73,11 @@ def acted_on_last(
     lasts: I64,
     out: I64,
 ) -> None:
-    """out[i] = what the id of example i had acted on last before its page, int64[n]; 0: nothing.
+    """Set out[i] (int64[n]) to the item that example i's ID last acted on before its slate, or 0 if none.
 
-    places: int64[n], the row of that id. pages: int64[p + 1], where they begin. items: int64[n], 48 bits of what is shown.
-    rows: uint32[u * width]. longest: ticks of the longest window. orders: int64[n], see ps.event_order.
-    marks, times, last_orders, lasts: int64[u], scratch.
+    places: int64[n], the row of that ID. pages: int64[p + 1], slate offsets. items: int64[n], 48 bits of each
+        item shown. rows: uint32[u * width]. longest: The longest window in ticks. orders: int64[n], see
+        ps.event_order. marks, times, last_orders, lasts: int64[u], scratch.
     """
     for row in range(len(marks)):
         marks[row] = mark_of(rows, row * layout.width, layout)
@@ -98,11 +98,11 @@ def acted_on_last(
 
 @inlined
 def _shares(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
-    """How much of a row's newest pane, and of the one before, lies in the window that ends at a tick."""
+    """Return the fractions of a row's newest and previous panes that lie in the window ending at `tick`."""
     last = np.int64(load(rows, at + LAST))
     now = max(tick, last) - 1
     into = np.int64(np.uint32(now) % np.uint32(pane))
-    behind = now - into - (last - 1)  # ticks from the last event to the pane of now
+    behind = now - into - (last - 1)  # ticks from the last event to the current pane
     left: float = 1.0 - into / pane
     if last == 0 or behind > pane:
         return 0.0, 0.0
@@ -115,7 +115,7 @@ def _shares(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
 def _window(
     rows: U32, at: Int, tick: Int, window: Int, outcome: Int, layout: TallyLayout, panes: I64
 ) -> float:
-    """How often an outcome was counted in the window that ends at a tick."""
+    """Return the count of an outcome in the window that ends at `tick`."""
     newest, before = _shares(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + outcome)
     return newest * float(load(rows, i)) + before * float(load(rows, i + 1))
@@ -123,18 +123,18 @@ def _window(
 
 @inlined
 def _two_parts(rows: U32, i: Int) -> Int:
-    """A whole number of two parts, not below 0."""
+    """Read a non-negative integer that is stored in two words."""
     return np.int64(load(rows, i + 2)) << PART_BITS | np.int64(load(rows, i))
 
 
 @inlined
 def _sum(rows: U32, i: Int) -> float:
-    """A sum of numbers, whose parts begin at a word."""
+    """Read the fixed-point sum whose parts start at word `i`."""
     low, high = _two_parts(rows, i), _two_parts(rows, i + 4)
     half, unit = 2.0 ** (2 * PART_BITS), 2.0**-FRACTION_BITS
     if high >> (2 * PART_BITS - 1) == 0:
         return (float(high) * half + float(low)) * unit
-    # Below 0, the complement.
+    # Negative sums are stored in two's complement.
     most = (np.int64(1) << 2 * PART_BITS) - 1
     return -(float(most - high) * half + float(most - low + 1)) * unit
 
@@ -143,7 +143,7 @@ def _sum(rows: U32, i: Int) -> float:
 def _numbers(
     rows: U32, at: Int, tick: Int, window: Int, column: Int, layout: TallyLayout, panes: I64
 ) -> tuple[float, float]:
-    """How many numbers a column had in the window that ends at a tick, and their sum."""
+    """Return the count and the sum of a column's values in the window that ends at `tick`."""
     newest, before = _shares(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + layout.outcomes + PARTS * column)
     many = newest * float(_two_parts(rows, i)) + before * float(_two_parts(rows, i + 1))
@@ -153,7 +153,7 @@ def _numbers(
 
 @inlined
 def _longest_not_full(rows: U32, at: Int, layout: TallyLayout) -> Int:
-    """The longest window in which all views were counted: a billion fill a word."""
+    """Return the longest window whose view counter has not saturated (at about one billion)."""
     window = layout.windows - 1
     while window > 0:
         i = at + layout.counts_at + 2 * window * layout.pairs
@@ -165,7 +165,7 @@ def _longest_not_full(rows: U32, at: Int, layout: TallyLayout) -> Int:
 
 @inlined
 def _first(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
-    """The tick at which an id was first seen, of what is remembered at a tick; 0: never."""
+    """Return the tick at which an ID was first seen within the retained panes, or 0 if it was not."""
     last, first = np.int64(load(rows, at + LAST)), np.int64(load(rows, at + FIRST))
     behind = panes_behind(max(tick, last), last, longest)
     if behind > 1:
@@ -176,7 +176,7 @@ def _first(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
 
 @inlined
 def _latest(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
-    """The last tick of an outcome, of what is remembered at a tick; 0: never."""
+    """Return the tick of an outcome's last occurrence within the retained panes, or 0 if there is none."""
     before = np.int64(load(rows, at + TIMES + outcome))
     now = max(tick, np.int64(load(rows, at + LAST)))
     return before if panes_behind(now, before, longest) <= 1 else np.int64(0)
@@ -184,7 +184,7 @@ def _latest(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
 
 @inlined
 def _since(tick: Int, before: Int) -> float:
-    """One and the seconds since a tick."""
+    """Return 1 plus the seconds from tick `before` to `tick`, at most NEVER_S."""
     if before == 0:
         return NEVER_S
     return min(1.0 + float(max(tick - before, 0) * TICK_S), NEVER_S)
@@ -202,8 +202,8 @@ def _measured(
     layout: TallyLayout,
     panes: I64,
 ) -> float:
-    """One measure of one id; all but a mean are above 0. outcome: of a mean, how many outcomes there are, and the number of the
-    column. usual: the rate of the outcome over all ids, or the mean; NaN: there are no numbers.
+    """Compute one statistic of one ID. All kinds except MEAN are positive. For MEAN, `outcome` is
+    layout.outcomes plus the column index. `usual` is the global rate or mean, or NaN if there are no values.
     """
     longest = panes[layout.windows - 1]
     if kind == MEAN:
@@ -228,9 +228,9 @@ def _measured(
 
 @inlined
 def _logarithm(value: float) -> np.float32:
-    """The binary logarithm of a number above 0, straight between two powers of 2, and 127 more.
+    """Approximate log2(value) + 127 for a positive value, linearly between powers of two.
 
-    The bits of a float are that already. So it costs next to nothing, and is the same on every machine.
+    This only reinterprets the float's bits, so it is very cheap and identical on every machine.
     """
     bits = np.float32(value).view(np.int32)
     return np.float32(float(bits) * 2.0**-23)
@@ -249,7 +249,7 @@ def _measure_page(
     usual: F64,
     out: F32,
 ) -> None:
-    """Measure the ids of a page as they were before it; see measure()."""
+    """Compute the statistics of a slate's IDs as they were before the slate; see measure()."""
     width = layout.width
     whole = places[0, begin] * width
     longest = _longest_not_full(rows, whole, layout)
@@ -294,13 +294,14 @@ def measure(
     usual: F64,
     out: F32,
 ) -> None:
-    """Measure the ids of each page as they were before it, then count what became of the page.
+    """Compute each slate's statistics as they were before the slate, then count the slate's outcomes.
 
-    places: int64[keys, n], the row of each id of each example; -1: it has none. The first of keys is one for all examples.
-    happened: uint8[outcomes, n]. parts: uint32[n * columns * PARTS], the numbers of each example. orders, items: as in acted_on_last().
-    rows: uint32[u * width], as known; they are moved on. counted: uint32[u * width], zeros, where what was counted is added; empty:
-    nothing is counted. measures: int64[m, 4]: key, kind, outcome, window; see _measured(). usual: float64[outcomes + columns],
-    scratch. out: float32[m, n]: the logarithm of one more than a count or the seconds, or of the odds of a rate; or a mean.
+    places: int64[keys, n], the row of each example's IDs, or -1. Key 0 is the global row of all examples.
+    happened: uint8[outcomes, n]. parts: uint32[n * columns * PARTS], each example's numeric values.
+    rows: uint32[u * width], updated in place. counted: Like rows but zeroed; gets only the new counts. If it
+        is empty, nothing is counted. For orders and items, see acted_on_last().
+    measures: int64[m, 4], (key, kind, outcome, window). usual: float64[outcomes + columns], scratch.
+    out: float32[m, n], log(1 + count), log(1 + seconds), the log odds of a rate, or a mean.
     """
     keys, width = len(places), layout.width
     for page in range(len(pages) - 1):
@@ -345,7 +346,6 @@ def _note(
     layout: TallyLayout,
     panes: I64,
 ) -> None:
-    """Count one example for one id."""
     reach(rows, at, tick, layout, panes)
     if layout.outcomes > 1 and happened[1, i]:
         note_mark(rows, at, tick, order, item, layout, panes)
@@ -372,7 +372,7 @@ def inputs_of_few(
     ordered: F32,
     out: F32,
 ) -> None:
-    """The inputs of a page that somebody asks about, into the last columns of out: what measure() and within_pages() give."""
+    """Run measure() and within_pages() for one request's slate, writing to the last columns of `out`."""
     n = places.shape[1]
     _measure_page(places, 0, n, tick, rows, layout, panes, measures, usual, measured)
     within_page(measured, 0, n, inputs, ordered, out, out.shape[1] - len(inputs))

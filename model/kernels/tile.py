@@ -1,4 +1,4 @@
-"""A tile of a matrix product, whose sums stay in registers until they are done."""
+"""Intrinsics that compute one tile of a matrix product, keeping its accumulators in registers."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from numba.core import types
 
 from trilith.ps.kernels.intrinsics import address_of, cgutils, intrinsic, splat
 
-# Rows and columns of a tile: 8 sums of 8 floats each, which keep both multipliers of AVX2 at work.
+# The shape of a tile: 8 accumulators of 8 floats each keep both AVX2 multipliers busy.
 ROWS = 4
 COLUMNS = 16
 
 
 def _tile(rows: int) -> Any:
-    """The intrinsic for so many rows."""
+    """Build the intrinsic for a tile with the given number of rows."""
 
     @intrinsic
     def multiply(
@@ -62,7 +62,7 @@ def _codegen(rows: int) -> Any:
         sums = [cgutils.alloca_once(builder, lanes) for _ in range(rows)]
         for total in sums:
             builder.store(begin, total)
-        # Multiplies and adds at once where the processor can.
+        # A fused multiply-add, if the CPU supports it.
         muladd = cgutils.get_or_insert_function(
             builder.module, ir.FunctionType(lanes, [lanes] * 3), "llvm.fmuladd.v16f32"
         )

@@ -1,4 +1,4 @@
-"""The unique fids of a batch in order of first occurrence, by a hash table in scratch memory."""
+"""Kernels that deduplicate a batch's feature IDs with a scratch hash table, in order of first occurrence."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio: Fibonacci hashin
 
 @kernel
 def unique_fids(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -> int:
-    """Number the distinct fids by first occurrence; returns u, how many there are.
+    """Number the distinct feature IDs in order of first occurrence, and return their count u.
 
-    fids: uint64[m]. table: int32[power of two >= 2 m], scratch. unique: uint64[>= m], counts:
-    uint32[>= m]: the first u are set. inverse: int64[m], unique[inverse[i]] == fids[i].
+    fids: uint64[m]. table: int32[power of two >= 2 m], scratch. unique: uint64[>= m], counts: uint32[>= m];
+        their first u entries are set. inverse: int64[m], such that unique[inverse[i]] == fids[i].
     """
     mask = len(table) - 1
     bits = 0
@@ -50,5 +50,5 @@ def unique_fids(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -
 
 @brief_kernel
 def unique_of_few(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -> int:
-    """unique_fids() of no more than BRIEF fids."""
+    """Run unique_fids() without releasing the GIL, for at most BRIEF feature IDs."""
     return unique_fids(fids, table, unique, counts, inverse)

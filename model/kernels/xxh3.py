@@ -1,6 +1,6 @@
-"""XXH3 of texts of up to 240 bytes (seed 0, 64 bits), the hash of text ids.
+"""The 64-bit XXH3 hash (seed 0) of string IDs of up to 240 bytes.
 
-After the specification of xxHash 0.8; longer texts are hashed by the xxhash library.
+This follows the xxHash 0.8 specification. The xxhash library hashes longer strings.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 LONGEST = 240
 
-# XXH3's default secret, the part that texts of up to 240 bytes use.
+# The part of XXH3's default secret that inputs of up to 240 bytes use.
 _SECRET = np.frombuffer(
     bytes.fromhex(
         "b8fe6c3923a44bbe7c01812cf721ad1cded46de9839097db7240a4a4b7b3671fcb79e64eccc0e578825ad07dccff7221"
@@ -49,13 +49,13 @@ _PMX_2 = np.uint64(0x9FB21C651E98DF25)
 
 @inlined
 def xxh3_of_word(word: np.uint64) -> np.uint64:
-    """xxh3_64 of the word's 8 little-endian bytes."""
+    """Return the 64-bit XXH3 hash of the word's 8 little-endian bytes."""
     return _of_halves((word >> np.uint64(32)) | (word << np.uint64(32)), np.uint64(8))
 
 
 @inlined
 def _of_halves(halves: np.uint64, n: np.uint64) -> np.uint64:
-    """Of 4 to 8 bytes: the last 4 in the low half, the first 4 in the high half."""
+    """Hash 4 to 8 bytes, given the last 4 in the low half of `halves` and the first 4 in the high half."""
     h = halves ^ _FLIP_8
     h ^= ((h << np.uint64(49)) | (h >> np.uint64(15))) ^ (
         (h << np.uint64(24)) | (h >> np.uint64(40))
@@ -75,7 +75,7 @@ def _avalanche(h: np.uint64) -> np.uint64:
 
 @inlined
 def _mixed(text: U8, at: int, secret_at: int) -> np.uint64:
-    """16 bytes of the text with 16 of the secret."""
+    """Mix 16 bytes of the input with 16 bytes of the secret."""
     return np.uint64(
         folded_product(
             load_bytes(text, at) ^ load_bytes(_SECRET, secret_at),
@@ -104,7 +104,7 @@ def _of_17_to_240(text: U8, begin: int, end: int) -> np.uint64:
 
 @inlined
 def xxh3_of_text(text: U8, begin: int, end: int) -> np.uint64:
-    """xxh3_64 of text[begin:end], 1 to LONGEST bytes."""
+    """Return the 64-bit XXH3 hash of text[begin:end], which must have 1 to LONGEST bytes."""
     n = end - begin
     if n > 16:
         return _of_17_to_240(text, begin, end)

@@ -1,8 +1,8 @@
-"""Who gets a row: each slot's admission policy, decided inside the kernel that inserts.
+"""Admission kernels, which decide during an insert whether a new feature ID gets a row.
 
-slot_policy: uint8[65536], the policy of every slot, 0 meaning that all are admitted; only the lines
-of slots in use are ever touched. policies: float64[2 * n], kind and parameter of each policy.
-cells, wide_cells, periods, clock, changed: the counting sketch (ps.kernels.sketch).
+slot_policy: uint8[65536], each slot's policy; 0 admits every ID. Only the cache lines of slots in use are
+    read. policies: float64[2 * n], the kind and parameter of each policy.
+cells, wide_cells, periods, clock, changed: The counting sketch (ps.kernels.sketch).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _SHIFT_11 = np.uint64(11)
 
 @inlined
 def has_admission(fid: np.uint64, slot_policy: np.ndarray) -> bool:
-    """Whether the fid's slot turns some fids away; then a fid without a row reads as zeros."""
+    """Return whether the feature ID's slot has an admission policy. If so, missing rows read as zeros."""
     return bool(load(slot_policy, np.int64(fid >> _SLOT_SHIFT)) != ADMIT_ALL)
 
 
@@ -36,9 +36,9 @@ def has_admission(fid: np.uint64, slot_policy: np.ndarray) -> bool:
 def poisson_admits(
     seed: np.uint64, fid: np.uint64, salt: np.uint64, count: Int, probability: np.float64
 ) -> bool:
-    """Admit with probability 1 - (1 - p)^count, drawn by a hash: the same call decides the same.
+    """Admit a feature ID with probability 1 - (1 - p)^count, deterministically from a hash.
 
-    salt tells one occurrence of a fid from another; derive it from the stream position.
+    salt: Distinguishes occurrences of the same ID. Derive it from the stream position.
     """
     bits = mix64(mix64(mix64(seed + _GOLDEN) ^ fid) + (salt + np.uint64(1)) * _GOLDEN)
     drawn = np.float64(np.int64(bits >> _SHIFT_11)) * 2.0**-53
@@ -60,7 +60,7 @@ def admits(
     clock: np.ndarray,
     changed: np.ndarray,
 ) -> bool:
-    """Count `count` >= 1 occurrences of a fid that has no row, and decide whether it gets one."""
+    """Count `count` >= 1 occurrences of a feature ID without a row, and return whether to admit it."""
     policy = np.int64(load(slot_policy, np.int64(fid >> _SLOT_SHIFT)))
     if policy == ADMIT_ALL:
         return True

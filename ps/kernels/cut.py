@@ -1,12 +1,11 @@
-"""Sealing without a pause: the rows an epoch touched are frozen at once and copied out bit by bit.
+"""Copy-on-write kernels that snapshot the rows changed in an epoch without pausing training.
 
-Freezing moves the marks of the touched rows to the cut. From then on a row that is to change, or to
-be freed, and has not been copied yet is copied first: so what comes out is what the rows held at the
-cut, whatever happens meanwhile. Every row has its place in the columns from the start, in the order
-of rows, so that the outcome does not show who copied it, or when.
+Freezing moves the dirty bits to the snapshot, called the cut. The rows are then copied out incrementally. A
+row that is about to change or be freed is copied first, so the output always holds the values at the time of
+the cut. Output positions are assigned up front in row order, so the copy order does not affect the result.
 
-For every 64 rows the cut holds CUT_WIDTH words, side by side: FROZEN, a bit for every row of the cut;
-WAITING, for those not copied yet; PLACE, where the first of them goes.
+The cut has CUT_WIDTH adjacent words per 64 rows: FROZEN (a bit per row in the cut), WAITING (a bit per row
+not yet copied) and PLACE (the output position of the first of these rows).
 """
 
 from __future__ import annotations
@@ -24,15 +23,15 @@ from trilith.ps.kernels.rows import copy_out, place_in_cut
 _WORD_BITS = 64
 _NONE = np.uint64(0)
 _ONE = np.uint64(1)
-# Rows asked for ahead of the one that is copied.
+# The prefetch distance, in rows.
 _AHEAD = 16
 
 
 @kernel
 def freeze(t: TableArrays) -> None:
-    """Cut: the rows touched so far are to be copied to t.out_fids and its fellows, which have room; none is touched now.
+    """Move the dirty rows into a new cut, to be copied to the t.out_* arrays, and clear their dirty bits.
 
-    All rows of the cut before have been copied.
+    The output arrays must be large enough, and the previous cut must be completely copied.
     """
     place = np.int64(0)
     for word in range((t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS):
@@ -50,7 +49,7 @@ def freeze(t: TableArrays) -> None:
 
 @kernel
 def gather(t: TableArrays, layout: RowLayout, budget_rows: Int) -> None:
-    """Copy up to budget_rows more rows of the cut out, in the order of rows."""
+    """Copy up to `budget_rows` more rows of the cut to the output arrays, in row order."""
     n_words = (t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS
     at = t.counters[CUT_AT]
     waiting = load(t.cut, at * CUT_WIDTH + WAITING)
@@ -79,7 +78,7 @@ def gather(t: TableArrays, layout: RowLayout, budget_rows: Int) -> None:
 
 @kernel
 def gather_marked(t: TableArrays, layout: RowLayout, marks: U64) -> None:
-    """Copy the rows whose bits are set in marks to t.out_fids and its fellows, which have room, in the order of rows."""
+    """Copy the rows whose bits are set in `marks` to the preallocated t.out_* arrays, in row order."""
     place = np.int64(0)
     for at in range((t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS):
         word = load(marks, at)

@@ -1,4 +1,4 @@
-"""Rows in bulk: which there are, and others put in as they are."""
+"""Kernels that list a table's rows and write whole rows in bulk."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ _WRAP = RING - 1
 def mark_live(
     t: TableArrays, layout: RowLayout, policies: SlotPolicies, clock_s: Int, marks: U64
 ) -> Int:
-    """Set the bit of every row that holds a key in marks, zeroed uint64[>= rows / 64]; how many.
+    """Set the bit of every live row in `marks` (zeroed uint64[>= rows / 64]), and return their count.
 
-    Rows that are overdue at clock_s are left out; at 0 none is.
+    Rows that have expired at clock_s are skipped. With clock_s 0, no row counts as expired.
     """
     live = 0
     for row in range(t.counters[NEXT_ROW]):
@@ -47,7 +47,7 @@ def mark_live(
 
 @kernel
 def count_marks(marks: U64, n_words: Int) -> Int:
-    """Set bits in the first n_words of marks."""
+    """Count the set bits in marks[:n_words]."""
     total = np.int64(0)
     for i in range(n_words):
         total += count_bits(load(marks, i))
@@ -65,7 +65,7 @@ def _write_row(
     state: F32,
     has_state: bool,
 ) -> None:
-    """Row `row` becomes the i-th of the arrays."""
+    """Copy entry i of the input arrays into table row `row`."""
     base = row * layout.stride
     store(t.meta, base + layout.last_seen_at, load(last_seen_s, i))
     copy_floats(t.words, base + layout.weights_at, weights, i * layout.width, layout.width)
@@ -92,10 +92,10 @@ def upsert(
     mixed: U64,
     found: I64,
 ) -> Int:
-    """Write whole rows, making those that are missing; how many were made.
+    """Write whole rows, creating any that are missing, and return the number of rows created.
 
-    fids: uint64[n]. With an empty state the rows' state is left as it is (a replica has none).
-    mark: whether they count as changed in this epoch.
+    fids: uint64[n]. If `state` is empty, as on a replica, the optimizer state is left unchanged.
+    mark: Whether to mark the rows as changed in this epoch.
     """
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP
@@ -111,7 +111,7 @@ def upsert(
             fid = load(fids, i)
             if row < 0:
                 bits = mix64(fid)
-                # Missing some groups ago; by now it has a row if it came twice.
+                # The staged lookup missed, but a duplicate of this fid may have created the row since.
                 row = find(t, layout.stride // 2, fid, bits)
                 if row < 0:
                     row = take_row(t, layout, fid, bits)
@@ -132,13 +132,13 @@ def load_new(
     state: F32,
     mixed: U64,
 ) -> None:
-    """Write whole rows of fids that have none (uint64[n], unique), without looking them up.
+    """Insert whole rows for unique feature IDs (uint64[n]) that are known to be absent, without a lookup.
 
-    They do not count as changed. mixed: uint64[RING], scratch. An empty state is as in upsert.
+    The rows are not marked as changed. mixed: uint64[RING], scratch. For an empty `state`, see upsert().
     """
     n = fids.shape[0]
     has_state = state.shape[0] > 0
-    # One line asked for with each row that is entered: of many at once, the processor drops some.
+    # Spread the prefetches over the inserts, because the CPU drops some if many are issued at once.
     for i in range(-GROUP, n):
         if i + GROUP < n:
             bits = mix64(load(fids, i + GROUP))
@@ -155,9 +155,9 @@ def load_new(
 def mark_changed(
     t: TableArrays, layout: RowLayout, fids: U64, epoch: np.uint32, removed: U64
 ) -> None:
-    """Count fids as changed in this epoch: as touched where they have a row, else as removed.
+    """Mark feature IDs as changed in this epoch: dirty if they have a row, and otherwise removed.
 
-    removed has room for all.
+    `removed` must have space for all of them.
     """
     for i in range(fids.shape[0]):
         fid = load(fids, i)
@@ -178,7 +178,7 @@ def contains(
     clock_s: Int,
     present: Bool,
 ) -> None:
-    """present[i] = whether fids[i] has a row that is not overdue at clock_s."""
+    """Set present[i] to whether fids[i] has a row that has not expired at clock_s."""
     for i in range(fids.shape[0]):
         fid = load(fids, i)
         row = find(t, layout.stride // 2, fid, mix64(fid))
@@ -187,7 +187,7 @@ def contains(
 
 @kernel
 def row_of(t: ReadArrays, layout: RowLayout, policies: SlotPolicies, fid: np.uint64) -> Int:
-    """The row number of one fid, or -1 where it has none or is overdue."""
+    """Return the row number of a feature ID, or -1 if its row is missing or expired."""
     row = find(t, layout.stride // 2, fid, mix64(fid))
     if row >= 0 and is_overdue(t, layout, policies, row, fid, load(t.counters, CLOCK_S)):
         return np.int64(-1)

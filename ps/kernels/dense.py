@@ -1,4 +1,4 @@
-"""Dense variables through the row kernels: a variable is one row as wide as it has elements."""
+"""Kernels that initialize and update a dense variable by treating it as one wide row."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def init_variable(
     seed: np.uint64,
     key: np.uint64,
 ) -> None:
-    """Write the initial weights to words[:width] and the optimizer's state behind them."""
+    """Write the initial weights to words[:width], followed by the initial optimizer state."""
     init_weights(initializer, words, _START, width, _NONE, scale, seed, key)
     init_state(kind, words, _START, width, width, hyper, _START)
 
 
 @kernel
 def apply_variable(kind: Int, words: F32, width: Int, grads: F32, hyper: F32) -> None:
-    """Move one variable by its gradient, float32[width]."""
+    """Apply one optimizer step to a dense variable, given its gradient (float32[width])."""
     apply_gradient(kind, words, _START, width, width, grads, _START, hyper, _START, 1)

@@ -1,10 +1,10 @@
-"""The rows of examples that are learned one by one: found, and made where they are missing, a run of examples ahead.
+"""Kernels that find or create the rows for per-example training, one run of examples at a time.
 
-Which fid gets a row does not hang on what is learned, unless a table evicts. So lookups and learning are loops of
-their own, each small enough for the processor's registers. Benchmark: benchmarks.train, lr_vs_vw.
+Unless the table evicts, row creation does not depend on training results. Lookup and training are therefore
+separate loops, each small enough for the CPU's registers. Benchmark: benchmarks.train, lr_vs_vw.
 
-offsets: int64[n + 1], where each example's fids begin. rows: int64[room_for_rows(longest example)], scratch; the row of
-fids[i] is rows[i - offsets[first]], where `first` began the run; -1: it has none.
+offsets: int64[n + 1], the start of each example's fids. rows: int64[room_for_rows(longest example)], scratch.
+    The row of fids[i] is rows[i - offsets[first]], or -1 if none; `first` is the run's first example.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from trilith.ps.kernels.policy import SlotPolicies, is_overdue
 from trilith.ps.kernels.push import admitted_row
 from trilith.ps.kernels.rows import touch
 
-# Fids of a run: their rows are still in the second-level cache when they are learned into.
+# The number of fids per run, chosen so that their rows are still in the L2 cache when they are updated.
 RUN = 2_048
 
 
 def room_for_rows(longest: int, longest_slates: int = 0) -> int:
-    """Return the entries of `rows`: those of a run, then the list of the missing ones.
+    """Return the size of the `rows` scratch array, which holds a run's rows and then the missing ones.
 
-    longest: the most fids of an example. longest_slates: see SlateSteps.longest.
+    longest: The largest number of fids in one example. longest_slates: See SlateSteps.longest.
     """
     return 2 * (max(RUN, longest) + longest_slates)
 
@@ -47,13 +47,13 @@ def _own_row(
     capacity_rows: Int,
     removed: U64,
 ) -> Int:
-    """The row of a fid that had none a moment ago: an earlier example may have made it. -1: it is not admitted."""
+    """Find or create the row of a fid that the lookup missed. Return -1 if the fid is not admitted."""
     bits = mix64(fid)
     row = living_row(t, layout, policies, fid, bits, removed)
     if row < 0:
         row = admitted_row(t, layout, policies, fid, bits, 1, now_s, salt, capacity_rows, removed)
         if row >= 0:
-            # Readers learn of it even if nothing is learned in it.
+            # Mark the new row dirty so that replicas get it even if it is never updated.
             touch(t, layout, row, epoch)
     return row
 
@@ -68,7 +68,7 @@ def _look_up(
     found: I64,
     rows: I64,
 ) -> Int:
-    """The rows that there are; how many fids have none, whose places are in the second half of rows."""
+    """Look up existing rows and return the number of misses, which are listed in the second half of `rows`."""
     n, listed_at = fids.shape[0], rows.shape[0] // 2
     groups = (n + GROUP - 1) // GROUP
     clock_s = load(t.counters, CLOCK_S)
@@ -104,10 +104,10 @@ def begin_run(
     found: I64,
     rows: I64,
 ) -> tuple[Int, bool]:
-    """Find the rows of some examples from `first` on; (the example behind them, whether those that were missing are made).
+    """Find the rows for a run of examples from `first`. Return (end of the run, whether all rows are ready).
 
-    They are not where some row might have to go: then each example needs make_rows() before it is learned.
-    ends: see SlateSteps; a run does not end within a slate.
+    If creating rows could require eviction, none are created, and each example needs make_rows() first.
+    ends: See SlateSteps. A run never ends inside a slate.
     """
     begin, last = load(offsets, first), first + 1
     while last + 1 < offsets.shape[0] and load(offsets, last + 1) - begin <= RUN:
@@ -132,7 +132,7 @@ def begin_run(
 def find_rows(
     t: TableArrays, layout: RowLayout, policies: SlotPolicies, fids: U64, rows: I64
 ) -> None:
-    """Find an example's rows again, for a prediction that creates none. Since the run began, rows may have come and gone."""
+    """Look up an example's rows again without creating any, since rows may have changed during the run."""
     clock_s = load(t.counters, CLOCK_S)
     for i in range(fids.shape[0]):
         fid = load(fids, i)
@@ -155,9 +155,9 @@ def make_rows(
     rows: I64,
     weights: F32,
 ) -> bool:
-    """Make the rows that one example lacks, for which others may go; whether any did.
+    """Create one example's missing rows, evicting others if needed, and return whether any were evicted.
 
-    fids, rows, salt: the example's own. weights: set to the first weight that each fid had when its turn came, or 0.
+    fids, rows, salt: The values for this example. weights: Set to each fid's first weight at lookup, or 0.
     """
     key_stride = layout.stride // 2
     evicted = t.counters[EVICTED]
@@ -170,7 +170,7 @@ def make_rows(
         store(weights, i, load(t.words, at) if row >= 0 else np.float32(0))
     if t.counters[EVICTED] == evicted:
         return False
-    # Some row may have gone to make room for a later fid of the same example.
+    # A later fid of the same example may have evicted the row of an earlier fid.
     for i in range(fids.shape[0]):
         fid = load(fids, i)
         store(rows, i, find(t, key_stride, fid, mix64(fid)))

@@ -1,9 +1,8 @@
-"""Logistic regression and factorisation machines one example at a time, by a diagonal Kalman filter.
+"""Per-example training of logistic regression and factorization machines with a diagonal Kalman filter.
 
-ps.optimizers.Kalman says what is learned. Row numbers are kept from reading to writing
-(ps.kernels.example_rows). Rows are [weight | vector]; without a vector it is logistic regression.
-
-An example's fids lie in columns, each step is a flat loop over them, and sums are added in the order of fids.
+ps.optimizers.Kalman describes the algorithm. A row is [weight | embedding]; logistic regression has no
+embedding. Each row is looked up once for both reading and writing (ps.kernels.example_rows). An example's
+values are copied into columns, so that each step is a flat loop and sums follow the order of the fids.
 """
 
 from __future__ import annotations
@@ -40,17 +39,17 @@ from trilith.ps.kernels.rows import see
 _ONE = np.float32(1.0)
 _ZERO = np.float32(0.0)
 _HALF = np.float32(0.5)
-# Keeps a quotient of vanishing numbers at 0 instead of 0 / 0.
+# Prevents 0 / 0 when both numbers vanish.
 _TINY = np.float32(1e-20)
-# Of the largest curvature that a logistic loss has.
+# The square of the logistic loss's maximum curvature.
 _SQUARE_OF_A_QUARTER = np.float32(1 / 16)
-# Columns of an example's fids, one after another in scratch memory.
+# Per-fid columns of an example, stored consecutively in scratch memory.
 COLUMNS = 6
 _WEIGHT, _VARIANCE, _TRACE, _VALUE, _GAIN, _FIRST = range(COLUMNS)
-# A gain moves by at most this share at a time, and stays between these bounds.
+# The largest relative change of a gain per step, and the bounds of a gain.
 _LARGEST_MOVE = np.float32(0.1)
 _LEAST_GAIN, _LARGEST_GAIN = np.float32(0.05), np.float32(7.5)
-# What the mean square behind gains forgets at each example, once it has seen a thousand.
+# The decay rate of the mean square that normalizes gain updates, after the first 1,000 examples.
 _GAIN_MEMORY = np.float32(1e-3)
 
 
@@ -66,7 +65,7 @@ def _read_rows(
     gains: F32,
     columns: F32,
 ) -> None:
-    """The columns of an example. fids, values, rows: its own; values are empty where all are 1."""
+    """Load one example's rows into `columns`. An empty `values` means that all values are 1."""
     height = columns.shape[0] // COLUMNS
     for i in range(rows.shape[0]):
         row = load(rows, i)
@@ -85,7 +84,7 @@ def _read_rows(
 def _step_gains(
     gains: F32, slopes: F32, error: np.float32, memory: np.float32, rate: np.float32
 ) -> None:
-    """Move each field's gain by how its last steps agree with this one. slopes: its sum of values times traces."""
+    """Adapt each field's gain to how well its recent steps agree with this one (slopes: sum(value * trace))."""
     for f in range(slopes.shape[0]):
         slope = load(slopes, f) * error
         mean = load(gains, 2 * f + 1)
@@ -101,7 +100,7 @@ def _step_gains(
 def _step_weights(
     hyper: F32, columns: F32, n: Int, damped: np.float32, flat: np.float32, fading: np.float32
 ) -> None:
-    """The filter's step on the columns of n fids, and on the zeros behind them up to whole lanes."""
+    """Apply the Kalman update to the columns of n fids, including the zero padding up to whole lanes."""
     height = columns.shape[0] // COLUMNS
     redundancy, forgetting = load(hyper, KALMAN_REDUNDANCY), load(hyper, KALMAN_FORGETTING)
     for i in range((n + LANES - 1) // LANES * LANES):
@@ -173,22 +172,19 @@ def learn_examples(
     by_field: F32,
     probabilities: F32,
 ) -> None:
-    """Predict, then learn, example by example; probabilities (one for each step) are from before learning.
+    """Predict and then train on each example in turn. `probabilities` gets each step's prior prediction.
 
-    steps, ends: see ps.table.slate_steps.
-    fids: uint64[m]; example i has those at offsets[i] up to the next, its field f those at field_offsets[i * fields + f]
-    up to the next; field_offsets: int64[n * fields + 1], or empty where every field has one fid.
-    values: float32[m], or empty where all are 1.
-    inputs: float32[n * k] dense inputs. loss: one of ps.kernels.losses. importance: float32[n], how many examples
-    each stands for, or empty.
-    logits: float32[n], added to those of the examples, or empty.
-    dense_words: bias, k weights, then their optimizer state; dense_grads: float32[1 + k], scratch.
-    base_rate: how many labels were seen, and their mean; or empty. gains: float32[2 * fields],
-    each gain less one and the mean square behind it.
-    Scratch: rows, see ps.kernels.example_rows; field_of: int64[longest example]; columns: float32[COLUMNS * (longest +
-    LANES)]; pooled: float32[(2 + fields) * dim]; by_field: float32[2 * fields]. removed has room for 2 * m more fids.
-
-    A fid that an example has twice in one field is read twice, and steps once.
+    steps, ends: See ps.table.slate_steps. loss: A constant from ps.kernels.losses.
+    fids: uint64[m]. Example i starts at offsets[i], and its field f at field_offsets[i * fields + f].
+    field_offsets: int64[n * fields + 1], or empty if every field has exactly one fid.
+    values: float32[m], or empty if all are 1. inputs: float32[n * k], the dense inputs.
+    importance, logits: float32[n] or empty, the example weights and the logit offsets.
+    dense_words: The bias, k weights, then their optimizer state. dense_grads: float32[1 + k], scratch.
+    base_rate: The count and mean of the labels so far, or empty.
+    gains: float32[2 * fields], each gain minus 1 and the mean square that normalizes its updates.
+    Scratch: rows (ps.kernels.example_rows); field_of, int64[longest example]; columns, float32[COLUMNS *
+        (longest + LANES)]; pooled, float32[(2 + fields) * dim]; by_field, float32[2 * fields].
+    `removed` needs space for 2 * m more fids. A fid repeated within a field is read twice but updated once.
     """
     n = labels.shape[0]
     k = dense_grads.shape[0] - 1
@@ -252,7 +248,7 @@ def learn_examples(
         _read_rows(t, layout, policies, own_fids, values[begin:end], own, field_of, gains, columns)
         own_values = columns[_VALUE * height :]
 
-        # Predict, and how sure that is.
+        # Compute the prediction and its uncertainty.
         logit = load(dense_words, 0)
         if logits.shape[0]:
             logit += load(logits, example)
@@ -274,11 +270,10 @@ def learn_examples(
         prediction = prediction_of(loss, logit, base_rate)
         store(probabilities, step, prediction)
         if only_predicts or prediction != prediction:
-            # Infinite logits of both signs met: a NaN teaches nothing and must reach no row.
+            # Opposite infinite logits produce NaN, which must not reach any row.
             continue
 
-        # Learn: the step that the filter would take, no further than the label. The label itself moves the
-        # observed rate.
+        # Take the Kalman step without overshooting the label, and update the base rate.
         label = load(labels, example)
         count = load(importance, example) if importance.shape[0] else _ONE
         if count == _ZERO:
@@ -287,7 +282,7 @@ def learn_examples(
         if base_rate.shape[0]:
             seen = load(base_rate, 0) + count
             if loss >= WEIGHTED_LOGISTIC:
-                # The first labels move the mean by any factor: what is left to learn is what the new one leaves.
+                # Early labels can change the mean by any factor, so train on the residual of the new mean.
                 logit -= base_logit(loss, base_rate) if load(base_rate, 0) > _ZERO else _ZERO
             note_label(loss, base_rate, label, prediction, count, horizon)
             if loss >= WEIGHTED_LOGISTIC:
@@ -300,7 +295,7 @@ def learn_examples(
         if loss >= WEIGHTED_LOGISTIC:
             if -damped * uncertainty > distance:
                 damped = -distance / uncertainty
-            # However much one example says, the past reaches back as many examples.
+            # Bound forgetting per example, however informative the example is.
             fading = min(curvature, _SQUARE_OF_A_QUARTER * count * count / max(curvature, _TINY))
         if gain_rate > _ZERO:
             for f in range(fields):

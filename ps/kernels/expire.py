@@ -1,7 +1,7 @@
-"""Leaving: rows not seen for their slot's time to live, and the longest unseen when room is needed.
+"""Kernels that expire rows after their slot's TTL and evict the least recently seen rows from a full table.
 
-A row is overdue by the table's clock alone, and then as good as gone: it reads as missing, and a
-push takes it away. The hand goes round to give back what nobody asks for.
+Expiry depends only on the table's event clock. An expired row reads as missing at once, and a push frees it.
+A clock hand sweeps the table to reclaim the expired rows that are never accessed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.policy import SlotPolicies, is_overdue
 from trilith.ps.kernels.rows import free_row, is_live
 
-# Live rows compared for one eviction: the longest unseen of 32 is, on average, among the oldest 3 %.
+# Live rows sampled per eviction. On average, the oldest of 32 is among the oldest 3 % of all rows.
 _EVICTION_SAMPLE = 32
 
 
@@ -39,7 +39,7 @@ def living_row(
     mixed: np.uint64,
     removed: U64,
 ) -> Int:
-    """The row of fid, or -1 where it has none; one that is overdue is freed. For single keys."""
+    """Return the row of a single feature ID, or -1 if it has none. An expired row is freed first."""
     row = find(t, layout.stride // 2, fid, mixed)
     if row >= 0 and is_overdue(t, layout, policies, row, fid, t.counters[CLOCK_S]):
         _free(t, layout, fid, mixed, removed)
@@ -52,9 +52,9 @@ def living_row(
 def expire(
     t: TableArrays, layout: RowLayout, policies: SlotPolicies, budget_rows: Int, removed: U64
 ) -> None:
-    """Look at budget_rows rows from the hand on, around the end; free those that are overdue.
+    """Scan the next `budget_rows` rows from the clock hand, wrapping around, and free the expired ones.
 
-    Their fids are appended to removed, which has room for budget_rows more.
+    Their fids are appended to `removed`, which needs space for `budget_rows` more.
     """
     used = t.counters[NEXT_ROW]
     hand = t.counters[HAND]
@@ -73,7 +73,7 @@ def expire(
 
 @kernel
 def count_overdue(t: TableArrays, layout: RowLayout, policies: SlotPolicies, clock_s: Int) -> Int:
-    """How many rows are overdue at clock_s."""
+    """Count the rows that have expired at clock_s."""
     overdue = 0
     for row in range(t.counters[NEXT_ROW]):
         if is_live(t, layout, row):
@@ -84,7 +84,7 @@ def count_overdue(t: TableArrays, layout: RowLayout, policies: SlotPolicies, clo
 
 @inlined
 def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed: U64) -> None:
-    """Free the longest unseen of a sample of rows; removed has room for its fid."""
+    """Evict the least recently seen row of a sample, and append its fid to `removed`."""
     used = t.counters[NEXT_ROW]
     hand = t.counters[HAND]
     oldest_row = np.int64(-1)
@@ -111,7 +111,7 @@ def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed
 
 @kernel
 def remove_rows(t: TableArrays, layout: RowLayout, fids: U64, removed: U64) -> None:
-    """Free the rows of those fids (uint64[n]) that have one; removed has room for all."""
+    """Free the rows of `fids` (uint64[n]) that exist, and append their fids to `removed`."""
     for i in range(fids.shape[0]):
         fid = load(fids, i)
         if free_row(t, layout, fid, mix64(fid)) >= 0:

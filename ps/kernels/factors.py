@@ -1,8 +1,8 @@
-"""The vectors of one example of a factorisation machine: what they add to its logit, and their step under a Kalman filter.
+"""Per-example factorization machine kernels: the pairwise logit term and the Kalman update of embeddings.
 
-rows: int64[m], of its fids; -1: none. field_of: int64[>= m], values: float32[>= m], of each fid. pooled: float32[(fields + 2)
-* dim], the vector of each field, then their sum, then the sum of their squares. distances: float32[fields], the squared length
-of the sum of all other fields' vectors, which is the derivative by a field's own.
+rows: int64[m], the row of each fid, or -1. field_of (int64[>= m]), values (float32[>= m]): One per fid.
+pooled: float32[(fields + 2) * dim], each field's embedding, their sum, and the sum of their squares.
+distances: float32[fields], the squared norm of each field's gradient (the sum of the other embeddings).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _ONE = np.float32(1.0)
 
 @inlined
 def _squared_distance(pooled: F32, sums_at: Int, at: Int, dim: Int) -> np.float32:
-    """The squared length of pooled[sums_at:+dim] - pooled[at:+dim], added up in four lanes."""
+    """Return the squared norm of pooled[sums_at:+dim] - pooled[at:+dim], summed in four lanes."""
     a = b = c = d = _ZERO
     i = np.int64(0)
     while i + LANES <= dim:
@@ -58,13 +58,13 @@ def pool_vectors(
     distances: F32,
     uncertainty: np.float32,
 ) -> tuple[np.float32, np.float32]:
-    """Set pooled and distances; (twice the sum of the products of all pairs, uncertainty with what the vectors add)."""
+    """Fill `pooled` and `distances`. Return twice the pairwise term, and the updated uncertainty."""
     dim, fields = layout.width - 1, distances.shape[0]
     whole = dim // LANES * LANES
     sums_at, squares_at = fields * dim, (fields + 1) * dim
     for d in range(pooled.shape[0]):
         store(pooled, d, _ZERO)
-    # Dimensions are the outer loops: the inner ones are then long, and have no loop within.
+    # Loop over dimensions on the outside, so that the inner loops are long and not nested.
     for d in range(0, whole, LANES):
         for i in range(rows.shape[0]):
             row = load(rows, i)
@@ -121,7 +121,7 @@ def step_vectors(
     flat: np.float32,
     most_variance: np.float32,
 ) -> None:
-    """Move each row's vector, and lower its variance; after pool_vectors(). damped, flat: error and curvature, as the filter takes them."""
+    """After pool_vectors(), update embeddings and variances by the scaled error and curvature."""
     dim = layout.width - 1
     sums_at = distances.shape[0] * dim
     for i in range(rows.shape[0]):

@@ -1,4 +1,4 @@
-"""Hashing of fids: one 64-bit mix, from which bucket, index lines and tag are cut."""
+"""The 64-bit hash of a feature ID, from which its bucket, index lines and tag are derived."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _MULTIPLY_2 = np.uint64(0xC4CEB9FE1A85EC53)
 
 @inlined
 def mix64(value: np.uint64) -> np.uint64:
-    """The finalizer of MurmurHash3: a bijection of 64 bits that avalanches; uint64 -> uint64."""
+    """Hash a uint64 with the MurmurHash3 finalizer, a bijection with good avalanche behavior."""
     value ^= value >> _SHIFT
     value *= _MULTIPLY_1
     value ^= value >> _SHIFT

@@ -1,16 +1,14 @@
-"""The collisionless index: two-choice lines of ten tags, grown one line at a time.
+"""The collision-free table index: a two-choice hash of cache lines that grows one line at a time.
 
-A line is 64 bytes: tags uint16[10] (0 is an empty place), rows uint32[10], 4 bytes unused. A key
-lives in one of two lines. The number of lines grows by linear hashing (Litwin 1980): line
-n is split off line n - 2^L, so growing costs the same little at every insert, moves no row, and
-never stalls. Keys are not in the index; where a move must know one, it is read from its row.
+A line is 64 bytes: tags uint16[10] (0 means empty), rows uint32[10] and 4 unused bytes. Each key is stored in
+    one of two lines. The index grows by linear hashing (Litwin 1980): line n is split from line n - 2^L, so
+    growth has a small constant cost per insert, moves no rows and never stalls. The index holds no keys; a
+    move reads the key from its row.
 
-Keys can be made to share both lines at any size one likes. Those that more lines do not part end in
-the stash, a list of row numbers behind the lines: it is searched from end to end, and empty unless
-somebody means harm.
+Crafted keys can share both lines at any index size. Keys that growth cannot separate go to the stash, a
+linearly searched list of row numbers after the lines. The stash is empty unless the input is adversarial.
 
-counters: int64[COUNTERS], the table's small state (see the constants). keys: uint64 view of the rows,
-`key_stride` apart.
+counters: int64[COUNTERS], see the constants. keys: A uint64 view of the rows, `key_stride` apart.
 """
 
 from __future__ import annotations
@@ -24,30 +22,30 @@ from trilith.ps.kernels.intrinsics import load, lowest_bit, match_tags, prefetch
 from trilith.ps.kernels.layout import HasRows
 
 PLACES = 10  # tags and rows that fit one 64-byte line
-TAGS_PER_LINE = 32  # uint16 from one line to the next
-ROWS_PER_LINE = 16  # uint32 from one line to the next
-ROWS_AT = 5  # uint32 before the first row number
+TAGS_PER_LINE = 32  # line stride in uint16
+ROWS_PER_LINE = 16  # line stride in uint32
+ROWS_AT = 5  # offset of the first row number, in uint32
 ANY_PLACE = (1 << PLACES) - 1
 
 N_LINES = 0  # counters[N_LINES]: lines in use
 LOW_MASK = 1  # 2^L - 1, where 2^L <= lines < 2^(L + 1)
 LIVE = 2  # rows that hold a key
-NEXT_ROW = 3  # rows ever used; the next one when none is free
-FREE_HEAD = 4  # a freed row, first of a list through the rows, or -1
-KICKS = 5  # entries moved to make room, since the table was made
-HELD_TAG = 6  # an entry between two places
+NEXT_ROW = 3  # rows ever used; also the next row to take if none is free
+FREE_HEAD = 4  # head of the linked list of freed rows, or -1
+KICKS = 5  # total entries displaced by inserts
+HELD_TAG = 6  # a displaced entry that has no position yet
 HELD_ROW = 7
-HAND = 8  # the row that expiry or eviction looks at next
+HAND = 8  # the next row that expiry or eviction checks
 REMOVED = 9  # fids in the list of removals
-ADMITTED = 10  # rows made by pushes
-REFUSED = 11  # occurrences turned away by admission
+ADMITTED = 10  # rows created by pushes
+REFUSED = 11  # occurrences rejected by admission
 EXPIRED = 12
 EVICTED = 13
 STASHED = 14  # rows in the stash
-STASH_AT = 15  # where in rows the stash begins
-CLOCK_S = 16  # event time: the largest this table has seen
+STASH_AT = 15  # offset of the stash in `rows`
+CLOCK_S = 16  # the largest event time this table has seen
 PENDING = 17  # rows of the last cut that have not been copied out yet
-CUT_AT = 18  # the word of the cut that gathering looks at next
+CUT_AT = 18  # the next word of the cut to copy
 COUNTERS = 19
 
 _EMPTY = np.uint16(0)
@@ -55,14 +53,14 @@ _LOW_32 = np.uint64(0xFFFFFFFF)
 _SHIFT_32 = np.uint64(32)
 _SECOND = np.uint64(0x9E3779B97F4A7C15)
 _TAG_MASK = np.uint64(0xFFFF)
-# Entries per line at which the index grows, in 1/256: 10 places filled to about 0.86.
+# The load at which the index grows, in 1/256 entries per line: about 86 % of the 10 positions.
 _SPLIT_LOAD_256 = 2202
 BYTES_PER_ROW = 64 * 256 / _SPLIT_LOAD_256
 _MAX_KICKS = 512
-# Keys of a full line that are asked for ahead: one of the first few can move, as a rule.
+# The prefetch distance for the keys of a full line. Usually one of the first few can move.
 _KEYS_AHEAD = 2
 FIRST_LINES = 16
-# Lines beyond what the load asks for, that keys without a place may force.
+# The extra lines that failed inserts may add beyond what the load requires.
 _FORCED_LINES = 64
 
 
@@ -74,65 +72,65 @@ _line_limit = inlined(_most_lines)
 
 
 def index_bytes(capacity_rows: int) -> tuple[int, int]:
-    """Bytes to reserve for a table that may hold capacity_rows, and where in rows its stash begins."""
+    """Return the index bytes to reserve for `capacity_rows` rows, and the offset of the stash."""
     stash_at = int(_most_lines(capacity_rows)) * ROWS_PER_LINE
     return (stash_at + capacity_rows) * 4, stash_at
 
 
 def lines_for(rows: int) -> tuple[int, int]:
-    """(N_LINES, LOW_MASK) of an index that takes so many rows without growing."""
+    """Return (N_LINES, LOW_MASK) for an index that holds `rows` rows without growing."""
     lines = max(FIRST_LINES, -(-rows * 256 // _SPLIT_LOAD_256))
     return lines, (1 << (lines.bit_length() - 1)) - 1
 
 
 @inlined
 def tag_of(mixed: np.uint64) -> np.uint16:
-    """The 16 bits by which a line's places are told apart; never 0."""
+    """Return the nonzero 16-bit tag that distinguishes the entries of a line."""
     tag = (mixed >> _SHIFT_32) & _TAG_MASK
     return np.uint16(max(tag, np.uint64(1)))
 
 
 @inlined
 def first_bits(mixed: np.uint64) -> Int:
-    """The hash bits that choose the line a key prefers."""
+    """Return the hash bits that select a key's primary line."""
     return np.int64(mixed & _LOW_32)
 
 
 @inlined
 def second_bits(mixed: np.uint64) -> Int:
-    """The hash bits that choose the line a key goes to when its first is full."""
+    """Return the hash bits that select a key's secondary line, used if the primary line is full."""
     return np.int64((mixed * _SECOND) >> _SHIFT_32)
 
 
 @inlined
 def address(bits: Int, low: Int, lines: Int) -> Int:
-    """The line that hash bits stand for (Litwin 1980); low: counters[LOW_MASK]."""
+    """Map hash bits to a line by linear hashing. `low` is counters[LOW_MASK]."""
     line = bits & (2 * low + 1)
     return line if line < lines else bits & low
 
 
 @inlined
 def first_line(mixed: np.uint64, t: HasRows) -> Int:
-    """The line a key prefers."""
+    """Return a key's primary line."""
     return address(first_bits(mixed), load(t.counters, LOW_MASK), load(t.counters, N_LINES))
 
 
 @inlined
 def second_line(mixed: np.uint64, t: HasRows) -> Int:
-    """The line a key goes to when its first is full."""
+    """Return a key's secondary line."""
     return address(second_bits(mixed), load(t.counters, LOW_MASK), load(t.counters, N_LINES))
 
 
 @inlined
 def prefetch_lines(t: HasRows, mixed: np.uint64) -> None:
-    """Ask for both lines of a key."""
+    """Prefetch both index lines of a key."""
     prefetch_line(t.tags, first_line(mixed, t) * TAGS_PER_LINE)
     prefetch_line(t.tags, second_line(mixed, t) * TAGS_PER_LINE)
 
 
 @inlined
 def row_at(t: HasRows, line: Int, place: Int) -> Int:
-    """The row number at a place of a line."""
+    """Return the row number stored at a position of an index line."""
     return np.int64(load(t.rows, line * ROWS_PER_LINE + ROWS_AT + place))
 
 
@@ -144,7 +142,7 @@ def _find_in_line(
     tag: np.uint16,
     fid: np.uint64,
 ) -> Int:
-    """The place of fid in the line, or -1."""
+    """Return the position of `fid` in the line, or -1."""
     mask = match_tags(t.tags, line * TAGS_PER_LINE, tag) & ANY_PLACE
     while mask != 0:
         place: Int = lowest_bit(mask)
@@ -158,7 +156,7 @@ def _find_in_line(
 def _find_in_lines(
     t: HasRows, key_stride: Int, fid: np.uint64, mixed: np.uint64
 ) -> tuple[Int, Int]:
-    """(line, place) of fid in either of its lines; place is -1 where it is in neither."""
+    """Return the (line, position) of `fid`. The position is -1 if neither of its lines has it."""
     tag = tag_of(mixed)
     line = first_line(mixed, t)
     place = _find_in_line(t, key_stride, line, tag, fid)
@@ -170,7 +168,7 @@ def _find_in_lines(
 
 @inlined
 def _find_in_stash(t: HasRows, key_stride: Int, fid: np.uint64) -> Int:
-    """Where in rows the stash holds fid, or -1."""
+    """Return the offset of the fid's stash entry in `t.rows`, or -1."""
     at = load(t.counters, STASH_AT)
     for i in range(at, at + load(t.counters, STASHED)):
         if load(t.keys, np.int64(load(t.rows, i)) * key_stride) == fid:
@@ -185,7 +183,7 @@ def find(
     fid: np.uint64,
     mixed: np.uint64,
 ) -> Int:
-    """The row that holds fid, or -1. No group tricks: for single keys and rare paths."""
+    """Return the row of a feature ID, or -1. This does not prefetch, so use it only for single keys."""
     line, place = _find_in_lines(t, key_stride, fid, mixed)
     if place < 0 and load(t.counters, STASHED) > 0:
         at = _find_in_stash(t, key_stride, fid)
@@ -213,7 +211,7 @@ def _empty_place(t: HasRows, line: Int) -> Int:
 
 @inlined
 def prefetch_place(t: HasRows, mixed: np.uint64) -> None:
-    """Ask for the line that a new key would go to; its first has arrived."""
+    """Prefetch the line that a new key would be inserted into. Its primary line should be in cache."""
     first = first_line(mixed, t)
     line = first if _empty_place(t, first) >= 0 else second_line(mixed, t)
     prefetch_line(t.tags, line * TAGS_PER_LINE)
@@ -233,10 +231,10 @@ def _kick(
     tag: np.uint16,
     row: Int,
 ) -> bool:
-    """Place an entry in a full line by moving others to their other lines; False where it cannot.
+    """Insert an entry into a full line by displacing others (cuckoo hashing), and return whether it worked.
 
-    Each step looks one move ahead from all ten places before it displaces one and follows it.
-    On False one entry (not always the one given) is left in t.counters[HELD_TAG], [HELD_ROW].
+    Each step tries to move any of the ten entries before it displaces one. On failure, one entry (not always
+    the given one) is left in t.counters[HELD_TAG] and t.counters[HELD_ROW].
     """
     place: Int
     for step in range(_MAX_KICKS):
@@ -253,7 +251,7 @@ def _kick(
                 _put(t, line, place, tag, row)
                 t.counters[KICKS] += 1
                 return True
-        # All neighbours are full: take a place (a different one each step) and go on with its entry.
+        # All alternative lines are full. Displace an entry (a different position each step) and reinsert it.
         place = np.int64((line + step) % PLACES)
         victim = row_at(t, line, place)
         victim_tag = load(t.tags, line * TAGS_PER_LINE + place)
@@ -275,13 +273,13 @@ def _split_one_line(
     t: HasRows,
     key_stride: Int,
 ) -> None:
-    """Add line n, and give it what line n - 2^L holds and n now should."""
+    """Add line n, and move the entries of line n - 2^L that now hash to it."""
     new = t.counters[N_LINES]
     if new > 2 * t.counters[LOW_MASK] + 1:
         t.counters[LOW_MASK] = 2 * t.counters[LOW_MASK] + 1
     source = new - (t.counters[LOW_MASK] + 1)
     t.counters[N_LINES] = new + 1
-    # The keys of the line that is split next, some inserts from now; an empty place names some row.
+    # Prefetch the keys of the next line to split. An empty position prefetches an arbitrary row.
     for place in range(PLACES):
         prefetch_line(t.keys, row_at(t, source + 1, place) * key_stride)
     free = np.int64(0)
@@ -304,9 +302,9 @@ def insert(
     mixed: np.uint64,
     row: Int,
 ) -> None:
-    """Enter a key that is not there; its row already holds it. Grows as needed, cannot fail.
+    """Add a new key, which its row already holds, to the index, and grow the index as needed.
 
-    The index has room reserved for every row the table may have, in its lines or in its stash.
+    This cannot fail, because the lines and the stash reserve space for the table's full capacity.
     """
     while (t.counters[LIVE] + 1) * 256 > t.counters[N_LINES] * _SPLIT_LOAD_256:
         _split_one_line(t, key_stride)
@@ -329,7 +327,7 @@ def insert(
             store(t.rows, t.counters[STASH_AT] + t.counters[STASHED], np.uint32(row))
             t.counters[STASHED] += 1
             return
-        # More lines, then the entry left over; seen only at sizes of a few lines.
+        # Grow, then retry the leftover entry. This has only been observed in very small indexes.
         _split_one_line(t, key_stride)
         mixed = mix64(load(t.keys, row * key_stride))
 
@@ -341,7 +339,7 @@ def remove(
     fid: np.uint64,
     mixed: np.uint64,
 ) -> Int:
-    """Take fid out of the index; the row it had, or -1. The row itself is not touched."""
+    """Remove a feature ID from the index and return its row, or -1. The row itself is unchanged."""
     line, place = _find_in_lines(t, key_stride, fid, mixed)
     if place < 0:
         at = _find_in_stash(t, key_stride, fid)

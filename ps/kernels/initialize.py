@@ -1,8 +1,8 @@
-"""Initial weights: a function of (seed, fid, column) alone, the same floats wherever it is called.
+"""Deterministic weight initialization, which depends only on (seed, feature ID, column).
 
-Counter-based, in the manner of SplitMix64 (Steele, Lea and Flood 2014): a stream starts at a mix of
-seed and fid, and column c reads it at c. Only integer arithmetic and exact conversions precede the
-one multiplication by the scale, so no libm or vector width can change a bit.
+The generator is counter-based, like SplitMix64 (Steele, Lea and Flood 2014): the seed and the ID select a
+stream, and the column indexes it. Only integer arithmetic and exact conversions precede the final scaling, so
+the result is independent of libm and of the SIMD width.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _SHIFT_32 = np.uint64(32)
 _SHIFT_40 = np.uint64(40)
 _SHIFT_48 = np.uint64(48)
 _LOW_16 = np.uint64(0xFFFF)
-_DRAWS = np.uint64(3)  # 64-bit draws that a normal column takes
+_DRAWS = np.uint64(3)  # 64-bit draws per normally distributed value
 _24_BITS = 1 << 24
 _MEAN_OF_12 = 12 * 65535 // 2
 
@@ -41,7 +41,7 @@ def _draw(stream: np.uint64, counter: np.uint64) -> np.uint64:
 
 @inlined
 def _uniform(stream: np.uint64, column: np.uint64) -> np.float32:
-    """An odd multiple of 2^-24 in (-1, 1): symmetric about 0, and exact in float32."""
+    """Return a uniform odd multiple of 2^-24 in (-1, 1), which is symmetric and exact in float32."""
     top = np.int64(_draw(stream, column) >> _SHIFT_40)
     return np.float32(2 * top + 1 - _24_BITS) * np.float32(2.0**-24)
 
@@ -58,9 +58,9 @@ def _sum_of_four(bits: np.uint64) -> Int:
 
 @inlined
 def _normal(stream: np.uint64, column: np.uint64) -> np.float32:
-    """Twelve 16-bit uniforms, summed (Irwin-Hall): mean 0, variance 1, kurtosis 2.9, |x| < 6.
+    """Return the sum of twelve 16-bit uniforms (Irwin-Hall): mean 0, variance 1, kurtosis 2.9, |x| < 6.
 
-    The variance of the integer sum is 2^32 - 1, so dividing by 2^16 is all the scaling it needs.
+    The integer sum has variance 2^32 - 1, so dividing by 2^16 normalizes it.
     """
     first = column * _DRAWS
     total = (
@@ -82,9 +82,9 @@ def init_weights(
     seed: np.uint64,
     fid: np.uint64,
 ) -> None:
-    """Write a row's initial weights to words[w_at:w_at + width], float32.
+    """Write a row's initial float32 weights to words[w_at:w_at + width].
 
-    The first leading_zeros columns are 0; leaving them out does not shift the others' numbers.
+    The first `leading_zeros` columns are 0. This does not change the values of the other columns.
     """
     zeros = width if kind == ZEROS else min(leading_zeros, width)
     for column in range(zeros):

@@ -1,4 +1,4 @@
-"""What LLVM can do and numba does not spell: prefetch, unchecked access, vector tag match."""
+"""LLVM intrinsics that numba does not expose: prefetch, unchecked array access and SIMD tag matching."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 else:
     intrinsic = _intrinsic
 
-cgutils: Any = _cgutils  # numba's own annotations stop short of it
+cgutils: Any = _cgutils  # numba has no type annotations for it
 
 
 def address_of(context: Any, builder: Any, array_type: Any, array: Any, index: Any) -> Any:
@@ -31,14 +31,14 @@ def _prefetch(builder: Any, pointer: Any) -> None:
         ir.FunctionType(ir.VoidType(), [cgutils.voidptr_t, i32, i32, i32]),
         "llvm.prefetch.p0",
     )
-    # A read of data into the second-level cache: its queue holds three times the misses of
-    # the first level's, which a random gather fills (measured: 37 ns a row against 42).
+    # Prefetch for reading into L2, which queues three times as many misses as L1. A random gather fills the
+    # L1 queue (measured: 37 ns per row instead of 42).
     builder.call(prefetch, [pointer, i32(0), i32(2), i32(1)])
 
 
 @intrinsic
 def prefetch_line(typingctx: Any, array: Any, index: Any) -> Any:
-    """Ask for the cache line that holds array[index], to be read soon; never faults."""
+    """Prefetch the cache line that holds array[index]. This never faults."""
     sig = types.void(array, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -51,7 +51,7 @@ def prefetch_line(typingctx: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def load(typingctx: Any, array: Any, index: Any) -> Any:
-    """array[index] for a contiguous array and 0 <= index: no wraparound, so loops vectorise."""
+    """Read array[index] from a contiguous array without negative indexing, so that loops vectorize."""
     sig = array.dtype(array, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -63,7 +63,7 @@ def load(typingctx: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def store(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
-    """array[index] = value for a contiguous array and 0 <= index."""
+    """Write array[index] in a contiguous array. The index must not be negative."""
     sig = types.void(array, types.int64, array.dtype)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -76,7 +76,7 @@ def store(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
 
 @intrinsic
 def load_word(typingctx: Any, address: Any) -> Any:
-    """The uint64 at a memory address (int64); whoever calls keeps the memory alive."""
+    """Read the uint64 at a raw memory address (int64). The caller must keep the memory alive."""
     sig = types.uint64(types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -87,7 +87,7 @@ def load_word(typingctx: Any, address: Any) -> Any:
 
 @intrinsic
 def load_bytes(typingctx: Any, data: Any, index: Any) -> Any:
-    """The 8 bytes of a contiguous uint8 array from index on, little-endian; any index, in bounds."""
+    """Read a little-endian uint64 from a contiguous uint8 array at any in-bounds offset."""
     sig = types.uint64(data, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -99,7 +99,7 @@ def load_bytes(typingctx: Any, data: Any, index: Any) -> Any:
 
 @intrinsic
 def folded_product(typingctx: Any, left: Any, right: Any) -> Any:
-    """The high and the low half of the 128-bit product of two uint64, combined by xor."""
+    """Return the XOR of the high and low halves of the 128-bit product of two uint64 values."""
     sig = types.uint64(types.uint64, types.uint64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -113,7 +113,7 @@ def folded_product(typingctx: Any, left: Any, right: Any) -> Any:
 
 @intrinsic
 def match_tags(typingctx: Any, tags: Any, index: Any, tag: Any) -> Any:
-    """Which of the 16 uint16 at tags[index:index + 16] equal tag, as a bit mask; 32-byte aligned."""
+    """Return a bit mask of the uint16 values in tags[index:index + 16] (32-byte aligned) that equal `tag`."""
     sig = types.int64(tags, types.int64, types.uint16)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -134,7 +134,7 @@ def match_tags(typingctx: Any, tags: Any, index: Any, tag: Any) -> Any:
 
 @intrinsic
 def lowest_bit(typingctx: Any, mask: Any) -> Any:
-    """The position of the lowest set bit of a nonzero int64."""
+    """Return the position of the lowest set bit of a nonzero int64."""
     sig = types.int64(types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -145,7 +145,7 @@ def lowest_bit(typingctx: Any, mask: Any) -> Any:
 
 @intrinsic
 def count_bits(typingctx: Any, mask: Any) -> Any:
-    """How many bits of a uint64 are set, as int64."""
+    """Return the number of set bits in a uint64, as an int64."""
     sig = types.int64(types.uint64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -171,7 +171,7 @@ def copy_16_floats(typingctx: Any, target: Any, target_at: Any, source: Any, sou
 
 
 def splat(builder: Any, value: Any, lanes: int) -> Any:
-    """A vector of so many times the same float."""
+    """Broadcast a float to an LLVM vector with `lanes` elements."""
     nothing = ir.Constant(ir.VectorType(ir.FloatType(), lanes), ir.Undefined)
     every = ir.Constant(ir.VectorType(ir.IntType(32), lanes), [0] * lanes)
     one = builder.insert_element(nothing, value, ir.IntType(32)(0))

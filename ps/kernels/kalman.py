@@ -1,6 +1,6 @@
-"""The steps of a diagonal Kalman filter on the gradients of a batch, and of running means.
+"""Batch update rules for the diagonal Kalman filter and for running means.
 
-ps.optimizers.kalman says what they are for; ps.kernels.examples has the filter example by example.
+See ps.optimizers.kalman for their purpose, and ps.kernels.examples for the per-example filter.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.sums import sum_of_squares
 
-# Places in the packed hyperparameters: first variances, of the first weight of a row and of products of vectors; what
-# an occurrence adds to a variance, in squares of the first; how much faster variances fall; rate of gains; how
-# many rows make an example.
+# Indices into the packed hyperparameters: initial variance of the linear weight and of embedding products;
+# variance added per occurrence (in units of the squared initial variance); speed-up of variance decay;
+# adaptation rate of the gains; rows per example.
 (
     KALMAN_WEIGHT,
     KALMAN_PRODUCT,
@@ -34,9 +34,9 @@ _MOST_CURVATURE = np.float32(0.25)
 
 @inlined
 def kalman_factor_variance(hyper: np.ndarray, h_at: Int, width: Int) -> np.float32:
-    """What the weights of a row behind its first vary by at first, in a row of `width`, above 1.
+    """Return the initial variance of each embedding weight in a row of `width` > 1.
 
-    The product of two vectors of d such weights then varies by KALMAN_PRODUCT.
+    It is chosen so that the dot product of two embeddings has the variance KALMAN_PRODUCT.
     """
     return np.float32(math.sqrt(load(hyper, h_at + KALMAN_PRODUCT) / np.float32(width - 1)))
 
@@ -53,14 +53,12 @@ def kalman(
     h_at: Int,
     count: Int,
 ) -> None:
-    """The gradients of `count` examples at once, none of which saw what the others taught.
+    """Apply the summed gradient of `count` examples that were all predicted with the same weights.
 
-    The squared gradient stands for the curvature, which it is on the average (Fisher), and a logistic loss
-    has at most 1/4 an example. The other rows of these examples take the same step, all of them together no
-    further than the examples ask: so the gain falls with their number too.
-
-    State: variance and trace of the first weight, variance of the others. The trace is for learning by
-    example (ps.kernels.examples).
+    The squared gradient estimates the curvature (Fisher information), capped at 1/4 per example. The
+    examples' other rows also take a step, so the gain shrinks with their number to avoid overshooting.
+    State: The linear weight's variance and trace, then the embedding's variance. Only per-example training
+        (ps.kernels.examples) uses the trace.
     """
     first = load(hyper, h_at + KALMAN_WEIGHT)
     gradient = load(grads, g_at)
@@ -90,7 +88,7 @@ def running_mean(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """Groups of a count and means; the gradient has those of a batch. A group of none changes nothing."""
+    """Merge a batch's (count, means...) groups, passed as `grads`, into a row. Empty groups are skipped."""
     group = np.int64(load(hyper, h_at))
     horizon = load(hyper, h_at + 1)
     prior = load(hyper, h_at + 2)

@@ -1,6 +1,6 @@
-"""Eight floats as one value, for vectors too short for the loops that LLVM makes: it takes 32 at a time, or one.
+"""An 8-float SIMD type for vectors too short for LLVM's auto-vectorizer, which takes 32 floats at a time.
 
-`+`, `-` and `*` work lane by lane and round as float32 does, so a result has the bits of the plain loop.
+`+`, `-` and `*` are elementwise and round as float32, so results match a scalar loop bit for bit.
 Benchmark: benchmarks.train, fm_example_vs_vw.
 """
 
@@ -18,13 +18,13 @@ from trilith.ps.kernels.intrinsics import address_of, intrinsic, splat
 LANES = 8
 
 _VECTOR = ir.VectorType(ir.FloatType(), LANES)
-# numba's own annotations stop short of them.
+# numba has no type annotations for these modules.
 extending: Any = _extending
 _types: Any = types
 
 
 class _LanesType(_types.Type):  # type: ignore[misc]
-    """What numba calls such a value."""
+    """The numba type of a vector of LANES floats."""
 
 
 _lanes = _LanesType("lanes")
@@ -38,7 +38,7 @@ class _LanesModel(extending.models.PrimitiveModel):  # type: ignore[misc]
 
 @intrinsic
 def load_lanes(typingctx: Any, array: Any, index: Any) -> Any:
-    """array[index:index + LANES] of contiguous float32."""
+    """Load array[index:index + LANES] from a contiguous float32 array."""
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         pointer = address_of(context, builder, signature.args[0], args[0], args[1])
@@ -49,7 +49,7 @@ def load_lanes(typingctx: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def store_lanes(typingctx: Any, array: Any, index: Any, lanes: Any) -> Any:
-    """array[index:index + LANES] = lanes."""
+    """Store a SIMD vector in array[index:index + LANES]."""
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         pointer = address_of(context, builder, signature.args[0], args[0], args[1])
@@ -61,13 +61,13 @@ def store_lanes(typingctx: Any, array: Any, index: Any, lanes: Any) -> Any:
 
 @intrinsic
 def lanes_of(typingctx: Any, value: Any) -> Any:
-    """The same float in every lane."""
+    """Broadcast a float to all lanes of a SIMD vector."""
     return _lanes(types.float32), lambda _context, builder, _, args: splat(builder, args[0], LANES)
 
 
 @intrinsic
 def lane(typingctx: Any, lanes: Any, index: Any) -> Any:
-    """One of them."""
+    """Extract one float from a SIMD vector."""
     signature = types.float32(_lanes, types.int64)
     return signature, lambda _context, builder, _, args: builder.extract_element(*args)
 

@@ -1,11 +1,9 @@
-"""The arrays of one table, and where things stand in a row, as kernels see them.
+"""The arrays of an embedding table and the layout of its rows, as kernels see them.
 
-A row is one record of `stride` float32 words: key (2 words) | weights | optimizer state |
-last_seen_s | epoch, padded to a whole number of keys. Key and weights stand side by side, so that a
-pull of 16 floats always reads two cache lines and never three.
+A row has `stride` float32 words: key (2 words) | weights | optimizer state | last_seen_s | epoch, padded to
+an even length. The key and weights are adjacent, so a pull of 16 floats reads two cache lines, never three.
 
-Where rows expire, a pull must also know when a row was last seen: there it is key | last_seen_s |
-epoch | weights | optimizer state.
+If rows expire, a pull also needs last_seen_s, so the order is key | last_seen_s | epoch | weights | state.
 """
 
 from __future__ import annotations
@@ -18,18 +16,18 @@ from trilith.base.arrays import F32, I64, U16, U32, U64
 
 _KEY_WORDS = 2
 
-# Words of the cut, side by side for every 64 rows (ps.kernels.cut).
+# The cut has three adjacent words per 64 rows (ps.kernels.cut).
 FROZEN = 0  # a bit for every row of the cut
-WAITING = 1  # a bit for every one not copied yet
-PLACE = 2  # where the first of them goes
+WAITING = 1  # a bit for every row not yet copied
+PLACE = 2  # the output position of the first of these rows
 CUT_WIDTH = 3
 
-# The epoch of a row that holds no key; its key then is the next free row.
+# The epoch value that marks a free row. Its key field then links to the next free row.
 FREE_EPOCH = np.uint32(0xFFFFFFFF)
 
 
 class HasRows(Protocol):
-    """What it takes to find and read rows: ReadArrays have it, and TableArrays."""
+    """The arrays needed to find and read rows. Both ReadArrays and TableArrays provide them."""
 
     @property
     def words(self) -> F32: ...
@@ -46,7 +44,7 @@ class HasRows(Protocol):
 
 
 class ReadArrays(NamedTuple):
-    """The memory of one table, to those who only read: every array costs a call a little time."""
+    """The subset of a table's arrays that readers need. Each extra array adds overhead to a kernel call."""
 
     words: F32
     meta: U32
@@ -57,12 +55,12 @@ class ReadArrays(NamedTuple):
 
 
 class TableArrays(NamedTuple):
-    """The memory of one table. words, meta and keys are three views of the same rows.
+    """All arrays of one embedding table. words, meta and keys are three views of the same rows.
 
-    touched: a bit for every row that changed in this epoch. cut: CUT_WIDTH words for every 64 rows,
-    about the epoch that is being sealed (ps.kernels.cut). The rest are n rows copied out, each column
-    for itself: out_fids uint64[n], out_seen_s uint32[n], out_weights float32[n * width], out_state
-    float32[n * state_width].
+    touched: A dirty bit for each row that changed in this epoch.
+    cut: CUT_WIDTH words per 64 rows, for the epoch that is being sealed (ps.kernels.cut).
+    The n copied rows go to out_fids (uint64[n]), out_seen_s (uint32[n]), out_weights (float32[n * width]) and
+    out_state (float32[n * state_width]).
     """
 
     words: F32
@@ -92,7 +90,7 @@ class RowLayout(NamedTuple):
 
 
 def row_layout(width: int, state_width: int, *, expires: bool = False) -> RowLayout:
-    """The layout for rows of `width` weights and `state_width` floats of optimizer state."""
+    """Return the layout of rows with `width` weights and `state_width` floats of optimizer state."""
     last_seen_at = _KEY_WORDS if expires else _KEY_WORDS + width + state_width
     weights_at = _KEY_WORDS + 2 if expires else _KEY_WORDS
     words = _KEY_WORDS + width + state_width + 2

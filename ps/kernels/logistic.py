@@ -1,7 +1,7 @@
-"""Logistic regression one example at a time: each sees the updates of all before it.
+"""Per-example training of logistic regression, in which each example sees all earlier updates.
 
-McMahan et al. 2013, Algorithm 1, with any of the row optimizers in place of FTRL-Proximal. Row numbers are
-kept from reading to writing (ps.kernels.example_rows).
+This is Algorithm 1 of McMahan et al. 2013, with any row optimizer in place of FTRL-Proximal. Each row is
+looked up once for both reading and writing (ps.kernels.example_rows).
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from trilith.ps.kernels.push import update_row
 from trilith.ps.kernels.rows import see
 
 _ZERO = np.float32(0.0)
-# Columns of an example's fids, one after another in scratch memory: weight, z and n.
+# Per-fid columns of an example, stored consecutively in scratch memory: weight, z and n.
 COLUMNS = 3
 
 
 @inlined
 def _read_rows(t: TableArrays, layout: RowLayout, rows: I64, columns: F32) -> None:
-    """The rows of an example under FTRL-Proximal, as columns; zeros for a fid without one, and up to whole lanes."""
+    """Load an example's FTRL rows into `columns`, with zeros for missing rows and for lane padding."""
     n, height = rows.shape[0], columns.shape[0] // COLUMNS
     for column in range(COLUMNS):
         store_lanes(columns, column * height + n // LANES * LANES, lanes_of(_ZERO))
@@ -50,9 +50,9 @@ def _ftrl_rows(
     epoch: np.uint32,
     columns: F32,
 ) -> None:
-    """One FTRL step on different rows with one gradient, as update_row does to each; after _read_rows().
+    """Apply one FTRL step with the same gradient to distinct rows. Call _read_rows() first.
 
-    The step is done eight or sixteen rows at a time: square roots and divisions are most of what learning costs.
+    The step is vectorized across rows, because square roots and divisions dominate the cost of training.
     """
     n, height = rows.shape[0], columns.shape[0] // COLUMNS
     for i in range((n + LANES - 1) // LANES * LANES):
@@ -107,18 +107,17 @@ def learn_logistic(
     distinct: bool,
     probabilities: F32,
 ) -> None:
-    """Predict, then learn, example by example; probabilities (one for each step) are from before learning.
+    """Predict and then train on each example in turn. `probabilities` gets each step's prior prediction.
 
-    steps, ends: see ps.table.slate_steps.
-    fids: uint64[m], the examples' one after another, example i at offsets[i]:offsets[i + 1].
-    values: float32[m], or empty where all are 1. inputs: float32[n * k] dense inputs. loss: one of
-    ps.kernels.losses.
-    importance: float32[n], how many examples each stands for, or empty where all are one.
-    logits: float32[n], added to those of the examples, or empty.
-    dense_words: bias, k weights, then their optimizer state; dense_grads: float32[1 + k], scratch.
-    Scratch: rows, see ps.kernels.example_rows; columns: float32[COLUMNS * (longest + LANES)]. distinct: no example has a
-    fid twice, values are all 1, and one FTRL-Proximal serves all slots: examples then take a faster
-    path to the same bits. removed has room for 2 * m more fids.
+    steps, ends: See ps.table.slate_steps. loss: A constant from ps.kernels.losses.
+    fids: uint64[m]. Example i has fids[offsets[i]:offsets[i + 1]].
+    values: float32[m], or empty if all are 1. inputs: float32[n * k], the dense inputs.
+    importance, logits: float32[n] or empty, the example weights and the logit offsets.
+    dense_words: The bias, k weights, then their optimizer state. dense_grads: float32[1 + k], scratch.
+    distinct: True if no example repeats a fid, all values are 1 and all slots share one FTRL-Proximal
+        optimizer. This enables a faster path with identical results.
+    Scratch: rows (ps.kernels.example_rows); columns, float32[COLUMNS * (longest + LANES)].
+    `removed` needs space for 2 * m more fids.
     """
     n = labels.shape[0]
     k = dense_grads.shape[0] - 1
@@ -186,7 +185,7 @@ def learn_logistic(
         store(probabilities, step, probability_of(loss, probability))
 
         if only_predicts or probability != probability:
-            # Infinite logits of both signs met: a NaN teaches nothing and must reach no row.
+            # Opposite infinite logits produce NaN, which must not reach any row.
             continue
         label = load(labels, example)
         error = weight_of(loss, probability, label) * (probability - label)

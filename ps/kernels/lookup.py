@@ -1,11 +1,10 @@
-"""Finding the rows of many fids at once: three stages, a group of fids apart, so that the memory
-each stage needs has arrived by the time it runs.
+"""Batched row lookup, pipelined over groups of feature IDs so that each stage's memory is prefetched.
 
-Stage 1 hashes and asks for the first index line; stage 2 matches tags and asks for the record, then
-for the second lines of those not found; stage 3 does the same in the second line. A fourth, in pull and push, verifies
-the key in the record and uses it.
+Stage 1 hashes and prefetches the primary index line. Stage 2 matches tags and prefetches the row, or the
+secondary line on a miss. Stage 3 does the same for the secondary line. Stage 4, in pull and push, verifies
+the row's key and uses the row.
 
-mixed: uint64[RING], found: int64[FOUND], the scratch of one call.
+Scratch for one call: mixed, uint64[RING]; found, int64[FOUND].
 """
 
 from __future__ import annotations
@@ -38,13 +37,13 @@ from trilith.ps.kernels.intrinsics import (
 )
 from trilith.ps.kernels.layout import HasRows
 
-# Fids between two stages: enough misses in flight to fill the second-level cache's queue.
+# Fids per pipeline group: enough cache misses in flight to fill the L2 queue.
 GROUP = 32
-# Scratch entries: the four groups under way, in a ring.
+# The scratch ring buffer holds the four groups in flight.
 RING = 4 * GROUP
 _WRAP = RING - 1
-# In found: the ring of row numbers, then that of the lines to look into (where their tags begin),
-# then two lists of entries pending for their second lines, and the lengths of these.
+# Layout of `found`: a ring of row numbers, a ring of the tag offsets of the lines to probe, two lists of
+# entries that wait for their secondary lines, and the lengths of these lists.
 _LINES_AT = RING
 _PENDING_AT = 2 * RING
 _PENDING_COUNT = _PENDING_AT + 2 * GROUP
@@ -56,17 +55,17 @@ _WORDS_PER_LINE = 16
 
 @inlined
 def prefetch_rest(t: HasRows, stride: Int, reach: Int, row: Int) -> None:
-    """Ask for the lines of a record after its first."""
+    """Prefetch the cache lines of a row after the first."""
     for word in range(_WORDS_PER_LINE, reach, _WORDS_PER_LINE):
         prefetch_line(t.words, row * stride + word)
-    # A row does not begin on a line: its last word may stand on one more. (Its last two share one.)
+    # Rows are not cache-aligned, so the last word may be on one more line. (The last two share a line.)
     if reach > _WORDS_PER_LINE and (reach - 1) % _WORDS_PER_LINE > 1:
         prefetch_line(t.words, row * stride + reach - 1)
 
 
 @inlined
 def _hash_group(t: HasRows, fids: U64, begin: Int, end: Int, mixed: U64, found: I64) -> None:
-    """Stage 1. The first loop has nothing but arithmetic in it, so it runs eight fids at a time."""
+    """Run stage 1. The first loop is pure arithmetic, so it vectorizes over eight fids."""
     at = begin & _WRAP
     low = load(t.counters, LOW_MASK)
     lines = load(t.counters, N_LINES)
@@ -82,7 +81,7 @@ def _hash_group(t: HasRows, fids: U64, begin: Int, end: Int, mixed: U64, found: 
 def _match_first_lines(
     t: HasRows, stride: Int, reach: Int, begin: Int, end: Int, mixed: U64, found: I64
 ) -> None:
-    """Stage 2. Which fids are not in their first line no processor can foresee: so, no branches."""
+    """Run stage 2 without branches, because the CPU cannot predict which fids miss their primary line."""
     half = (begin // GROUP) & 1
     pending_at = _PENDING_AT + half * GROUP
     pending = np.int64(0)
@@ -91,7 +90,7 @@ def _match_first_lines(
         line = load(found, _LINES_AT + k)
         mask = match_tags(t.tags, line, tag_of(load(mixed, k))) & ANY_PLACE
         hit = mask != 0
-        # Without a match, the place after the last: 4 unused bytes, always 0.
+        # Without a match, this reads the line's 4 unused bytes, which are always 0.
         row = np.int64(load(t.rows, line // 2 + ROWS_AT + lowest_bit(mask | _NO_PLACE)))
         prefetch_line(t.words, row * stride)
         prefetch_rest(t, stride, reach, row)
@@ -111,7 +110,7 @@ def _match_first_lines(
 def _match_second_lines(
     t: HasRows, stride: Int, reach: Int, begin: Int, mixed: U64, found: I64
 ) -> None:
-    """Stage 3, for those that stage 2 left pending."""
+    """Run stage 3 for the fids that stage 2 did not find."""
     half = (begin // GROUP) & 1
     pending_at = _PENDING_AT + half * GROUP
     for at in range(pending_at, pending_at + load(found, _PENDING_COUNT + half)):
@@ -136,9 +135,9 @@ def advance(
     mixed: U64,
     found: I64,
 ) -> None:
-    """Run the three stages for step `group`; group - 3 is then ready to be used.
+    """Advance the lookup pipeline by one step, after which group number `group - 3` is ready to use.
 
-    reach: words of a record that will be used, from its key on.
+    reach: The number of words to prefetch from the start of each row.
     """
     n = fids.shape[0]
     if group < groups:
@@ -153,9 +152,9 @@ def advance(
 
 @inlined
 def verified_row(t: HasRows, key_stride: Int, fids: U64, i: Int, mixed: U64, found: I64) -> Int:
-    """The row of fids[i], or -1, after its stages have run. Another key may share line and tag."""
+    """Return the row of fids[i] after its lookup stages, or -1. Checks the key, since tags can collide."""
     row: Int = load(found, i & _WRAP)
-    # Another key's tag, or perhaps one of the stash.
+    # The tag matched another key, or the fid may be in the stash.
     elsewhere = (
         load(t.keys, row * key_stride) != load(fids, i)
         if row >= 0

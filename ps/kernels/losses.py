@@ -1,7 +1,7 @@
-"""The losses by which examples are learned one at a time: of a logit, its prediction, slope and curvature.
+"""Loss functions for per-example training: the prediction, gradient and curvature at a logit.
 
-model.loss says what each is for, and has the same for whole batches. What is known of all labels is float32[2]
-or more: how many there were, their mean, and what else the loss wants; see base_of.
+model.loss documents each loss and has the batch versions. `known` (float32[>= 2]) holds the label statistics:
+their count, their mean, and any further value that the loss needs.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
 
 LOGISTIC, FAKE_NEGATIVE_WEIGHTED, FAKE_NEGATIVE_CALIBRATION = range(3)
-# From here on labels are numbers.
+# The remaining losses take numeric labels.
 WEIGHTED_LOGISTIC, POISSON, SQUARED = range(3, 6)
 
 _ONE = np.float32(1.0)
 _ZERO = np.float32(0.0)
 _HALF = np.float32(0.5)
 _QUARTER = np.float32(0.25)
-# The observed rate is believed up to here, whatever the stream says: log-odds of 14.
+# Clamps the base rate to log odds of about ±14.
 _LEAST_RATE = np.float32(1e-6)
-# exp() of what is further from 0 leaves too little room in float32; no mean of labels is there.
+# Clamps the argument of exp() to leave headroom in float32. No realistic label mean is this extreme.
 _LARGEST_EXPONENT = np.float32(30.0)
 _LEAST_MEAN = np.float32(1e-12)
-# Predictions that are a smaller share of the mean say nothing of how much labels vary.
+# When estimating label variance, predictions are floored at this fraction of the mean.
 _LEAST_SHARE = np.float32(0.1)
 _FAR = np.float32(np.inf)
 
@@ -41,7 +41,7 @@ def sigmoid(logit: np.float32) -> np.float32:
 
 @inlined
 def probability_of(loss: Int, probability: np.float32) -> np.float32:
-    """What is predicted by a loss of positives and negatives where the sigmoid of the logit is this."""
+    """Convert the sigmoid of a logit to the predicted probability under a binary loss."""
     if loss == FAKE_NEGATIVE_CALIBRATION:
         return np.float32(min(probability / max(_ONE - probability, _LEAST_RATE), _ONE))
     return probability
@@ -49,7 +49,7 @@ def probability_of(loss: Int, probability: np.float32) -> np.float32:
 
 @inlined
 def weight_of(loss: Int, probability: np.float32, label: np.float32) -> np.float32:
-    """What a positive or negative weighs by its sigmoid; a constant to its gradient."""
+    """Return the weight that a binary loss gives an example. The gradient treats it as a constant."""
     if loss == FAKE_NEGATIVE_WEIGHTED:
         return np.float32((_ONE + probability) * (_ONE if label > _ZERO else _ONE - probability))
     return _ONE
@@ -57,20 +57,20 @@ def weight_of(loss: Int, probability: np.float32, label: np.float32) -> np.float
 
 @inlined
 def bounded_exp(logit: np.float32) -> np.float32:
-    """exp(logit), bounded; NaN stays."""
+    """Return exp(logit) with the argument clamped. NaN is preserved."""
     return np.float32(math.exp(min(max(logit, -_LARGEST_EXPONENT), _LARGEST_EXPONENT)))
 
 
 @inlined
 def base_logit(loss: Int, known: np.ndarray) -> np.float32:
-    """What the mean of all labels adds to a logit, within bounds; known: there were some."""
+    """Return the clamped logit offset for the mean label. At least one label must have been seen."""
     mean = load(known, 1)
     if loss == SQUARED:
         return _ZERO
     if loss >= WEIGHTED_LOGISTIC:
         return np.float32(math.log(max(mean, _LEAST_MEAN)))
     if loss == FAKE_NEGATIVE_WEIGHTED:
-        # Each positive came as a negative, too: of 1 + p examples p are positive. A stream may begin otherwise.
+        # Each positive also arrived as a negative, so p of 1 + p examples are positive, except at the start.
         mean = min(mean / (_ONE - min(mean, _HALF)), _HALF * (_ONE + mean))
     rate = min(max(mean, _LEAST_RATE), _ONE - _LEAST_RATE)
     return np.float32(math.log(rate / (_ONE - rate)))
@@ -78,7 +78,7 @@ def base_logit(loss: Int, known: np.ndarray) -> np.float32:
 
 @inlined
 def prediction_of(loss: Int, logit: np.float32, known: np.ndarray) -> np.float32:
-    """What is predicted of the label."""
+    """Convert a logit to the predicted label under the given loss."""
     if loss == SQUARED:
         return np.float32(load(known, 1) + _HALF * np.float32(math.sqrt(load(known, 2))) * logit)
     if loss >= WEIGHTED_LOGISTIC:
@@ -88,7 +88,7 @@ def prediction_of(loss: Int, logit: np.float32, known: np.ndarray) -> np.float32
 
 @inlined
 def _variance(loss: Int, mean: np.float32) -> np.float32:
-    """Of a label with this mean, by the distribution that the loss is the likelihood of."""
+    """Return the variance of a label with this mean, under the distribution that the loss assumes."""
     return np.float32(mean if loss == POISSON else mean * (_ONE + mean))
 
 
@@ -101,11 +101,11 @@ def note_label(
     count: np.float32,
     horizon: np.float32,
 ) -> None:
-    """Add a label to what is known of them all; prediction: from before."""
+    """Update the label statistics in `known`. `prediction` was made before training on the label."""
     before = load(known, 0)
     seen = before + count
     if loss < WEIGHTED_LOGISTIC:
-        # As if one half had been seen before.
+        # Use a prior of one label with the value 0.5.
         mean = load(known, 1) if before > _ZERO else _HALF
         store(known, 1, mean + count / (seen + _ONE) * (label - mean))
     else:
@@ -130,9 +130,9 @@ def note_label(
 def slope_of(
     loss: Int, logit: np.float32, label: np.float32, count: np.float32, known: np.ndarray
 ) -> tuple[np.float32, np.float32, np.float32]:
-    """Of the loss of `count` such examples by the logit: slope and expected curvature, and how far the label is.
+    """Return (gradient, expected curvature, logit distance to the label) for `count` identical examples.
 
-    The latter is infinite where no step of the slope over the curvature can go beyond the label.
+    The distance is infinite if a Newton step cannot overshoot the label.
     """
     if loss < WEIGHTED_LOGISTIC:
         probability = sigmoid(logit)

@@ -1,4 +1,4 @@
-"""The largest magnitude among many floats, in one pass that no NaN escapes."""
+"""A kernel that finds the largest absolute value of a float array in one pass and also detects NaN."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _WITHOUT_SIGN = np.int32(0x7FFFFFFF)
 
 @kernel
 def largest_magnitude(bits: I32) -> Int:
-    """The largest magnitude, as its bits. bits: int32[n], of float32.
+    """Return the bit pattern of the largest absolute value in `bits`, an int32 view of float32 values.
 
-    Without their signs, floats are ordered as their bits are, with infinity and NaN above all numbers.
+    Without the sign, floats sort like their bit patterns, with infinity and NaN above all finite numbers.
     """
     largest = np.int32(0)
     for i in range(bits.shape[0]):

@@ -1,8 +1,7 @@
-"""Changes of many blocks gathered by fid, and laid over the rows of a base.
+"""Kernels that merge the changes of many blocks by feature ID and apply them to a base snapshot.
 
-A set of changes is one entry a fid, the newest: its kind and, where it has a row, the row. It is
-found through an open-addressing index of entry numbers, -1 where there is none. Entry numbers are
-32 bits wide.
+A change set holds the newest entry of each fid: its kind and its row, if any. An open-addressing index of
+32-bit entry numbers locates the entries; -1 marks an empty position.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ from trilith.ps.kernels.rows import copy_floats
 
 REMOVED = np.uint8(0)
 ROW = np.uint8(1)
-PLACED = np.uint8(2)  # a row that has taken the place of an older one
+PLACED = np.uint8(2)  # a row that has replaced an older one in the base
 
 _LINE_FLOATS = 16
-_AHEAD = 12  # rows asked for before they are copied: about what memory has under way at a time
+_AHEAD = 12  # prefetch distance in rows: about as many as memory can have in flight
 
 
 @inlined
 def _entry_of(index: np.ndarray, fids: np.ndarray, fid: np.uint64) -> np.int64:
-    """The slot of the index that holds fid's entry, or the empty one where it belongs."""
+    """Return the index position that holds the fid's entry, or the empty position where it belongs."""
     mask = index.shape[0] - 1
     slot = np.int64(mix64(fid)) & mask
     entry = np.int64(load(index, slot))
@@ -40,7 +39,7 @@ def _entry_of(index: np.ndarray, fids: np.ndarray, fid: np.uint64) -> np.int64:
 def _prefetch_entry(
     kinds: U8, last_seen_s: U32, weights: F32, state: F32, entry: Int, width: Int, state_width: Int
 ) -> None:
-    """Ask for the lines of an entry's kind and row."""
+    """Prefetch an entry's kind and row."""
     prefetch_line(kinds, entry)
     prefetch_line(last_seen_s, entry)
     for at in range(0, width, _LINE_FLOATS):
@@ -51,7 +50,7 @@ def _prefetch_entry(
 
 @kernel
 def fill_index(index: I32, fids: U64, n: Int) -> None:
-    """Make the index of the first n entries, whose fids differ; its size is a power of two > n."""
+    """Build the index of the first n entries, whose fids are distinct. Its size is a power of two > n."""
     for slot in range(index.shape[0]):
         store(index, slot, np.int32(-1))
     for entry in range(n):
@@ -80,11 +79,11 @@ def absorb(
     first_bucket: Int,
     end_bucket: Int,
 ) -> Int:
-    """Take one block's removals, then its rows, of buckets [first_bucket, end_bucket) into a set.
+    """Merge a block's removals and then its rows into a change set, and return the set's new size.
 
-    The set: kinds uint8[c], fids uint64[c], last_seen_s uint32[c], weights float32[c * width], state
-    float32[c * state_width], of which n are in use and as many more as the block has are free;
-    the index has room for them. Returns how many are in use then.
+    Only buckets [first_bucket, end_bucket) are merged. The set is kinds (uint8[c]), fids (uint64[c]),
+    last_seen_s (uint32[c]), weights (float32[c * width]) and state (float32[c * state_width]). It has n
+    entries, and both the set and its index need space for all of the block's entries.
     """
     for i in range(removed.shape[0]):
         fid = load(removed, i)
@@ -144,11 +143,10 @@ def overlay(
     weights: F32,
     state: F32,
 ) -> Int:
-    """Lay entries order[begin:end] of a set over base rows, in place; how many rows are left.
+    """Apply entries order[begin:end] of a change set to base rows in place, and return the rows left.
 
-    Rows that were removed give their place to the last one. Entries whose row took an older one's
-    place become PLACED. Work space: index, its size a power of two > end - begin; matched_rows and
-    matched, int64[end - begin].
+    The last row fills the gap of a removed row. Entries that replace a base row are marked PLACED.
+    Scratch: index, with a power-of-two size > end - begin; matched_rows and matched, int64[end - begin].
     """
     for empty in range(index.shape[0]):
         store(index, empty, np.int32(-1))
@@ -182,7 +180,7 @@ def overlay(
             copy_floats(weights, row * width, changed_weights, entry * width, width)
             copy_floats(state, row * state_width, changed_state, entry * state_width, state_width)
 
-    # From the last to the first, so that what takes a removed row's place is none itself.
+    # Go backward, so that the row that fills a gap is never a removed row itself.
     for back in range(n_matched):
         last = n_matched - 1 - back
         if load(kinds, load(matched, last)) == REMOVED:
@@ -212,7 +210,7 @@ def gather_new(
     weights: F32,
     state: F32,
 ) -> Int:
-    """Copy the rows among entries order[begin:end] that took no older one's place; how many."""
+    """Copy the rows among entries order[begin:end] that replaced no base row, and return their count."""
     n: Int = np.int64(0)
     for i in range(begin, end):
         entry = load(order, i)

@@ -1,10 +1,9 @@
-"""Row update rules: one function for every optimizer, and one that chooses among them.
+"""Row update rules: one function per optimizer, and a dispatcher.
 
-All of them see flat float32 memory. words holds the table: a row's weights are
-words[w_at:w_at + width] and its state begins at words[s_at]. Its gradient is
-grads[g_at:g_at + width], its hyperparameters hyper[h_at:h_at + HYPER_WIDTH], packed by the
-optimizer's spec (ps.optimizers). Everything is float32 in a fixed order, so a row's future depends
-on its past alone. With |gradient| <= 1e15 and hyperparameters the specs accept, no step yields NaN.
+All functions work on flat float32 memory. A row's weights are words[w_at:w_at + width], and its state starts
+at words[s_at]. Its gradient is grads[g_at:g_at + width], and its packed hyperparameters (ps.optimizers) are
+hyper[h_at:h_at + HYPER_WIDTH]. All arithmetic is float32 in a fixed order, so updates are deterministic. With
+|gradient| <= 1e15 and valid hyperparameters, no step yields NaN.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ HYPER_WIDTH = 8  # packed hyperparameters of a row; Adam fills them all
 
 _ZERO = np.float32(0.0)
 _ONE = np.float32(1.0)
-# Sums of squares stop here: beyond it lies inf, and inf - inf is NaN.
+# Clamps sums of squares, because inf - inf would be NaN.
 _LARGEST = np.finfo(np.float32).max
-# Keeps a quotient of vanishing numbers at 0 instead of 0 / 0.
+# Prevents 0 / 0 when both numbers vanish.
 _TINY = np.finfo(np.float32).tiny
-# A mean of gradients that stay away halves for ever, and ends in the subnormal numbers, with which processors
-# take a hundred times as long. Far above them it moves no weight any more, and is taken for zero.
+# Without gradients, a moving average decays into subnormal numbers, which are about 100 times slower on CPUs.
+# Below this threshold it no longer moves any weight, so it is flushed to zero.
 _NEGLIGIBLE = np.float32(1e-30)
 # float32 counts exactly up to here; by then every bias correction is 1.
 _LAST_STEP = np.float32(2**24)
@@ -46,7 +45,7 @@ _LAST_STEP = np.float32(2**24)
 
 @inlined
 def _settled(mean: np.float32) -> np.float32:
-    """A decaying mean, or zero once it is negligible."""
+    """Return a moving average, flushed to zero if it is negligible."""
     return mean if abs(mean) > _NEGLIGIBLE else _ZERO
 
 
@@ -140,7 +139,7 @@ def _adam(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """State: first moments, second moments, then the row's own number of updates."""
+    """Apply an Adam step. The state is the first moments, the second moments and the row's step count."""
     v_at = s_at + width
     step_at = v_at + width
     step = min(load(words, step_at) + _ONE, _LAST_STEP)
@@ -151,7 +150,7 @@ def _adam(
     epsilon = load(hyper, h_at + 3)
     rest1 = load(hyper, h_at + 4)  # 1 - beta1, rounded once
     rest2 = load(hyper, h_at + 5)
-    # 1 - beta^step from log(beta): powers of a beta near 1 would lose the digits that matter.
+    # Compute 1 - beta^step from log(beta), because powers of a beta near 1 lose precision.
     unbias1 = np.float32(-1.0 / math.expm1(np.float64(step) * load(hyper, h_at + 6)))
     unbias2 = np.float32(-1.0 / math.expm1(np.float64(step) * load(hyper, h_at + 7)))
     for i in range(width):
@@ -172,7 +171,7 @@ def _ftrl_accumulate(
     gradient: np.float32,
     alpha: np.float32,
 ) -> tuple[np.float32, np.float32]:
-    """The new z and n. sigma comes from n as it is stored, so rounding cannot pull z off centre."""
+    """Return the new z and n. Sigma is computed from the stored n, so rounding cannot bias z."""
     n_new = min(n + gradient * gradient, _LARGEST)
     # (sqrt(n_new) - sqrt(n)) / alpha, without the cancellation
     both = np.float32(math.sqrt(n_new)) + np.float32(math.sqrt(n))
@@ -189,7 +188,7 @@ def ftrl_step(
     hyper: np.ndarray,
     h_at: Int,
 ) -> tuple[np.float32, np.float32, np.float32]:
-    """One coordinate's new (weight, z, n)."""
+    """Return the new (weight, z, n) of one coordinate after an FTRL-Proximal step."""
     alpha = load(hyper, h_at)
     z, n = _ftrl_accumulate(weight, z, n, gradient, alpha)
     denominator = (load(hyper, h_at + 1) + math.sqrt(n)) / alpha + load(hyper, h_at + 3)
@@ -209,7 +208,7 @@ def _ftrl_proximal(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """State: z, then n, one of each a coordinate."""
+    """Apply an FTRL-Proximal step. The state is z for each coordinate, then n for each coordinate."""
     n_at = s_at + width
     for i in range(width):
         weight, z, n = ftrl_step(
@@ -236,7 +235,7 @@ def _group_lasso_ftrl(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """State as in FTRL-Proximal; the row is the group."""
+    """Apply an FTRL step with a group lasso penalty on the whole row. The state is as in FTRL-Proximal."""
     n_at = s_at + width
     alpha = load(hyper, h_at)
     beta = load(hyper, h_at + 1)
@@ -253,7 +252,7 @@ def _group_lasso_ftrl(
         store(words, s_at + i, z)
         store(words, n_at + i, n)
         shrunk = max(abs(z) - l1, _ZERO)
-        # What l1 leaves of -z waits where the weights will be.
+        # Store the L1-shrunk -z temporarily in the weights.
         store(words, w_at + i, _ZERO - shrunk if z > _ZERO else shrunk)
     norm = math.sqrt(sum_of_squares(words, w_at, width))
     threshold = load(hyper, h_at + 4) * np.float32(math.sqrt(np.float32(width)))
@@ -279,7 +278,7 @@ def _init_ftrl(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """Centre the first proximal term, of weight beta / alpha, on the initial weights."""
+    """Center the first proximal term, with weight beta / alpha, on the initial weights."""
     stiffness = load(hyper, h_at + 1) / load(hyper, h_at)
     for i in range(width):
         store(words, s_at + i, _ZERO - stiffness * load(words, w_at + i))
@@ -296,7 +295,7 @@ def init_state(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """Write a new row's state at words[s_at]; its initial weights must be in place already."""
+    """Write a new row's optimizer state at words[s_at]. Its initial weights must already be written."""
     if kind == MOMENTUM:
         _fill(words, s_at, width, _ZERO)
     elif kind == ADAGRAD:
@@ -327,7 +326,7 @@ def apply_gradient(
     h_at: Int,
     count: Int,
 ) -> None:
-    """Move one row by one gradient, summed over count examples, under the optimizer of this kind."""
+    """Apply one step of the optimizer `kind` to a row, given its gradient summed over `count` examples."""
     if kind == ROWWISE_ADAGRAD:
         _rowwise_adagrad(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == ADAGRAD:

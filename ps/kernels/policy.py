@@ -1,4 +1,4 @@
-"""What a table's slots ask for, as kernels read it: rate, time to live, admission, initial values."""
+"""Per-slot table settings in the form that kernels read: learning rate, TTL, admission and initializer."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load
 from trilith.ps.kernels.layout import HasRows, RowLayout
 
-# A time to live that is never over; a last_seen_s can be added to it.
+# An infinite TTL that can still be added to last_seen_s without overflow.
 NEVER_S = 1 << 62
 
 _SLOT_SHIFT = np.uint64(48)
 
 
 class SlotPolicies(NamedTuple):
-    """Settings of one table and of its slots.
+    """The settings of one table and its slots.
 
-    slot_policy: uint8[65536], a slot's place in ttl_s (int64[k], NEVER_S for none) and hyper
-    (float32[k * HYPER_WIDTH]). expires: 1 where any of ttl_s is not NEVER_S, else 0. The admit_
-    arrays are those of ps.admission.AdmissionFilter.
+    slot_policy: uint8[65536], each slot's index into ttl_s (int64[k], NEVER_S for no TTL) and hyper
+        (float32[k * HYPER_WIDTH]). expires: 1 if any slot has a TTL, else 0.
+    The admit_* arrays belong to ps.admission.AdmissionFilter.
     """
 
     slot_policy: U8
@@ -45,7 +45,7 @@ class SlotPolicies(NamedTuple):
 
 @inlined
 def policy_of(policies: SlotPolicies, fid: np.uint64) -> Int:
-    """The place of the fid's slot in ttl_s and hyper."""
+    """Return the index of the feature ID's slot in ttl_s and hyper."""
     return np.int64(load(policies.slot_policy, np.int64(fid >> _SLOT_SHIFT)))
 
 
@@ -58,7 +58,7 @@ def is_overdue(
     fid: np.uint64,
     clock_s: Int,
 ) -> bool:
-    """Whether fid's row has not been seen for its time to live: it is as if it were not there."""
+    """Return whether a row has gone unseen for longer than its TTL, and so counts as missing."""
     if not policies.expires:
         return False
     seen_s = np.int64(load(t.meta, row * layout.stride + layout.last_seen_at))

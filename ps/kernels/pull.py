@@ -1,4 +1,4 @@
-"""Pull: the weights of many fids, without a side effect."""
+"""The pull kernel, which reads the weights of many feature IDs without side effects."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def pull(
     mixed: U64,
     found: I64,
 ) -> Int:
-    """Write each fid's weights to out (float32[n * width]); the number of fids without a row.
+    """Write each feature ID's weights to `out` (float32[n * width]), and return the number of misses.
 
-    One without a row, or whose row is overdue, reads as its initial value, or as zeros where its slot has admission.
+    A missing or expired row reads as its initial value, or as zeros if its slot has an admission policy.
     """
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP

@@ -1,4 +1,4 @@
-"""Push: apply summed gradients to rows, and create the rows that are now admitted."""
+"""The push kernels, which apply summed gradients to rows and create the rows of newly admitted IDs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from trilith.ps.kernels.optimize import HYPER_WIDTH, apply_gradient, init_state
 from trilith.ps.kernels.policy import SlotPolicies, is_overdue, policy_of
 from trilith.ps.kernels.rows import see, take_row
 
-# Fids whose lines of the index are asked for before they are entered.
+# The prefetch distance for index lines, in fids.
 _AHEAD = 8
 
 
@@ -35,7 +35,7 @@ def update_row(
     now_s: Int,
     epoch: np.uint32,
 ) -> None:
-    """One optimizer step on one row, by the sum of count gradients; it is marked as seen and touched."""
+    """Apply one optimizer step to a row with the sum of `count` gradients, and mark it seen and dirty."""
     at = row * layout.stride
     see(t, layout, row, now_s, epoch)
     apply_gradient(
@@ -61,7 +61,7 @@ def create_row(
     mixed: np.uint64,
     now_s: Int,
 ) -> Int:
-    """A row for a fid that has none, with its initial weights and state, seen now."""
+    """Create and initialize a row for a feature ID that has none, and return the row number."""
     row = take_row(t, layout, fid, mixed)
     at = row * layout.stride
     store(t.meta, at + layout.last_seen_at, np.uint32(max(now_s, 0)))
@@ -101,10 +101,10 @@ def push_found(
     found: I64,
     missing: I64,
 ) -> Int:
-    """Update the rows of the fids that have one; list the indices of the others in missing.
+    """Update the existing rows, list the indices of missing or expired rows, and return their count.
 
-    Those whose rows are overdue are listed too. fids: uint64[n], unique. grads: float32[n * width], each
-    summed over counts (uint32[n]) occurrences. missing: int64[n]. Returns how many.
+    fids: uint64[n], unique. grads: float32[n * width], each summed over counts (uint32[n]) occurrences.
+    missing: int64[n], receives the indices.
     """
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP
@@ -140,9 +140,9 @@ def admitted_row(
     capacity_rows: Int,
     removed: U64,
 ) -> Int:
-    """A new row for a fid that has none, or -1 where admission turns it away.
+    """Create and return a row for a new feature ID, or return -1 if admission rejects the ID.
 
-    At capacity a row is evicted first; tables that may not evict have been checked for room.
+    A full table evicts a row first. For tables that do not evict, the caller has checked the capacity.
     """
     if not admits(
         fid,
@@ -180,9 +180,9 @@ def push_missing(
     capacity_rows: Int,
     removed: U64,
 ) -> None:
-    """Count the fids that missing[:n_missing] stands for; make and update rows for those admitted.
+    """Run admission for the fids listed in missing[:n_missing], and create and update the admitted rows.
 
-    removed has room for 2 * n_missing more fids: one may be overdue, and one go to make room.
+    `removed` needs space for 2 * n_missing more fids, since each can cause one expiry and one eviction.
     """
     for at in range(min(_AHEAD, n_missing)):
         prefetch_lines(t, mix64(load(fids, load(missing, at))))
@@ -192,7 +192,7 @@ def push_missing(
         i = load(missing, at)
         fid = load(fids, i)
         mixed = mix64(fid)
-        # Missing or overdue a moment ago; it has a row by now if it came twice.
+        # The row was missing or expired, but a duplicate of this fid may have created it since.
         row = living_row(t, layout, policies, fid, mixed, removed)
         count = np.int64(load(counts, i))
         if row < 0:

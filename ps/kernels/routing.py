@@ -1,4 +1,4 @@
-"""From fids to shards: buckets, and a batch's fids grouped by the shard that owns them."""
+"""Kernels that map feature IDs to buckets and group a batch's IDs by the shard that owns them."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, store
 
 BUCKETS = 1024
-# 64 bits less the ten that make a bucket
+# 64 bits minus the 10 bits of a bucket number
 _BUCKET_SHIFT = np.uint64(54)
 
 
 @inlined
 def bucket_of_fid(fid: np.uint64) -> np.int64:
-    """The fid's bucket: the top ten bits of its mix, which the index and the tags leave alone."""
+    """Return a feature ID's bucket: the top 10 bits of its hash, which the index and tags do not use."""
     return np.int64(mix64(fid) >> _BUCKET_SHIFT)
 
 
@@ -24,7 +24,7 @@ def bucket_of_fid(fid: np.uint64) -> np.int64:
 @called_with(read_only="fids")
 @kernel
 def fill_buckets(fids: U64, buckets: U16) -> None:
-    """buckets[i], uint16, of fids[i], uint64."""
+    """Write the bucket of each feature ID (uint64) to `buckets` (uint16)."""
     for i in range(fids.shape[0]):
         store(buckets, i, np.uint16(bucket_of_fid(load(fids, i))))
 
@@ -37,14 +37,14 @@ def group_by_shard(
     grouped: U64,
     starts: I64,
 ) -> None:
-    """Sort a batch by owner, keeping the order within one shard.
+    """Stably sort a batch's feature IDs by the shard that owns them.
 
-    fids: uint64[n]. shard_map: uint16[BUCKETS]. Writes order: int64[n], the place in fids of the
-    i-th grouped fid; grouped: uint64[n]; starts: int64[shards + 2], zeros before, after it shard s
-    has grouped[starts[s]:starts[s + 1]].
+    fids: uint64[n]. shard_map: uint16[BUCKETS]. The outputs are grouped (uint64[n]), order (int64[n], each
+        grouped fid's index in fids) and starts (int64[shards + 2], zeroed by the caller). Shard s owns
+        grouped[starts[s]:starts[s + 1]].
     """
     n = fids.shape[0]
-    # Counts are kept two places on, so that filling moves starts[s + 1] from s's start to its end.
+    # Counts are offset by two, so that filling advances starts[s + 1] from shard s's start to its end.
     for i in range(n):
         shard = np.int64(load(shard_map, bucket_of_fid(load(fids, i))))
         starts[shard + 2] += 1

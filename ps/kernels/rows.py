@@ -1,4 +1,4 @@
-"""Rows one at a time: taking one, freeing one, marking one as touched, copying one out."""
+"""Single-row operations: allocate, free, mark as dirty and copy out."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def copy_floats(
 
 @inlined
 def copy_out(t: TableArrays, layout: RowLayout, row: Int, place: Int) -> None:
-    """Copy a row to a place of the columns."""
+    """Copy a row to position `place` of the t.out_* arrays."""
     base = row * layout.stride
     width, state_width = layout.width, layout.state_width
     store(t.out_fids, place, load(t.keys, row * (layout.stride // 2)))
@@ -51,7 +51,7 @@ def copy_out(t: TableArrays, layout: RowLayout, row: Int, place: Int) -> None:
 
 @inlined
 def place_in_cut(t: TableArrays, row: Int) -> Int:
-    """Where among the columns a row of the cut goes."""
+    """Return the output position of a row that is part of the cut."""
     at = (row >> _BITS) * CUT_WIDTH
     before = (_ONE << np.uint64(row & _BIT_MASK)) - _ONE
     place: Int = np.int64(load(t.cut, at + PLACE))
@@ -71,20 +71,20 @@ def _copy_if_waiting(t: TableArrays, layout: RowLayout, row: Int) -> None:
 
 @inlined
 def save_row(t: TableArrays, layout: RowLayout, row: Int) -> None:
-    """Before a row changes or goes: copy it out, if it is of the cut and has not been copied."""
+    """Copy a row out if the cut still needs it. Call this before changing or freeing the row."""
     if load(t.counters, PENDING) > 0:
         _copy_if_waiting(t, layout, row)
 
 
 @inlined
 def is_live(t: TableArrays, layout: RowLayout, row: Int) -> bool:
-    """Whether a row that has been used holds a key now."""
+    """Return whether a previously allocated row currently holds a key."""
     return bool(load(t.meta, row * layout.stride + layout.epoch_at) != FREE_EPOCH)
 
 
 @inlined
 def touch(t: TableArrays, layout: RowLayout, row: Int, epoch: np.uint32) -> None:
-    """Mark a row that is about to change in this epoch; the map is written once a row and epoch."""
+    """Mark a row as dirty before changing it. The dirty bitmap is written once per row and epoch."""
     at = row * layout.stride + layout.epoch_at
     if load(t.meta, at) != epoch:
         save_row(t, layout, row)
@@ -96,7 +96,7 @@ def touch(t: TableArrays, layout: RowLayout, row: Int, epoch: np.uint32) -> None
 
 @inlined
 def see(t: TableArrays, layout: RowLayout, row: Int, now_s: Int, epoch: np.uint32) -> None:
-    """Mark a row that is about to learn: as touched, and as seen now."""
+    """Mark a row as dirty and update its last-seen time before training it."""
     touch(t, layout, row, epoch)
     at = row * layout.stride + layout.last_seen_at
     store(t.meta, at, np.uint32(max(np.int64(load(t.meta, at)), now_s)))
@@ -104,9 +104,9 @@ def see(t: TableArrays, layout: RowLayout, row: Int, now_s: Int, epoch: np.uint3
 
 @inlined
 def take_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64) -> Int:
-    """Give fid, which has none, a row: a freed one if there is, else the next. Enters it in the index.
+    """Allocate and index a row for a new feature ID, reusing a freed row if there is one.
 
-    Weights, state and last_seen_s are the caller's to write; the row counts as not touched yet.
+    The caller must write the weights, state and last_seen_s. The row is not yet marked as dirty.
     """
     row: Int = t.counters[FREE_HEAD]
     key_stride = layout.stride // 2
@@ -125,7 +125,7 @@ def take_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64
 
 @inlined
 def free_row(t: TableArrays, layout: RowLayout, fid: np.uint64, mixed: np.uint64) -> Int:
-    """Take fid's row away, for the next key to use; the row, or -1 where fid has none."""
+    """Free a feature ID's row for reuse, and return the row number, or -1 if it has no row."""
     key_stride = layout.stride // 2
     row = remove(t, key_stride, fid, mixed)
     if row >= 0:

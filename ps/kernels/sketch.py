@@ -1,21 +1,18 @@
-"""How often a fid occurred lately: a count-min sketch that slides, one cache line a fid.
+"""A sliding count-min sketch that counts recent occurrences of a feature ID within one cache line.
 
-A fid hashes to one line of 64 bytes and, in it, to one cell in each of four groups (a blocked
-count-min sketch with conservative update: Cormode and Muthukrishnan 2005, Estan and Varghese 2002).
-A line holds the number of the period it was last used in, then the cells of that period, then those
-of the period before. Sliding is lazy: a line that meets a later period moves or clears its own
-cells, so that turning to a new period is one increment and no call ever sweeps the memory.
+A fid hashes to one 64-byte line, and to one cell in each of its four groups (a blocked count-min sketch with
+conservative update: Cormode and Muthukrishnan 2005, Estan and Varghese 2002). A line holds the number of the
+period of its last use, that period's cells, and the previous period's cells. Lines are shifted or cleared
+lazily on access, so starting a new period is one increment and no call sweeps the memory.
 
-The estimate is this period's count plus the last one's. It never falls short of the occurrences
-in those two periods (up to the ceiling of a cell); it exceeds them only where other fids share all
-four cells. A period ends when it has seen KEY_LIMIT new fids, two a line, or when its half of the
-time window is over: so lines never fill up, however long the stream. At the end of a full period a
-fid counts too much in about 1 case of 70, narrow; 1 of 12, wide, where one more matters little.
+The estimate is the count of the current period plus that of the previous one. It is never too low, unless a
+cell saturates, and is too high only if other fids share all four cells. A period ends after KEY_LIMIT new
+fids (two per line) or half the time window, so lines never fill up. At the end of a full period, about 1 fid
+in 70 is overcounted with narrow cells, and 1 in 12 with wide cells, where it matters less.
 
-Narrow cells are uint8, four groups of 7; wide cells are uint16, four groups of 3, for thresholds
-above 255. Arrays, views of the same memory: cells uint8[64 * lines], wide_cells uint16[32 * lines],
-periods int64[8 * lines]. clock: int64[CLOCK_WIDTH], see the constants. changed: uint64[lines / 64],
-a bit for every line written since it was last cleared.
+Narrow cells are uint8, in four groups of 7. Wide cells, for thresholds above 255, are uint16, in four groups
+of 3. cells (uint8[64 * lines]), wide_cells (uint16[32 * lines]) and periods (int64[8 * lines]) view the same
+memory. clock: int64[CLOCK_WIDTH], see the constants. changed: uint64[lines / 64], a dirty bit per line.
 """
 
 from __future__ import annotations
@@ -28,16 +25,16 @@ from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load, store
 
 LINE_BYTES = 64
-KEYS_PER_LINE = 2  # new fids a period may bring, per line
+KEYS_PER_LINE = 2  # new fids allowed per line and period
 
 PERIOD = 0  # clock[PERIOD]: number of the period; starts at 1, so that untouched lines are old
-KEYS = 1  # fids that were new to this period
-KEY_LIMIT = 2  # as many end it
-PERIOD_START_S = 3  # event time at which it began
+KEYS = 1  # new fids seen in this period
+KEY_LIMIT = 2  # the number of new fids that ends a period
+PERIOD_START_S = 3  # event time at which the period began
 NOW_S = 4  # event time of the latest push
 LINE_MASK = 5  # lines - 1, lines being a power of two
 WIDE = 6  # 1 where cells are uint16
-SEED = 7  # of the Poisson draws
+SEED = 7  # seed of the Poisson admission draws
 CLOCK_WIDTH = 8
 
 NARROW_CEILING = 255
@@ -47,7 +44,7 @@ _HEADER_BYTES = 8
 _NARROW_GROUP = 7
 _WIDE_GROUP = 3
 _HALF_BYTES = 28
-# Sets the sketch's hash apart from the one that chose the fid's bucket, shard and index line.
+# Decorrelates the sketch's hash from the hash that selects the fid's bucket, shard and index line.
 _APART = np.uint64(0xD6E8FEB86659FD93)
 _LOW_32 = np.uint64(0xFFFFFFFF)
 _SHIFT_32 = np.uint64(32)
@@ -59,7 +56,6 @@ _BIT_MASK = 63
 
 @inlined
 def _turn(clock: np.ndarray) -> None:
-    """Begin the next period."""
     store(clock, PERIOD, load(clock, PERIOD) + 1)
     store(clock, KEYS, np.int64(0))
     store(clock, PERIOD_START_S, load(clock, NOW_S))
@@ -67,7 +63,7 @@ def _turn(clock: np.ndarray) -> None:
 
 @inlined
 def _catch_up(cells: np.ndarray, periods: np.ndarray, line: Int, period: Int) -> None:
-    """Bring a line into this period: its cells become the last period's, or nothing's."""
+    """Advance a line to the current period, shifting its cells to the previous period or clearing them."""
     behind = period - load(periods, line * (LINE_BYTES // 8))
     if behind == 0:
         return
@@ -113,7 +109,7 @@ def _raise_to(cells: np.ndarray, wide_cells: np.ndarray, wide: Int, at: Int, val
 
 @inlined
 def _places(mixed: np.uint64, line: Int, wide: Int) -> tuple[Int, Int, Int, Int]:
-    """The fid's cells of this period in its line; those of the last are half a line further."""
+    """Return the offsets of a fid's four current cells. The previous period's are half a line further."""
     group = _WIDE_GROUP if wide else _NARROW_GROUP
     at = (line * LINE_BYTES + _HEADER_BYTES) // (2 if wide else 1)
     choice = np.int64(mixed >> _SHIFT_32)
@@ -132,7 +128,7 @@ def sketch_count(
     periods: I64,
     clock: I64,
 ) -> Int:
-    """How often a fid occurred in this period and the last, as it stands: nothing is written."""
+    """Return a feature ID's estimated count over the current and previous periods, without writing."""
     mixed = mix64(fid ^ _APART)
     line = np.int64(mixed & _LOW_32) & load(clock, LINE_MASK)
     behind = load(clock, PERIOD) - load(periods, line * (LINE_BYTES // 8))
@@ -142,7 +138,9 @@ def sketch_count(
     half = _HALF_BYTES // (2 if wide else 1)
     a, b, c, d = _places(mixed, line, wide)
     count = _least(cells, wide_cells, wide, a, b, c, d)
-    if behind == 0:  # else these cells are the last period's, and there are none of this one
+    if (
+        behind == 0
+    ):  # otherwise these cells belong to the previous period, and the current one has none
         count += _least(cells, wide_cells, wide, a + half, b + half, c + half, d + half)
     return count
 
@@ -157,7 +155,7 @@ def sketch_add(
     clock: np.ndarray,
     changed: np.ndarray,
 ) -> Int:
-    """Count `count` >= 1 occurrences of a fid; how often it occurred lately, these included."""
+    """Add `count` >= 1 occurrences of a feature ID, and return its updated recent count."""
     if load(clock, KEYS) >= load(clock, KEY_LIMIT):
         _turn(clock)
     mixed = mix64(fid ^ _APART)

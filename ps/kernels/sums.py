@@ -1,4 +1,4 @@
-"""Sums of squares of vectors, in lanes: an order that is fixed, and that vectorises."""
+"""Sums of squares, computed in a fixed order that vectorizes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _ZERO = np.float32(0.0)
 
 @inlined
 def sum_of_squares(values: np.ndarray, at: Int, width: Int) -> np.float32:
-    """Sum of values[at:at + width] squared, in eight lanes."""
+    """Return the sum of squares of values[at:at + width], accumulated in eight lanes."""
     a = b = c = d = e = f = g = h = _ZERO
     whole = width - width % 8
     for i in range(at, at + whole, 8):

@@ -1,16 +1,21 @@
-"""Rows of tallies: how often something happened to an id, by window of event time, in whole numbers.
+"""Counter rows, which count an ID's outcomes exactly in windows of event time.
 
-A row is `width` words of 32 bits: the tick of its last event; of its first, in the pane of the last and in the one before; the last
-tick of each outcome, the first of which is that the id was seen; what it acted on last, in halves of 24 bits; then by window and
-outcome the counts of two panes, of the one that the last event lies in and of the one before; last the order of that action within its tick (ps.event_order). A tick is two seconds of event time,
-and 0 stands for never. As a float no word is NaN or too large for a push.
+Time is measured in ticks of two seconds, and tick 0 means never. Each window keeps two panes: the pane of the
+last event and the previous pane. A row has `width` 32-bit words, none of which, read as a float, is NaN or
+too large for a push:
 
-Where columns of numbers are kept as well, each has in every window, after the outcomes, how many numbers there were and their sum:
-whole numbers in parts of 30 bits (ps.statistics.parts_of), the lowest first, again of two panes each. The sum is one of units of
-2^-40, modulo 2^120, of which half are below 0: room for six billion numbers of 1e14.
+- the tick of the last event, and of the first event in each of the two panes
+- the last tick of each outcome, where outcome 0 means that the ID was seen
+- the item that the ID last acted on, in two 24-bit halves
+- the counts of both panes, by window and outcome
+- the order of the last action within its tick (ps.event_order)
 
-What lies further back than two panes of the longest window, which comes last, is forgotten: so a row is a function of its events, in
-whatever order and by whomever they were counted, and rows add up.
+In each window, the outcomes are followed by the count and sum of each numeric column, for both panes, in
+30-bit parts, lowest first (ps.statistics.parts_of). The sum is a signed 120-bit integer in units of 2^-40,
+enough for six billion values of 1e14.
+
+Events older than two panes of the longest (last) window are dropped. A row therefore depends only on its
+events, regardless of their order or which worker counted them, and rows can be added.
 """
 
 from __future__ import annotations
@@ -26,23 +31,23 @@ from trilith.ps.kernels.intrinsics import load, store
 
 TICK_S = 2
 LAST, FIRST, TIMES = 0, 1, 3
-# What comes later, in the year 2061, is taken to be of this tick: as a float, a later one would be too large for a push.
+# Later times (after 2061) are clamped to this tick. As a float, a larger one would be too large for a push.
 MOST_TICK = 1_450_000_000
 _NONE = np.uint32(0)
 _ONE = np.uint32(1)
-# A float of these bits is still one that a push may have.
+# Counters saturate here, where their bits are still a float that a push accepts.
 MOST_COUNT = np.uint32(1 << 30)
 PART_BITS = 30
-# Of a unit in which sums are kept, as a power of 2 below 1.
+# Sums are fixed-point numbers with this many fractional bits.
 FRACTION_BITS = 40
-# Of how many numbers there were, and with those of their sum.
+# The number of parts in a count, and in a count and a sum together.
 COUNT_PARTS, PARTS = 2, 6
 _PART = (1 << PART_BITS) - 1
 
 
 class TallyLayout(NamedTuple):
-    """Word offsets within a row. outcomes: how many there are, that an id was seen among them. numbers: columns of which there are
-    sums. pairs: words for each of two panes that a window has. order_at: 0 if the rows do not record what an id acted on.
+    """Word offsets within a counter row. `outcomes` includes "seen", `numbers` counts the summed columns, and
+    `pairs` is the words per pane. `order_at` is 0 if the last action is not recorded.
     """
 
     outcomes: int
@@ -58,7 +63,7 @@ class TallyLayout(NamedTuple):
 def tally_layout(
     outcomes: int, windows: int, numbers: int = 0, *, has_marks: bool = False
 ) -> TallyLayout:
-    """The layout for so many outcomes, windows and columns of numbers."""
+    """Return the counter row layout for the given numbers of outcomes, windows and numeric columns."""
     mark_at = TIMES + outcomes
     counts_at = mark_at + 2
     pairs = outcomes + PARTS * numbers
@@ -69,12 +74,12 @@ def tally_layout(
 
 @inlined
 def panes_behind(tick: Int, before: Int, pane: Int) -> Int:
-    """How many panes lie between two ticks; 0: both are in one. before: 0: never, which is two panes ago or more."""
+    """Return how many panes tick `before` lies behind `tick`. Tick 0 (never) counts as two panes behind."""
     if tick == before:
         return np.int64(0)
     if before == 0:
         return np.int64(2)
-    # Half the words that ticks come in: to divide them takes half the time.
+    # 32-bit division takes half as long as 64-bit division.
     return np.int64(np.uint32(tick - 1) // np.uint32(pane)) - np.int64(
         np.uint32(before - 1) // np.uint32(pane)
     )
@@ -82,14 +87,14 @@ def panes_behind(tick: Int, before: Int, pane: Int) -> Int:
 
 @inlined
 def mark_of(words: U32, at: Int, layout: TallyLayout) -> Int:
-    """What the id acted on last, as 48 bits; 0: nothing."""
+    """Return the 48-bit item that the ID last acted on, or 0 if there is none."""
     low = np.int64(load(words, at + layout.mark_at))
     return np.int64(load(words, at + layout.mark_at + 1)) << 24 | low
 
 
 @inlined
 def _set_mark(words: U32, at: Int, mark: Int, order: Int, layout: TallyLayout) -> None:
-    """Record what the id acted on last, and the order of that action."""
+    """Record the item that the ID last acted on, and the order of that action."""
     if layout.order_at > 0:
         store(words, at + layout.mark_at, np.uint32(mark & 0xFFFFFF))
         store(words, at + layout.mark_at + 1, np.uint32(mark >> 24))
@@ -104,7 +109,7 @@ def is_later(tick: Int, order: Int, last_tick: Int, last_order: Int) -> bool:
 
 @inlined
 def reach(words: U32, at: Int, tick: Int, layout: TallyLayout, panes: I64) -> None:
-    """Have the row at a word end at a tick, if that is later than its last event. panes: int64[windows], ticks of each."""
+    """Advance a counter row to `tick` if that is after its last event. panes: int64[windows], in ticks."""
     last = np.int64(load(words, at + LAST))
     if tick <= last:
         return
@@ -132,7 +137,7 @@ def reach(words: U32, at: Int, tick: Int, layout: TallyLayout, panes: I64) -> No
 
 @inlined
 def count(words: U32, at: Int, tick: Int, outcome: Int, layout: TallyLayout, panes: I64) -> None:
-    """Count an outcome at a tick, which the row has reached."""
+    """Count an outcome at `tick`. The row must already be advanced to that tick by reach()."""
     last = np.int64(load(words, at + LAST))
     for window in range(layout.windows):
         behind = panes_behind(last, tick, panes[window])
@@ -150,7 +155,7 @@ def count(words: U32, at: Int, tick: Int, outcome: Int, layout: TallyLayout, pan
 def add_number(
     words: U32, at: Int, tick: Int, column: Int, parts: U32, i: Int, layout: TallyLayout, panes: I64
 ) -> None:
-    """Add a number of a column at a tick, which the row has reached. parts: has its own from i on."""
+    """Add a column's value, stored from parts[i] on, at `tick`. Call reach() first."""
     last = np.int64(load(words, at + LAST))
     for window in range(layout.windows):
         behind = panes_behind(last, tick, panes[window])
@@ -161,7 +166,7 @@ def add_number(
 
 @inlined
 def _add_parts(words: U32, i: Int, more: U32, j: Int, step: Int) -> None:
-    """Add how many numbers there were, and their sum. words has a part in every second word from i on, more every `step` from j."""
+    """Add a multi-part count and sum from `more` (start j, stride `step`) to `words` (start i, stride 2)."""
     carry = np.int64(0)
     for part in range(PARTS):
         if part == COUNT_PARTS:
@@ -173,7 +178,7 @@ def _add_parts(words: U32, i: Int, more: U32, j: Int, step: Int) -> None:
 
 @inlined
 def _note_first(words: U32, i: Int, tick: Int) -> None:
-    """Have a word say a tick, if it says none or a later one."""
+    """Store `tick` in words[i] if that word is unset or holds a later tick."""
     first = np.int64(load(words, i))
     if tick > 0 and (first == 0 or tick < first):
         store(words, i, np.uint32(tick))
@@ -183,7 +188,7 @@ def _note_first(words: U32, i: Int, tick: Int) -> None:
 def note_mark(
     words: U32, at: Int, tick: Int, order: Int, mark: Int, layout: TallyLayout, panes: I64
 ) -> None:
-    """Say what it acted on at a tick, which the row has reached, before that is counted."""
+    """Record the item acted on at `tick`. Call this after reach() and before count()."""
     last, before = np.int64(load(words, at + LAST)), np.int64(load(words, at + TIMES + 1))
     if panes_behind(last, tick, panes[layout.windows - 1]) <= 1:
         if is_later(tick, order, before, order_at(words, at + layout.order_at)):
@@ -194,7 +199,7 @@ def note_mark(
 @called_with(read_only="more")
 @kernel
 def add_tallies(rows: U32, more: U32, layout: TallyLayout, panes: I64) -> None:
-    """Add rows to others in their place; both uint32[n * width]."""
+    """Add the counter rows in `more` to `rows` in place. Both are uint32[n * width]."""
     for at in range(0, rows.shape[0], layout.width):
         last = np.int64(load(more, at + LAST))
         if last == 0:

@@ -1,4 +1,4 @@
-"""Fids of all categorical features of a request, from its bytes."""
+"""Kernels that compute the feature IDs of a request's categorical features directly from its bytes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _LOW_HALF = 0xFFFFFFFF
 def _fid(
     body: U8, kind: Int, word: Int, prefix: np.uint64, missing: np.uint64, aliases: U64
 ) -> tuple[np.uint64, bool]:
-    """The fid of a cell, and whether it needs a closer look instead."""
+    """Return the feature ID of one request value, and whether the value needs the slow path instead."""
     if kind == INTEGER:
         return prefix | integer_identity(np.uint64(word)), False
     if kind == TEXT:
@@ -40,7 +40,7 @@ def _fids_of_cells(
     order: I64,
     fids: U64,
 ) -> int:
-    """See read_features()."""
+    """Compute the feature IDs of the parsed values; see read_features()."""
     shared = 0
     for feature in range(len(columns)):
         if origins[columns[feature]] != CANDIDATES:
@@ -85,12 +85,13 @@ def read_features(
     order: I64,
     fids: U64,
 ) -> int:
-    """read_cells(), and the fids of features, first of those whose columns are in the context.
+    """Parse a request with read_cells() and compute its feature IDs, those of context features first.
 
-    Returns how many these are; REFUSED, where read_cells() refuses; UNUSUAL, where a value needs a closer look, such as a
-    text over 240 bytes. columns, prefixes: of each feature, the column it reads and the fid with identity 0. missing: the
-    identity of no value. aliases: see fids_of_texts. order: int64[features], set to the features as their fids come. fids:
-    uint64[features * size] at least: one for each of the first, then `size` for each of the others.
+    Returns the number of context features, REFUSED if read_cells() fails, or UNUSUAL if a value needs the
+    slow path (such as a string over 240 bytes). columns, prefixes: Each feature's column and slot prefix.
+    missing: The identity of a missing value. aliases: See fids_of_texts. order: int64[features], set to the
+        output order. fids: uint64[>= features * size], one per context feature, then `size` per other
+        feature.
     """
     if not read_cells(body, outline, names, starts, kinds, words, origins):
         return REFUSED
@@ -117,7 +118,7 @@ def read_few_features(
     order: I64,
     fids: U64,
 ) -> int:
-    """read_features() of no more than BRIEF cells."""
+    """Run read_features() without releasing the GIL, for at most BRIEF values."""
     return read_features(
         body,
         outline,

@@ -1,7 +1,7 @@
-"""What readers and the writer of shared rows ask of LLVM: ordered access, and a match over a line of entries.
+"""LLVM intrinsics for shared rows: atomic loads and stores, fences, and a SIMD match over an index line.
 
-Ordered loads and stores are plain moves on x86. What they do there is to keep the compiler from moving other
-accesses across them; on other processors they are the barriers that the protocol needs as well.
+On x86, the atomic accesses are plain moves that only stop the compiler from reordering other accesses. On
+other CPUs, they also emit the memory barriers that the protocol needs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _PLACES = 8
 
 @intrinsic
 def load_acquire(typingctx: Any, array: Any, index: Any) -> Any:
-    """array[index] of 64 bits; nothing after it is read before it."""
+    """Atomically load the 64-bit array[index] with acquire ordering."""
     sig = array.dtype(array, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -31,7 +31,7 @@ def load_acquire(typingctx: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def store_release(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
-    """array[index] = value of 64 bits, whole; everything before it is visible to who sees it."""
+    """Atomically store a 64-bit value in array[index] with release ordering."""
     sig = types.void(array, types.int64, array.dtype)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -44,7 +44,7 @@ def store_release(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
 
 @intrinsic
 def fence_acquire(typingctx: Any) -> Any:
-    """All loads before this are done before any load or store after it."""
+    """Complete all earlier loads before any later load or store."""
     sig = types.void()
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -56,7 +56,7 @@ def fence_acquire(typingctx: Any) -> Any:
 
 @intrinsic
 def fence_release(typingctx: Any) -> Any:
-    """All loads and stores before this are done before any store after it."""
+    """Complete all earlier loads and stores before any later store."""
     sig = types.void()
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -68,9 +68,9 @@ def fence_release(typingctx: Any) -> Any:
 
 @intrinsic
 def match_entries(typingctx: Any, entries: Any, index: Any, mask: Any, wanted: Any) -> Any:
-    """Of the 8 uint64 at entries[index:+8]: bit k: entry k & mask == wanted; bit 8 + k: it is 0.
+    """Match the 8 uint64 at entries[index:+8]. Set bit k if entry k & mask == wanted, bit 8 + k if it is 0.
 
-    index: a multiple of 8, in memory aligned to 64 bytes.
+    `index` must be a multiple of 8, and the array must be aligned to 64 bytes.
     """
     sig = types.int64(entries, types.int64, types.uint64, types.uint64)
 
@@ -100,7 +100,7 @@ def match_entries(typingctx: Any, entries: Any, index: Any, mask: Any, wanted: A
 
 @intrinsic
 def float_of_bits(typingctx: Any, bits: Any) -> Any:
-    """The float32 that 32 bits stand for."""
+    """Reinterpret a uint32 as a float32."""
     sig = types.float32(types.uint32)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:

@@ -1,14 +1,14 @@
-"""How the rows of one table lie in memory that many processes read (docs/adr/0036).
+"""The shared-memory layout of a serving table that many processes read (docs/adr/0036).
 
-A row is `stride` words of 32 bits: fid (2 words) | last_seen_s, where rows expire | weights, encoded. It is written
-into a slot that no entry names, and never changed while one does.
+A row has `stride` 32-bit words: fid (2 words) | last_seen_s, if rows expire | encoded weights. It is written
+to a storage slot that no index entry references, and is immutable while an entry references it.
 
-The index is lines of eight entries of 64 bits, one cache line each. A fid's entry is in its home line, or in one that
-follows it, before the first line with an entry that was never used. An entry is version (16 bits) | tag (16) |
-slot (32). 0: never used; slot 0: its fid was removed.
+The index consists of cache lines of eight 64-bit entries. A fid's entry is in its home line or a following
+line, up to the first line with a never-used entry. An entry is version (16 bits) | tag (16) | slot (32).
+Entry 0 was never used, and slot 0 marks a removed fid.
 
-There are two areas for the index. header[INDEX] says in one word which one is in use, and how many lines it has; a
-larger index is made in the other area first.
+The index has two areas. header[INDEX] holds the active area and its line count in a single word. A larger
+index is built in the other area first.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.intrinsics import load
 
-# Words of the header. Readers look at the first four; the others are the writer's.
-INDEX = 0  # generation (24 bits; the last one is the area) | lines (40 bits)
+# The words of the header. Readers use the first four, and only the writer uses the rest.
+INDEX = 0  # generation (24 bits; the lowest selects the area) | lines (40 bits)
 CLOCK_S = 1  # event time
 WRITES = 2  # rows written or removed so far
-SALT = 3  # of the hash, so that nobody can choose fids that share a line
-LIVE = 8  # rows there are
+SALT = 3  # hash salt, so that clients cannot craft fids that share a line
+LIVE = 8  # live rows
 USED = 9  # entries that are not 0
 NEXT_SLOT = 10  # the first slot that was never used
-FREE_SLOT = 11  # a slot that was freed, first of a list through the slots; 0: none
-HEADER_WORDS = 512  # a page
+FREE_SLOT = 11  # head of the linked list of freed slots, or 0
+HEADER_WORDS = 512  # one memory page
 
 PLACES = 8  # entries of a line
 ANY_PLACE = (1 << PLACES) - 1
@@ -52,11 +52,11 @@ _LEAST_TAG = np.uint64(1 << 32)
 # The scale of an int8 row is the upper half of a float32 (bfloat16).
 SCALE_BYTES = 2
 
-# How weights are kept. The numbers are known to kernels alone.
+# Weight encodings. Only kernels use these numbers.
 FLOAT32 = 0
 FLOAT16 = 1
-INT8 = 2  # a scale, then the multiples of it
-Q2_13 = 3  # multiples of 2^-13 as int16; the least is NaN
+INT8 = 2  # a scale, followed by integer multiples of it
+Q2_13 = 3  # int16 multiples of 2^-13; the minimum value means NaN
 
 
 class RowArrays(NamedTuple):
@@ -74,7 +74,7 @@ class RowArrays(NamedTuple):
 
 
 class RowFormat(NamedTuple):
-    """Word offsets within a row, and how its weights are encoded. seen_at: 0 where rows do not expire."""
+    """The word offsets within a serving row, and its weight encoding. seen_at is 0 if rows do not expire."""
 
     stride: int
     width: int
@@ -85,44 +85,44 @@ class RowFormat(NamedTuple):
 
 @inlined
 def area_of(arrays: RowArrays, word: Int) -> Int:
-    """Where in the index the area begins that header[INDEX] names."""
+    """Return the offset of the index area that `word`, a value of header[INDEX], selects."""
     area: Int = (word >> LINES_BITS & 1) * (arrays.entries.shape[0] // 2)
     return area
 
 
 @inlined
 def hash_of(arrays: RowArrays, fid: np.uint64) -> np.uint64:
-    """The 64 bits from which home line and tag are cut."""
+    """Return the salted 64-bit hash that determines a feature ID's home line and tag."""
     return mix64(fid ^ np.uint64(load(arrays.header, SALT)))
 
 
 @inlined
 def home_of(mixed: np.uint64, lines: Int) -> Int:
-    """The line where the search for a fid begins, by the low half of its hash (Lemire 2019)."""
+    """Return the index line where a lookup starts, from the low half of the hash (Lemire 2019)."""
     return np.int64(((mixed & _SLOT_BITS) * np.uint64(lines)) >> _SHIFT_32)
 
 
 @inlined
 def tag_of(mixed: np.uint64) -> np.uint64:
-    """The tag of a fid, in its place within an entry; never 0."""
+    """Return the nonzero tag for a hash, shifted to its position in an index entry."""
     return max(mixed & TAG_BITS, _LEAST_TAG)
 
 
 @inlined
 def entry_of(version: Int, tag: np.uint64, slot: Int) -> np.uint64:
-    """An entry. version: header[WRITES], of which the lowest bits are kept."""
+    """Build an index entry. It keeps the low 16 bits of `version`, a value of header[WRITES]."""
     return (np.uint64(version) << _SHIFT_48) | tag | np.uint64(slot)
 
 
 @inlined
 def slot_of(entry: np.uint64) -> Int:
-    """The slot that an entry names; 0: none."""
+    """Return the storage slot that an index entry references, or 0 for none."""
     return np.int64(entry & _SLOT_BITS)
 
 
 @inlined
 def fid_in(arrays: RowArrays, form: RowFormat, slot: Int) -> np.uint64:
-    """The fid that a slot holds."""
+    """Return the feature ID stored in a storage slot."""
     at = slot * form.stride
     low, high = np.uint64(load(arrays.words, at)), np.uint64(load(arrays.words, at + 1))
     return low | (high << _SHIFT_32)

@@ -1,4 +1,4 @@
-"""The normal distribution, for many numbers at once."""
+"""A vectorized log CDF of the normal distribution."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _ROOT_HALF = math.sqrt(0.5)
 
 @kernel
 def log_below(means: F64, deviations: F64, edges: F64, out: F64) -> None:
-    """out[i, j], flat: the logarithm of the probability that a draw of distribution i is below edges[j]; -700 at least."""
+    """Set the flat out[i, j] to the log CDF of normal distribution i at edges[j], floored at about -700."""
     n = edges.shape[0]
     for i in range(means.shape[0]):
         scale = _ROOT_HALF / load(deviations, i)

@@ -1,11 +1,10 @@
-"""Reading rows while a writer, perhaps of another process, changes them: each as it was before or after.
+"""Lock-free row reads that see each row either before or after a concurrent write by any process.
 
-A reader copies a row and then looks at its entry again. If that is the same, the slot held this row all the while,
-since a slot is written only after no entry names it. Else the fid is looked up once more. An entry that went and came
-back has another version, until 2^16 rows were written; so many while a group is read send it back too.
+A reader copies a row and then rereads its index entry. If the entry is unchanged, the copy is valid, because
+a slot is only written while no entry references it. Otherwise the reader retries. Entry versions wrap after
+2^16 writes, so the reader also retries if too many writes happen while it reads a group.
 
-Nothing that a reader does can be seen by others, so one that dies holds nothing up. Nothing that a writer leaves behind
-half done can be seen by a reader.
+Readers write no shared state, so a crashed reader blocks nobody. They never see a writer's partial work.
 """
 
 from __future__ import annotations
@@ -40,10 +39,10 @@ from trilith.serving.kernels.layout import (
 )
 from trilith.serving.kernels.row_values import ReadRules, decode_row, is_overdue, read_initial
 
-# Fids between two stages: see ps.kernels.lookup.
+# Fids per pipeline group; see ps.kernels.lookup.
 GROUP = 32
 RING = 4 * GROUP
-HOMES = RING + GROUP  # the ring, then those of one group that stage 2 still looks for
+HOMES = RING + GROUP  # the ring, then the fids of one group that stage 2 has not yet found
 _WRAP = RING - 1
 _STAGES = 3
 # Versions repeat after 2^16 writes.
@@ -53,11 +52,11 @@ _NO_ENTRY = np.uint64(0)
 _NO_PLACE = 1 << PLACES
 _PLACE_MASK = PLACES - 1
 
-# What became of one try to read a row.
+# The results of one attempt to read a row.
 _READ = 0
 _OVERDUE = 1
 _OTHER = 2  # the slot holds another fid
-_CHANGED = 3  # the entry is another one now
+_CHANGED = 3  # the entry changed during the read
 
 
 @inlined
@@ -72,7 +71,7 @@ def _read_slot(
     out: F32,
     at: Int,
 ) -> Int:
-    """Copy the row that an entry names, if it is fid's and was there all the while."""
+    """Copy the row that an entry references, and report whether it belongs to `fid` and stayed unchanged."""
     slot = slot_of(entry)
     result = _OTHER
     if fid_in(arrays, form, slot) == fid:
@@ -93,7 +92,7 @@ def _read_one(
     out: F32,
     at: Int,
 ) -> bool:
-    """Read a row wherever its entry is, again until it did not change meanwhile; False: there is none."""
+    """Probe for one row and read it, retrying on concurrent changes. Return False if there is no row."""
     mixed = hash_of(arrays, fid)
     tag = tag_of(mixed)
     lines, area = word & LINES_MASK, area_of(arrays, word)
@@ -125,7 +124,7 @@ def _read_one(
 
 @inlined
 def _prefetch_row(arrays: RowArrays, form: RowFormat, entry: np.uint64) -> None:
-    """Ask for all lines of the row that an entry names."""
+    """Prefetch all cache lines of the row that an entry references."""
     row = slot_of(entry) * form.stride
     prefetch_line(arrays.words, row)
     for ahead in range(_WORDS_PER_LINE, form.stride, _WORDS_PER_LINE):
@@ -137,10 +136,11 @@ def _prefetch_row(arrays: RowArrays, form: RowFormat, entry: np.uint64) -> None:
 def _match_group(
     arrays: RowArrays, form: RowFormat, word: Int, begin: Int, end: Int, homes: I64, entries: U64
 ) -> None:
-    """Stage 2: the entry of each fid, and its row on the way.
+    """Run stage 2: find each fid's index entry and prefetch its row.
 
-    homes: from where the home line begins to where the entry is; -1: there is none. entries: from tags to entries.
-    Behind the ring in homes, the fids whose lines were full of others so far: each round looks into their next lines.
+    `homes` changes from home line offsets to entry offsets (-1 if absent), and `entries` from tags to
+    entries. The tail of `homes` lists the fids whose lines were full so far; each round probes their next
+    line.
     """
     lines = word & LINES_MASK
     first = area_of(arrays, word)
@@ -154,7 +154,7 @@ def _match_group(
             k = load(homes, at)
             line, tag = load(homes, k), load(entries, k)
             found = match_entries(arrays.entries, line, TAG_BITS, tag)
-            # Where a fid's entry is no processor can foresee: so, no branches.
+            # Avoid branches, because the CPU cannot predict where an entry is.
             is_full = found == 0
             following = line + PLACES
             following = first if following == behind else following
@@ -216,7 +216,7 @@ def _read_all(
             for i in range(begin, min(n, begin + GROUP)):
                 fid, place, entry = load(fids, i), load(homes, i & _WRAP), load(entries, i & _WRAP)
                 to = i * form.width
-                result: Int = _OVERDUE  # as if there were none
+                result: Int = _OVERDUE  # treated as a missing row
                 if place >= 0:
                     result = _CHANGED
                     if entry != _NO_ENTRY and not is_late:
@@ -229,7 +229,7 @@ def _read_all(
                 if result != _READ:
                     absent += 1
                     read_initial(form, rules, fid, out, to)
-            # After so many writes, an entry that looks the same may be another.
+            # After this many writes, an entry that looks unchanged may have been reused.
             if is_late or load_acquire(arrays.header, WRITES) - writes_before < _MOST_WRITES:
                 break
             is_late = True
@@ -254,9 +254,10 @@ def read(
     homes: I64,
     entries: U64,
 ) -> Int:
-    """Write each fid's weights to out (float32[n * width]); the number of fids without a row.
+    """Write each feature ID's weights to `out` (float32[n * width]), and return the number of misses.
 
-    All before fids: what table_arguments() returns. homes int64[HOMES], entries uint64[RING]: scratch of this call.
+    The arguments before `fids` come from table_arguments(). Scratch: homes, int64[HOMES]; entries,
+    uint64[RING].
     """
     arrays = RowArrays(header, index, words, floats, halves, octets)
     form = RowFormat(
@@ -275,7 +276,7 @@ def read(
         word = load_acquire(header, INDEX)
         missing = _read_all(arrays, form, rules, word, fids, out, homes, entries)
         fence_acquire()
-        # The area is emptied and filled again only after the word has changed.
+        # An index area is only cleared and refilled after this word has changed.
         if load_acquire(header, INDEX) == word:
             return missing
 
@@ -297,7 +298,7 @@ def read_few(
     homes: I64,
     entries: U64,
 ) -> Int:
-    """read() of no more than BRIEF fids."""
+    """Run read() without releasing the GIL, for at most BRIEF feature IDs."""
     return read(
         header,
         index,
@@ -320,7 +321,7 @@ TableArguments = tuple[I64, U64, U32, F32, U16, U8, U8, I64, U8, I64]
 
 
 def table_arguments(arrays: RowArrays, form: RowFormat, rules: ReadRules) -> TableArguments:
-    """What read() takes of a table, made once: numba needs 4 us for the same in named tuples, at each call."""
+    """Flatten a table into the leading arguments of read(). Named tuples would cost numba 4 us per call."""
     of_rules = (
         rules.init_kind,
         rules.leading_zeros,

@@ -1,4 +1,4 @@
-"""What a fid reads as: the weights of its row as float32, or what training begins with."""
+"""Kernels that decode a serving row to float32, or produce the initial value of a missing row."""
 
 from __future__ import annotations
 
@@ -19,11 +19,13 @@ _SLOT_SHIFT = np.uint64(48)
 _Q2_13_STEP = np.float32(2.0**-13)
 _Q2_13_NAN = -(1 << 15)
 _SHIFT_16 = np.uint32(16)
-_HALF_SCALE = np.float32(2.0**112)  # between the exponents of float16 and float32
+_HALF_SCALE = np.float32(
+    2.0**112
+)  # the difference between the exponent biases of float16 and float32
 
 
 class ReadRules(NamedTuple):
-    """What a fid reads as, besides its row: see ps.kernels.policy.SlotPolicies."""
+    """The expiry, admission and initializer settings that reads need; see ps.kernels.policy.SlotPolicies."""
 
     slot_policy: U8
     ttl_s: I64
@@ -67,7 +69,7 @@ def decode_row(arrays: RowArrays, form: RowFormat, slot: Int, out: F32, at: Int)
 def is_overdue(
     arrays: RowArrays, form: RowFormat, rules: ReadRules, slot: Int, fid: np.uint64, clock_s: Int
 ) -> bool:
-    """Whether a row has outlived its time to live."""
+    """Return whether a row has outlived its TTL."""
     if form.seen_at == 0:
         return False
     seen_s = np.int64(load(arrays.words, slot * form.stride + form.seen_at))
@@ -77,7 +79,7 @@ def is_overdue(
 
 @inlined
 def read_initial(form: RowFormat, rules: ReadRules, fid: np.uint64, out: F32, at: Int) -> None:
-    """What a fid without a row reads as, in training too."""
+    """Write the value of a feature ID that has no row, which is the same as in training."""
     if has_admission(fid, rules.admit_slot_policy):
         for column in range(form.width):
             store(out, at + column, np.float32(0.0))

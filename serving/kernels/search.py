@@ -1,4 +1,4 @@
-"""Going through everything: the rows of a table that have changed, and the items with the largest products."""
+"""Full-scan kernels for retrieval: find a table's changed rows, and the top-k items by dot product."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from trilith.ps.kernels.intrinsics import add_16_floats, copy_16_floats, load, s
 from trilith.serving.kernels.intrinsics import fence_acquire, load_acquire
 from trilith.serving.kernels.layout import PLACES, RowArrays, RowFormat, area_of, fid_in, slot_of
 
-# Items whose factors lie together, column by column.
+# The number of items whose embeddings are stored together in column-major order.
 TILE = 64
 
 _SLOT_SHIFT = np.uint64(48)
@@ -20,9 +20,10 @@ _SLOT_SHIFT = np.uint64(48)
 def changed_fids(
     arrays: RowArrays, form: RowFormat, word: Int, slot: Int, seen: U64, out: U64
 ) -> Int:
-    """Write the fids of a slot whose entries differ from those in `seen`, which takes them over; how many there are.
+    """Write the fids of a feature slot whose index entries differ from `seen`, and return their count.
 
-    word: header[INDEX]. seen, out: one for each entry of that index. An entry that changes meanwhile is left for the next look.
+    Updates `seen`. word: header[INDEX]. seen, out: One element per index entry. An entry that changes during
+    the scan is left for the next scan.
     """
     area, found = area_of(arrays, word), np.int64(0)
     for line in range(0, seen.shape[0], PLACES):
@@ -47,7 +48,7 @@ def changed_fids(
 
 @inlined
 def _replace_least(scores: F32, places: I64, score: np.float32, place: Int) -> None:
-    """In a heap whose least score is first."""
+    """Replace the root of a min-heap of scores, and restore the heap order."""
     at, size = np.int64(0), scores.shape[0]
     while 2 * at + 1 < size:
         child = 2 * at + 1
@@ -66,10 +67,11 @@ def _replace_least(scores: F32, places: I64, score: np.float32, place: Int) -> N
 def best_products(
     tiles: F32, taste: F32, allowed: Bool, sums: F32, scores: F32, places: I64
 ) -> None:
-    """Keep the allowed items with the largest worth + taste . vector, in no order.
+    """Find the top-k allowed items by bias + dot(user embedding, item embedding), in no particular order.
 
-    tiles: float32[tiles, 1 + dim, TILE], flat: worth, then the vector. taste: float32[dim]. allowed: bool[tiles * TILE]. sums:
-    float32[TILE], scratch. scores: float32[k], all -inf at first. places: int64[k], left alone where there are fewer.
+    tiles: flat float32[tiles, 1 + dim, TILE], the item biases and embeddings. taste: float32[dim], the user
+        embedding. allowed: bool[tiles * TILE]. sums: float32[TILE], scratch. scores: float32[k], initially
+        -inf. places: int64[k], the item indices; unused entries are left unchanged.
     """
     dim = taste.shape[0]
     for first in range(0, allowed.shape[0], TILE):

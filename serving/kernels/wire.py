@@ -1,9 +1,9 @@
-"""PredictRequest on the wire, read into a table of cells: a column for each input of the model, a line a candidate.
+"""Kernels that parse a serialized PredictRequest into a table of candidates by input columns.
 
-What is not exactly as expected is refused, and nothing is said of why: whoever called decodes the message in the
-ordinary way then, which knows the words for it. So these kernels need not know all of protobuf, but what they accept they
-must read as it does. Tags of fields stand as protobuf writes them: number * 8 + kind, where kind 0 is a varint, and 2
-bytes after their length. (https://protobuf.dev/programming-guides/encoding)
+On any unexpected input they fail without giving a reason. The caller then uses the regular protobuf decoder,
+which reports the error. So they need not support all of protobuf, but must agree with it on the input they
+accept. A field tag is number * 8 + wire type, where type 0 is a varint and type 2 is length-delimited
+(https://protobuf.dev/programming-guides/encoding).
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from trilith.base.arrays import I32, I64, U8, Int
 from trilith.base.jit.decorators import brief_kernel, called_with, inlined, seldom
 from trilith.ps.kernels.intrinsics import load_bytes
 
-# Places in an outline: how many candidates there are; where model and request_id lie; the time, if there is one;
-# whether unknown features are ignored; where `packed` lies, if the request is.
+# Indices into a request outline: the candidate count, the byte ranges of model and request_id, the optional
+# time, whether to ignore unknown features, and the byte range of `packed`, if present.
 SIZE, MODEL, REQUEST_ID, HAS_TIME, TIME, IGNORES, PACKED = 0, 1, 3, 5, 6, 7, 8
 OUTLINE = 10
 
-# What a cell holds. Its word is an int64, the bits of a float64, or begin << 32 | end of a text.
+# Cell types. A cell's word is an int64, the bits of a float64, or begin << 32 | end for a string.
 NOTHING, INTEGER, NUMBER, TEXT = 0, 1, 2, 3
 # Where a column comes from.
 ABSENT, CONTEXT, CANDIDATES = 0, 1, 2
@@ -34,7 +34,7 @@ _HIGH_BITS = np.uint64(0x8080808080808080)
 
 @inlined
 def _varint(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
-    """The number that begins at body[at], and where it ends; -1: there is none of 64 bits."""
+    """Parse the varint at body[at] and return (value, end). The end is -1 if it is not a valid 64-bit varint."""
     value, shift = _ZERO, _ZERO
     while at < end:
         byte = np.uint64(body[at])
@@ -50,7 +50,7 @@ def _varint(body: U8, at: Int, end: Int) -> tuple[np.uint64, Int]:
 
 @inlined
 def _span(body: U8, at: Int, end: Int) -> tuple[Int, Int]:
-    """Where the bytes lie whose length begins at body[at]: their begin, -1 if they are not whole, and end."""
+    """Return the (begin, end) of the length-delimited field at body[at], or (-1, -1) if it is truncated."""
     length, begin = _varint(body, at, end)
     if begin < 0 or length > np.uint64(end - begin):
         return np.int64(-1), np.int64(-1)
@@ -59,7 +59,7 @@ def _span(body: U8, at: Int, end: Int) -> tuple[Int, Int]:
 
 @seldom
 def _is_long_utf8(body: U8, at: Int, end: Int) -> bool:
-    """Whether body[at:end] is UTF-8 (RFC 3629): no overlong forms, no surrogates, nothing beyond U+10FFFF."""
+    """Return whether body[at:end] is valid UTF-8 (RFC 3629)."""
     while at < end:
         first = np.int64(body[at])
         if first < 0x80:
@@ -98,7 +98,7 @@ def _is_text(body: U8, begin: Int, end: Int) -> bool:
 
 @inlined
 def _count_values(body: U8, at: Int, end: Int) -> Int:
-    """How many values the packed column body[at:end] has; -1: it is not as expected."""
+    """Return the number of values in the packed column body[at:end], or -1 if it is malformed."""
     while at < end:
         tag = body[at]
         begin, after = _span(body, at + 1, end)
@@ -133,7 +133,7 @@ def _count_values(body: U8, at: Int, end: Int) -> Int:
 @called_with(read_only="body")
 @brief_kernel
 def read_outline(body: U8, out: I64) -> bool:
-    """Read what surrounds the features, into out: int64[OUTLINE]. body: uint8[m]. False: refused."""
+    """Parse a request's top-level fields into `out` (int64[OUTLINE]). Return False on unexpected input."""
     for i in range(OUTLINE):
         out[i] = 0
     at: Int = np.int64(0)
@@ -189,7 +189,7 @@ def read_outline(body: U8, out: I64) -> bool:
 
 @inlined
 def _column_of(body: U8, begin: Int, end: Int, names: U8, starts: I32, guess: Int) -> Int:
-    """The column that is called body[begin:end], -1 if there is none. guess: where to look first."""
+    """Return the index of the column named body[begin:end], or -1. The search starts at `guess`."""
     columns = len(starts) - 1
     for step in range(columns):
         column = guess + step
@@ -210,7 +210,7 @@ def _column_of(body: U8, begin: Int, end: Int, names: U8, starts: I32, guess: In
 
 @inlined
 def _read_column(body: U8, at: Int, end: Int, size: Int, kinds: U8, words: I64, cell: Int) -> bool:
-    """The values of a packed column, `size` of them, into the cells from `cell` on. Its name is read."""
+    """Parse the `size` values that follow a packed column's name into the cells that start at `cell`."""
     if at >= end:
         return False
     tag = body[at]
@@ -252,7 +252,7 @@ def _read_column(body: U8, at: Int, end: Int, size: Int, kinds: U8, words: I64, 
 def _read_entry(
     body: U8, at: Int, end: Int, names: U8, starts: I32, guess: Int
 ) -> tuple[Int, Int, Int]:
-    """An entry of a map by name, a column and a value: the column, -1 if refused, the cell's kind and its word."""
+    """Parse a name-to-value map entry into (column, cell type, word). The column is -1 on failure."""
     refused = np.int64(-1), np.int64(0), np.int64(0)
     if at >= end or body[at] != 0x0A:
         return refused
@@ -283,11 +283,11 @@ def _read_entry(
 def read_cells(
     body: U8, outline: I64, names: U8, starts: I32, kinds: U8, words: I64, origins: U8
 ) -> bool:
-    """Read all features of a request whose outline was read. False: refused.
+    """Parse all features of a request after read_outline(). Return False on unexpected input.
 
-    names, starts: what the columns are called, in UTF-8: column c names[starts[c]:starts[c + 1]]. kinds:
-    uint8[columns * size], zeros before; words: int64[columns * size], set where a cell holds something. origins:
-    uint8[columns], zeros before; a column of the context has its first cell alone.
+    Column c has the UTF-8 name names[starts[c]:starts[c + 1]]. kinds (uint8[columns * size]) and origins
+    (uint8[columns]) must be zeroed. words (int64[columns * size]) is set for non-empty cells. A context
+    column uses only its first cell.
     """
     size = outline[SIZE]
     guess: Int = np.int64(0)
@@ -336,7 +336,7 @@ def read_cells(
                 if first < 0:
                     return False
                 column, kind, word = _read_entry(body, first, begin, names, starts, guess)
-                # A name that comes twice, or in the context as well, is not for us.
+                # Leave names that are repeated, or also appear in the context, to the regular decoder.
                 if column < 0 or origins[column] == CONTEXT:
                     return False
                 cell = column * size + candidate

@@ -1,8 +1,8 @@
-"""Writing rows that others are reading: every change takes effect in one store of 64 bits.
+"""Kernels that write serving rows under concurrent readers. Each change is published by one 64-bit store.
 
-A row is written into a slot that no entry names; then its entry is made to name that slot, and the slot it had before
-is free. A writer that dies between any two stores leaves a slot unused, or a list of free slots too short, and no
-reader can tell. Only one writer at a time, please.
+A row is written to an unreferenced slot. Its index entry is then pointed at that slot, and the old slot is
+freed. If the writer crashes at any point, it only leaks slots, which readers cannot see. Only one writer may
+run at a time.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from trilith.serving.kernels.layout import (
     tag_of,
 )
 
-# How far ahead lines of the index, and then rows, are asked for.
+# Prefetch distances for index lines and for rows.
 _AHEAD = 16
 _ROW_AHEAD = 8
 _NOTHING = np.uint64(0)
@@ -54,7 +54,7 @@ _LOW_32 = np.uint64(0xFFFF_FFFF)
 def _prefetch(
     arrays: RowArrays, form: RowFormat, area: Int, lines: Int, fids: U64, ahead: Int
 ) -> None:
-    """Ask for the index line of a fid that comes soon, and for the row of one that comes sooner."""
+    """Prefetch the index line of an upcoming fid, and the row of a nearer one."""
     if ahead < fids.shape[0]:
         home = home_of(hash_of(arrays, load(fids, ahead)), lines)
         prefetch_line(arrays.entries, area + home * PLACES)
@@ -73,7 +73,7 @@ def _prefetch(
 def _find(
     arrays: RowArrays, form: RowFormat, area: Int, lines: Int, fid: np.uint64, mixed: np.uint64
 ) -> Int:
-    """Where in the index fid's entry is; -1 - place where it is not: the place where it would go."""
+    """Return the index position of the fid's entry, or -1 - (insert position) if it has none."""
     tag = tag_of(mixed)
     line = home_of(mixed, lines)
     free = np.int64(-1)
@@ -98,7 +98,7 @@ def _find(
 
 @inlined
 def _take_slot(arrays: RowArrays, form: RowFormat) -> Int:
-    """A slot that no entry names."""
+    """Allocate a storage slot that no index entry references."""
     slot: Int = load(arrays.header, FREE_SLOT)
     if slot == 0:
         slot = load(arrays.header, NEXT_SLOT)
@@ -116,7 +116,7 @@ def _write_key(arrays: RowArrays, form: RowFormat, slot: Int, key: np.uint64) ->
 
 @inlined
 def _free_slot(arrays: RowArrays, form: RowFormat, slot: Int) -> None:
-    """Have a slot used again. Its entry has been changed: readers must see that first."""
+    """Put a slot on the free list, after making the change of its index entry visible to readers."""
     fence_release()
     _write_key(arrays, form, slot, np.uint64(load(arrays.header, FREE_SLOT)))
     store(arrays.header, FREE_SLOT, slot)
@@ -124,7 +124,7 @@ def _free_slot(arrays: RowArrays, form: RowFormat, slot: Int) -> None:
 
 @inlined
 def _count_write(arrays: RowArrays) -> Int:
-    """The version of the next entry. Readers must see the count rise before they see the entry."""
+    """Increment the write count and return it as the next entry's version. Readers must see it first."""
     writes: Int = load(arrays.header, WRITES) + 1
     store_release(arrays.header, WRITES, writes)
     return writes
@@ -141,9 +141,9 @@ def upsert(
     most_used: Int,
     capacity_rows: Int,
 ) -> Int:
-    """Write the rows fids[begin:]; how far that came: not to the end where there is no room.
+    """Write the rows of fids[begin:]. Return the index reached, which is less than n if space ran out.
 
-    encoded: the weights of each row, in whole words. most_used: entries that the index may have in use.
+    encoded: Each row's encoded weights, in whole words. most_used: The maximum number of used index entries.
     """
     n: Int = fids.shape[0]
     word = load(arrays.header, INDEX)
@@ -184,7 +184,7 @@ def upsert(
 
 @kernel
 def remove(arrays: RowArrays, form: RowFormat, fids: U64) -> None:
-    """Remove the rows of fids, where they have one."""
+    """Remove the rows of the given feature IDs, ignoring IDs that have no row."""
     word = load(arrays.header, INDEX)
     lines, area = word & LINES_MASK, area_of(arrays, word)
     for i in range(fids.shape[0]):
@@ -201,9 +201,9 @@ def remove(arrays: RowArrays, form: RowFormat, fids: U64) -> None:
 
 @kernel
 def rebuild_index(arrays: RowArrays, form: RowFormat, lines: Int) -> None:
-    """Make an index of so many lines in the other area, which is all zeros, and use it from then on.
+    """Build an index with `lines` lines in the inactive area, which must be zeroed, and switch to it.
 
-    Homes rise with hashes, so both areas are gone through in order.
+    Home lines increase with the hash, so both areas are accessed sequentially.
     """
     word = load(arrays.header, INDEX)
     old_lines, old_area = word & LINES_MASK, area_of(arrays, word)

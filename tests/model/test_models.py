@@ -194,7 +194,7 @@ def test_a_kind_of_model_is_what_it_says(kind: str) -> None:
 def test_unknown_kinds_and_options_are_named() -> None:
     layout = LAYOUTS["single"]
     with pytest.raises(
-        UnknownModelError, match="there is no model 'gbdt'; the models are logistic, fm"
+        UnknownModelError, match="unknown model 'gbdt'; the available models are logistic, fm"
     ):
         build_model("gbdt", layout)
     with pytest.raises(ModelOptionsError, match=r"dims.*its options are: dim"):

@@ -94,5 +94,5 @@ def test_modules_with_buffers_or_a_wrong_output_are_refused() -> None:
 
 def test_without_torch_the_error_says_what_to_install(monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
-    with pytest.raises(MissingExtraError, match=r"pip install 'trilith\[torch\]'"):
+    with pytest.raises(MissingExtraError, match=r"install Trilith with the 'torch' extra"):
         TorchModel(LAYOUT, 4, None, init_scale=0.3)

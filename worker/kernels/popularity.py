@@ -1,4 +1,4 @@
-"""How often each thing was clicked lately, as known before each page, and then counted."""
+"""Kernels for the popularity baseline, which scores items by their recent clicks before each slate."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from trilith.ps.kernels.intrinsics import load
 from trilith.ps.kernels.tallies import LAST, TallyLayout, count, reach
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
-# How many views the rate of all things counts for in that of one.
+# Smoothing: the global CTR counts as this many views of each item.
 _PRIOR = 10.0
-# Bins of scores: so many for each step of their logarithm.
+# The number of score bins, and the bins per unit of log score.
 BINS, _PER_STEP = 1_024, 64.0
 
 
 @kernel
 def find_rows(fids: U64, keys: U64, index: I32, known: Int, places: I64) -> Int:
-    """places[i] = the row of fids[i], int64[n]; -1: there is no room for it. Returns how many rows there are then.
+    """Set places[i] (int64[n]) to the row of fids[i], adding rows until full (then -1). Return the row count.
 
-    keys: uint64[capacity], of which the first `known` are in use. index: int32[a power of two above capacity], rows by hash; -1: none.
+    keys: uint64[capacity], with `known` in use. index: int32[power of two > capacity], a hash table of rows.
     """
     mask = np.uint64(len(index) - 1)
     for i in range(len(fids)):
@@ -39,7 +39,7 @@ def find_rows(fids: U64, keys: U64, index: I32, known: Int, places: I64) -> Int:
 
 @inlined
 def _lately(rows: U32, row: Int, tick: Int, outcome: Int, layout: TallyLayout, panes: I64) -> float:
-    """How often an outcome was counted in the window that ends at a tick."""
+    """Return the count of an outcome in the window that ends at `tick`."""
     at = row * layout.width
     last = np.int64(load(rows, at + LAST))
     if last == 0:
@@ -76,11 +76,12 @@ def score_by_clicks(
     scores: F32,
     histogram: I64,
 ) -> None:
-    """Score what is shown by its clicks, and by its rate of clicks, as they were before its page; then count the page.
+    """Score items by their clicks and CTR before each slate, then count the slate's outcomes.
 
-    places: int64[n], rows of what is shown, -1 where it has none; row 0 is of all. pages: int64[p + 1], where they begin. ticks:
-    int64[n]. weights: int64[n]. rows: uint32[u * width] of ps.kernels.tallies, counted in place; before: the same, of what others
-    counted, or empty. scores: float32[2, n]. histogram: int64[2, 2, BINS], by score, click and bin.
+    places: int64[n], each item's row, or -1. Row 0 counts all items. pages: int64[p + 1], slate offsets.
+    ticks, weights: int64[n]. rows: uint32[u * width] (ps.kernels.tallies), updated in place. before: Like
+        rows, with other workers' counts, or empty. scores: float32[2, n]. histogram: int64[2, 2, BINS], by
+        score, click and bin.
     """
     has_before = len(before) > 0
     for page in range(len(pages) - 1):
@@ -117,7 +118,6 @@ def score_by_clicks(
 def _note(
     rows: U32, row: Int, tick: Int, is_clicked: bool, layout: TallyLayout, panes: I64
 ) -> None:
-    """Count one example."""
     at = row * layout.width
     reach(rows, at, tick, layout, panes)
     count(rows, at, tick, 0, layout, panes)

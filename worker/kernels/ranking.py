@@ -1,4 +1,4 @@
-"""Impressions: which examples belong to one, and how well each is ranked."""
+"""Kernels that group examples into impressions and compute ranking metrics for each impression."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from trilith.base.jit.decorators import called_with, kernel
 
 @kernel
 def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None:
-    """The impression of each example, from 0, ascending: numbers, int64[n].
+    """Write each example's impression number, ascending from 0, to `numbers` (int64[n]).
 
-    keys: uint64[n], ascending; places: int64[n], ascending where keys are equal. An impression has one key,
-    and spans less than reach places.
+    keys: uint64[n], ascending. places: int64[n], ascending within a key. An impression has a single key and
+        spans fewer than `reach` positions.
     """
     number, first = np.int64(-1), np.int64(0)
     for i in range(keys.shape[0]):
@@ -28,11 +28,10 @@ def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None
 def rank_impressions(
     scores: F32, clicked: Bool, begins: I64, ideal: F64, unit: float, sums: I64
 ) -> None:
-    """What each impression adds to the sums of worker.metrics.ranking: sums, int64[m, 7].
+    """Write each impression's terms of the worker.metrics.ranking sums to `sums` (int64[m, 7]).
 
-    scores: float32[n], descending within an impression; impression i has examples begins[i] to
-    begins[i + 1]; begins: int64[m + 1]. ideal: float64[k + 1], the DCG of i clicks in the first places. Of
-    equal scores every order is as likely as any other: each figure is the mean over all of them.
+    scores: float32[n], descending within an impression. begins: int64[m + 1], impression offsets.
+    ideal: float64[k + 1], the DCG of i clicks in the top positions. Metrics average over all orders of ties.
     """
     k = ideal.shape[0] - 1
     for i in range(begins.shape[0] - 1):
@@ -43,7 +42,7 @@ def rank_impressions(
         sums[i, 0] = 1
         if clicks == 0:
             continue
-        # Twice the pairs of a click and another example in the right order; ties count one.
+        # Twice the number of correctly ordered (click, non-click) pairs, plus the tied pairs.
         won = np.int64(0)
         gain, reciprocal = 0.0, 0.0
         found, at = np.int64(0), begin
@@ -59,7 +58,7 @@ def rank_impressions(
                 won += own * (2 * (end - tied - (clicks - found - own)) + size - own)
                 gain += own * (ideal[min(above + size, k)] - ideal[min(above, k)]) / size
                 if found == 0:
-                    # The first of the clicks may stand at any place that leaves room for the others.
+                    # The first click can be at any position that leaves space for the other clicks.
                     left = 1.0
                     for place in range(size - own + 1):
                         share = left * own / (size - place)
@@ -79,10 +78,11 @@ def rank_impressions(
 @called_with(matrices="others sums")
 @kernel
 def compare_impressions(others: F32, clicked: Bool, begins: I64, unit: float, sums: I64) -> None:
-    """What each impression adds to the sums of other scores than the model's: sums, int64[m, 1 + k].
+    """Write each impression's AUC terms for k baseline scores to `sums` (int64[m, 1 + k]).
 
-    others: float32[n, k], in no order; NaN: not known. Its examples, if it has clicks and others; then, for each score, their number
-    times the AUC. Pairs are looked at one by one: pages have few clicks.
+    others: float32[n, k], unsorted; NaN means unknown. Column 0 is the impression's size if it has both
+        clicks and non-clicks, and the rest are size * AUC. All pairs are compared, since slates have few
+        clicks.
     """
     for i in range(begins.shape[0] - 1):
         begin, end = begins[i], begins[i + 1]

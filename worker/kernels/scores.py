@@ -1,4 +1,4 @@
-"""Losses, predictions and histograms of a batch in one pass."""
+"""A kernel that accumulates a batch's losses, predictions and score histograms in one pass."""
 
 from __future__ import annotations
 
@@ -27,15 +27,14 @@ def add_scores(
     histogram: I64,
     weighted: I64,
 ) -> None:
-    """Add examples to the sums of their rows, or to row 0 if rows is empty.
+    """Add examples to the metric sums of their rows, or of row 0 if `rows` is empty.
 
-    logits: float64[n] within +-limit; labels: bool[n]; rows: int64[n] or [0]. examples, losses and
-    predictions: int64[n_rows], the latter two in whole multiples of 1 / unit. histogram:
-    int64[n_rows * 2 * n_bins], by row, then label, then bin.
-
-    weights: int64[n] in whole multiples of 1 / weight_unit, or [0] where every example counts once. With
-    them the histogram holds weights, and weighted: int64[3 * n_rows] the whole parts of losses and of
-    predictions, whose fractions alone are in the others, and how many examples are positive.
+    logits: float64[n] within +-limit. labels: bool[n]. rows: int64[n] or empty.
+    examples, losses, predictions: int64[n_rows], the last two in units of 1 / unit.
+    histogram: int64[n_rows * 2 * n_bins], by row, label and bin.
+    weights: int64[n] in units of 1 / weight_unit, or empty if unweighted. With weights, the histogram sums
+        weights, `losses` and `predictions` get only the fractional parts, and `weighted` (int64[3 * n_rows])
+        gets their integer parts and the number of positives.
     """
     scale = n_bins / (2.0 * limit)
     n_rows = examples.shape[0]

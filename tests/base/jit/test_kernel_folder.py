@@ -147,5 +147,5 @@ def test_kernels_run_though_numba_loads_and_caches_in_another_way(
     monkeypatch.delattr(CompileResult, "_rebuild")
     monkeypatch.setattr(Dispatcher, "enable_caching", lambda _: None)
     imported_anew()
-    assert "does not load with this numba" in caplog.text
-    assert "has other private parts" in caplog.text
+    assert "cannot be loaded by this numba version" in caplog.text
+    assert "has internals that this Trilith version does not support" in caplog.text

@@ -242,8 +242,8 @@ def test_a_request_of_the_wrong_shape_is_refused(request_: pb.PredictRequest, me
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        (object(), "object has no canonical text"),
-        ([1, object()], "object has no canonical text"),
+        (object(), "cannot convert a value of type object to a canonical string"),
+        ([1, object()], "cannot convert a value of type object to a canonical string"),
         ("half an emoji \ud83d", "surrogates not allowed"),
         (b"\xff", "can't decode byte 0xff"),
     ],
