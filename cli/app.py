@@ -1,4 +1,4 @@
-"""The commands of trilith, put together."""
+"""Assemble the commands of `trilith` into one application."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ from trilith.cli.train import train
 from trilith.cli.tune import tune
 from trilith.cli.warm_up import warm_up
 
-_HELP = """A model that learns from a live stream and serves what it learned a second later.
+_HELP = """Train recommendation models on a live stream, and serve each update within seconds.
 
 \b
 Examples:
-  trilith demo                                    see it work
+  trilith demo                                    run a one-minute demo
   trilith job validate examples/custom-csv.yaml   check a job and its data
-  trilith train examples/custom-csv.yaml          learn; say how good it is
-  trilith serve examples/custom-csv.yaml          learn, and answer requests
-  trilith job reference features                  look up keys of job files
+  trilith train examples/custom-csv.yaml          train and report metrics
+  trilith serve examples/custom-csv.yaml          train and serve predictions
+  trilith job reference features                  look up job file keys
 """
 
 app = console_app("trilith", help_text=_HELP, exit_codes=EXIT_CODES)
@@ -64,8 +64,8 @@ app.add_typer(events_app, name="events")
 reflow(app)
 
 
-# Set before numpy loads. Layers are small matrices, and training, replicas and servers already use all
-# cores: BLAS threads that wait for each other made the demo 13 times slower on two cores.
+# Set before numpy loads. The matrices are small and all cores are already busy, so contending BLAS threads
+# made the demo 13 times slower on two cores.
 _BLAS_THREADS = ("OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "OMP_NUM_THREADS")
 
 
@@ -75,6 +75,6 @@ def main() -> None:
         os.environ.setdefault(name, "1")
     allow_more_files()
     if os.getpid() == 1:
-        # The first process of a container gets no signal for which it has no handler.
+        # PID 1 in a container receives only the signals for which it has a handler.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     run_command(app)

@@ -1,4 +1,4 @@
-"""trilith compare: several settings of a job learn from one reading of its stream; which is the best."""
+"""The `trilith compare` command: train several configurations in one pass over a stream."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from trilith.tools.compare.findings import Findings
     from trilith.tools.compare.learner_server import LearnerServer
 
-# Between two lines of progress; a panel is repainted at every look.
+# The interval between progress lines. A live panel is refreshed at every poll instead.
 _LINE_EVERY_S = 5.0
 
 Jobs = Annotated[
     list[Path],
     typer.Argument(
-        metavar="JOB.yaml…", help="One or more job files on the same stream.", show_default=False
+        metavar="JOB.yaml…", help="Job files that read the same data.", show_default=False
     ),
 ]
 Vary = Annotated[
@@ -38,22 +38,20 @@ Vary = Annotated[
     typer.Option(
         "--vary",
         metavar="KEY=VALUE,…",
-        help="Values of a key of the job file to try, as in model.dim=4,8; may be repeated, for all combinations.",
+        help="A job file key and the values to try, such as model.dim=4,8. Repeat to try all combinations.",
         show_default=False,
     ),
 ]
 KeepAll = Annotated[
     bool,
-    typer.Option(
-        "--all", help="Let all learn to the end, those too that fall behind and would not catch up."
-    ),
+    typer.Option("--all", help="Disable early stopping, and train every configuration to the end."),
 ]
 Processes = Annotated[
     int | None,
     typer.Option(
         "--processes",
         min=1,
-        help="In how many processes settings learn; as many as there are processors, unless told otherwise.",
+        help="Number of training processes. Default: the number of CPUs.",
         show_default=False,
     ),
 ]
@@ -63,7 +61,7 @@ Out = Annotated[
         "--out",
         "--report",
         metavar="FILE",
-        help="Write the report, one HTML file, there instead of to runs/JOB/compare.html.",
+        help="Path of the HTML report. Default: runs/JOB/compare.html.",
         show_default=False,
         dir_okay=False,
     ),
@@ -80,19 +78,19 @@ def compare(
     out: Out = None,
     no_report: NoReport = False,
     digest: Annotated[
-        bool, typer.Option("--digest", help="Hash what each has learned, for --json.")
+        bool,
+        typer.Option("--digest", help="Add a hash of each model's weights to the --json output."),
     ] = False,
     keep_going: KeepGoing = False,
     plain: Plain = False,
     quiet: Quiet = False,
 ) -> None:
-    """Compare settings of a job on the same examples, all learning side by side.
+    """Train several configurations of a job on the same data, and compare their metrics.
 
-    The stream is read once, and each setting comes to the figures that `trilith train` gives it alone, bit for bit. What
-    is learned is not kept: the job's store is left alone. Differences have confidence intervals, from the
-    same examples for both. A setting that is clearly worse and does not catch up is stopped early, and marked.
-
-    Ctrl-C ends it with the table of what is known by then.
+    The data is read once, and each configuration gets exactly the metrics that `trilith train` would report.
+    Differences come with paired confidence intervals. A configuration that is clearly worse and not improving
+    is stopped early and marked. The trained models are not saved. Ctrl-C stops the run and prints the results
+    so far.
 
     \b
     Examples:
@@ -110,7 +108,8 @@ def compare(
         chosen = contending(job_files, [variation(one) for one in vary or ()])
         if len(chosen) < 2:
             raise typer.BadParameter(
-                "one setting alone is nothing to compare; add --vary KEY=VALUE,VALUE or another job file"
+                "there is only one configuration to compare; add --vary KEY=VALUE,VALUE or another job "
+                "file"
             )
         settings = settings_of(chosen, max_examples=max_examples, keep_going=keep_going)
         name = settings[0].plan.name
@@ -141,10 +140,10 @@ def compare(
 
 
 def learner_server(processes: int | None) -> AbstractContextManager[LearnerServer | None]:
-    """The process from which learners are forked; nothing where they are to learn in this one."""
+    """Return a context for the server that forks learners. It yields None for in-process training."""
     from trilith.tools.compare.learner_server import LearnerServer
 
-    # What they learn from goes through files in memory, which Linux has.
+    # Batches reach the learners through memory files, which need Linux.
     has_memory_files = hasattr(os, "memfd_create")
     return LearnerServer(processes) if has_memory_files and processes != 1 else nullcontext()
 
@@ -158,7 +157,7 @@ def side_by_side(
     keep_all: bool,
     hashed: bool = False,
 ) -> list[Contender]:
-    """Compile, then compare, and tell how it goes. server: forks processes to learn in; None: all learn in this one."""
+    """Compile the kernels and run the comparison with progress. Without `server`, train in-process."""
     from trilith.base.clock import SystemClock
     from trilith.job.warmup import warm_up, warm_up_reading
     from trilith.tools.compare.comparison import alone
@@ -188,7 +187,7 @@ def side_by_side(
 
 
 def _telling(reporter: Reporter) -> Callable[[Sequence[Look]], None]:
-    """Prints looks at a comparison, and once where memory gets scarce."""
+    """Return a callback that prints progress, and warns once if memory runs low."""
     from trilith.base.clock import SystemClock
     from trilith.cli.reporter import PanelReporter
     from trilith.tools.compare.progress import ComparisonProgress
@@ -198,7 +197,6 @@ def _telling(reporter: Reporter) -> Callable[[Sequence[Look]], None]:
 
 
 def show(title: str, contenders: Sequence[Contender], found: Findings) -> None:
-    """Print what was found."""
     from rich.table import Table
 
     from trilith.cli.terminal.console import console
@@ -222,7 +220,6 @@ def show(title: str, contenders: Sequence[Contender], found: Findings) -> None:
 def _write_json(
     file: Path, contenders: Sequence[Contender], found: Findings, changes: Sequence[Any]
 ) -> None:
-    """Everything that is known. Raises RunError."""
     import json
 
     from trilith.cli.outcome import outcome

@@ -1,4 +1,4 @@
-"""trilith demo: the whole loop in one process for a minute, and a report of it."""
+"""The `trilith demo` command: serve, log, join and train on synthetic traffic in one process."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ _FILES = {"quarantine.jsonl", "summary.json", "report.html"}
 
 
 def demo(
-    seconds: Annotated[float, typer.Option(min=2.0, help="How long to train.")] = 60.0,
-    out: Annotated[Path, typer.Option(help="Where summary.json and report.html go.")] = Path(
+    seconds: Annotated[float, typer.Option(min=2.0, help="Seconds to run the demo.")] = 60.0,
+    out: Annotated[Path, typer.Option(help="Folder for the summary and report.")] = Path(
         "runs/demo"
     ),
     plain: Plain = False,
     quiet: Quiet = False,
 ) -> None:
-    """See it work: a site that learns from its own visitors, for a minute.
+    """Run a one-minute demo that trains and serves a model on synthetic traffic.
 
-    Made-up visitors see what the model thinks best, and click a little later. What was shown and clicked comes
-    back as events; the model learns from them while it answers. What visitors like is known, so the model
-    is compared with an oracle, and with itself as it was an hour before. Ends with a summary, summary.json and a
-    report.html that stands by itself.
+    Simulated visitors see the model's top-ranked items and click on some of them. The model trains on these
+    impressions and clicks while it serves. It is compared with an oracle that knows the true preferences, and
+    with its own version from an hour earlier. The demo prints a summary and writes summary.json and
+    report.html.
 
     \b
     Examples:
@@ -60,7 +60,7 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
 
     quarantine = out / "quarantine.jsonl"
     _check_folder(out)
-    quarantine.unlink(missing_ok=True)  # of an earlier run, which would be gone on with
+    quarantine.unlink(missing_ok=True)  # do not append to an earlier run's file
     with StopOnSignal() as signals, TemporaryDirectory(prefix="trilith-demo-") as events:
         with reporting(f"demo, {seconds:g} s", plain=plain, quiet=quiet) as reporter:
             plan = demo_plan(Path(events))
@@ -72,8 +72,8 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
                 clock=SystemClock(),
                 stop=signals.stop,
                 on_start=lambda loop: reporter.say(
-                    f"see how it stands: {loop.page_url}\n"
-                    f"serving on {loop.address}; ps-admin reaches it at {loop.admin_address}"
+                    f"status page: {loop.page_url}\nserving on {loop.address}; ps-admin reaches it at "
+                    f"{loop.admin_address}"
                 ),
                 on_progress=reporter.progress,
                 say=reporter.say,
@@ -88,7 +88,7 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
 
 
 def _check_folder(out: Path) -> None:
-    """Make the folder; refuse one that holds anything but the files of an earlier demo."""
+    """Create the output folder. Reject one that contains anything but the files of an earlier demo."""
     try:
         out.mkdir(parents=True, exist_ok=True)
         others = sorted({file.name for file in out.iterdir()} - _FILES)
@@ -99,7 +99,6 @@ def _check_folder(out: Path) -> None:
 
 
 def _write(out: Path, seen: Seen, summary: Mapping[str, Number]) -> Path:
-    """summary.json and report.html; returns the latter."""
     import json
 
     from trilith.tools.demo.page import demo_page
@@ -131,9 +130,9 @@ def _summary_table(summary: Mapping[str, Number], errors: Mapping[str, int]) -> 
     table.add_row("examples/s", f"{summary['examples_per_s']:,.0f}")
     for label, name in (
         ("progressive AUC", "auc"),
-        ("the oracle's", "oracle_auc"),
+        ("  oracle", "oracle_auc"),
         ("last quarter's AUC", "last_quarter_auc"),
-        ("the oracle's", "last_quarter_oracle_auc"),
+        ("  oracle", "last_quarter_oracle_auc"),
         ("progressive log loss", "log_loss"),
         ("normalized entropy", "normalized_entropy"),
         ("calibration", "calibration"),

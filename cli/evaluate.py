@@ -1,4 +1,4 @@
-"""trilith evaluate: what another policy would have brought, by the log of requests that explored."""
+"""The `trilith evaluate` command: off-policy evaluation from logged exploration data."""
 
 from __future__ import annotations
 
@@ -21,26 +21,27 @@ def evaluate(
         str,
         typer.Argument(
             metavar="LOG",
-            help="A stream's folder, such as events/examples, or a file with a row for each item that was shown.",
+            help="A stream folder, such as events/examples, or a file with one row per shown item.",
         ),
     ],
-    reward: Annotated[str, typer.Option(metavar="COLUMN", help="What came of an item.")] = "click",
+    reward: Annotated[str, typer.Option(metavar="COLUMN", help="The reward column.")] = "click",
     target: Annotated[
         str,
         typer.Option(
             metavar="COLUMN|NUMBER",
-            help="How probably the policy to evaluate would have made the same choice; by default always showing what is "
-            "predicted best.",
+            help="Probability that the evaluated policy picks the logged item: a column or a constant. "
+            "The default policy always shows the top-scored item.",
         ),
     ] = "greedy",
     propensity: Annotated[
-        str, typer.Option(metavar="COLUMN", help="How probably the choice was made.")
+        str, typer.Option(metavar="COLUMN", help="Column with the logging policy's probability.")
     ] = "propensity",
     request: Annotated[
         str | None,
         typer.Option(
             metavar="COLUMN",
-            help="The request of an item; by default request_id, or where there is none, each row is a request.",
+            help="The column that groups rows into requests. Default: request_id if present, else one "
+            "request per row.",
             show_default=False,
         ),
     ] = None,
@@ -48,7 +49,8 @@ def evaluate(
         str | None,
         typer.Option(
             metavar="COLUMN",
-            help="An item's place in its request; by default position, or where there is none, the order of the rows.",
+            help="The column with an item's position in its request. Default: position if present, else "
+            "the row order.",
             show_default=False,
         ),
     ] = None,
@@ -56,20 +58,20 @@ def evaluate(
         str | None,
         typer.Option(
             metavar="COLUMN,COLUMN",
-            help="What a model predicted of the item, and of what the other policy would have shown, for the doubly robust "
-            "estimate; by default score,greedy_score where the target is greedy.",
+            help="Two columns for the doubly robust estimate: the predicted reward of the logged item, "
+            "and of the evaluated policy's item. Default with --target greedy: score,greedy_score.",
             show_default=False,
         ),
     ] = None,
     confidence: Annotated[
-        float, typer.Option(min=0.5, max=0.9999, help="Of the intervals.")
+        float, typer.Option(min=0.5, max=0.9999, help="Confidence level of the intervals.")
     ] = 0.95,
     as_json: Annotated[bool, typer.Option("--json", help="Print the estimates as JSON.")] = False,
 ) -> None:
-    """Estimate what another policy would have brought.
+    """Estimate another policy's reward from logged requests (off-policy evaluation).
 
-    By default: what exploring has cost, that is, what always showing the best prediction would have brought on the same requests. The log
-    must come from a policy that leaves something to chance.
+    By default, the evaluated policy always shows the top-scored item, so the result measures the cost of
+    exploration. The log must come from a randomized policy.
 
     \b
     Examples:
@@ -105,7 +107,6 @@ def evaluate(
 
 
 def _model(given: str | None, target: str, known: frozenset[str]) -> tuple[str | None, str | None]:
-    """The columns of what a model predicted; None: there is none."""
     usual = ("score", "greedy_score")
     if given is None:
         return usual if target == "greedy" and known.issuperset(usual) else (None, None)
@@ -124,7 +125,7 @@ def _number(target: str) -> str | float:
         return target
     if not 0 <= found <= 1:
         raise typer.BadParameter(
-            f"--target {target} is no probability; give one from 0 to 1, or a column"
+            f"--target {target} is not a probability; give a number from 0 to 1, or a column name"
         )
     return found
 
@@ -134,29 +135,27 @@ def _show(found: Estimates, left_out: int, reward: str, confidence: float) -> No
 
     from trilith.cli.terminal.console import console
 
-    table = Table("", f"{reward} a request", f"{100 * confidence:g} % interval")
+    table = Table("", f"{reward} per request", f"{100 * confidence:g} % interval")
     rows = {
-        "the log's own policy": found.logged,
-        "the other, importance weighted (IPS)": found.ips,
-        "  by the mean weight (SNIPS)": found.snips,
-        "  with the model (doubly robust)": found.doubly_robust,
+        "logging policy": found.logged,
+        "target policy, importance weighted (IPS)": found.ips,
+        "  self-normalized (SNIPS)": found.snips,
+        "  doubly robust": found.doubly_robust,
     }
     for name, one in rows.items():
         if one is not None:
             table.add_row(name, f"{one.value:.5f}", f"{one.low:.5f} to {one.high:.5f}")
     screen = console()
     if found.effective < 1:
-        screen.print(f"{reward} a request: {found.logged.value:.5f}, by the log's own policy")
+        screen.print(f"{reward} per request: {found.logged.value:.5f} under the logging policy")
         screen.print(
-            "none of these requests was answered as the other policy would have answered it: the log says nothing of that"
+            "no logged choice matches the target policy, so its reward cannot be estimated from this log"
         )
         return
     screen.print(table)
-    screen.print(
-        f"{found.requests:,} requests, as good as {found.effective:,.0f} of the other policy's own"
-    )
+    screen.print(f"{found.requests:,} requests, effective sample size {found.effective:,.0f}")
     if left_out:
-        screen.print(f"left out: {left_out:,} rows without all that an estimate needs")
+        screen.print(f"left out: {left_out:,} rows that lack a required value")
     if found.effective < _FEW:
         typer.echo(
             "the policies differ too much for this log: do not trust these estimates", err=True

@@ -1,4 +1,4 @@
-"""trilith events: append records to streams, look at them, and serve them without a model."""
+"""The `trilith events` commands: append to, inspect and serve event streams."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 
-_HELP = """Append records to streams that jobs learn from, and look at them.
+_HELP = """Append to, inspect and serve the event streams that jobs train on.
 
 \b
 Examples:
@@ -29,9 +29,9 @@ Examples:
 _LISTEN = "127.0.0.1:8600"
 _EXAMPLES_SHOWN, _SHOWN_CHARS = 3, 200
 _TOLD_EVERY = 1_000
-# Whoever appends is told if nobody answers for so long.
+# Print a notice if the service does not respond within this time.
 _ANSWER_S = 2.0
-# Between two looks whether Ctrl-C was pressed.
+# The interval between checks for Ctrl-C.
 _WAIT_S = 0.2
 
 events_app = typer.Typer(help=_HELP, no_args_is_help=True)
@@ -44,31 +44,32 @@ def append(
         str,
         typer.Argument(
             metavar="FILE|-",
-            help="The records: a file, a URL, or - for JSON lines of standard input as they come.",
+            help="A file or URL with the records, or - to stream JSON lines from standard input.",
         ),
     ],
     stream: Annotated[
         str, typer.Option("--stream", "-s", help="The stream to append to.", show_default=False)
     ],
     target: Annotated[
-        str, typer.Option("--target", "-t", metavar="HOST:PORT", help="The events service.")
+        str,
+        typer.Option("--target", "-t", metavar="HOST:PORT", help="Address of the events service."),
     ] = _LISTEN,
     kind: Annotated[
         str | None,
         typer.Option(
             "--format",
             metavar="FORMAT",
-            help="Of the file: csv, tsv, jsonl, parquet, arrow; by default as the name tells.",
+            help="File format: csv, tsv, jsonl, parquet or arrow. Default: inferred from the file name.",
             show_default=False,
         ),
     ] = None,
     *,
     access: Access,
 ) -> None:
-    """Append records to a stream of an events service, each exactly once.
+    """Send records to a stream of an events service, with exactly-once delivery.
 
-    It ends once all of them are durable. Those that cannot be read are left out and counted, and the exit code is 5 then.
-    Records without event_ts_us get the time at which they are sent.
+    The command returns when all records are durable. Unreadable records are skipped and counted, and cause
+    exit code 5. Records without event_ts_us are stamped with the current time.
 
     \b
     Examples:
@@ -88,7 +89,8 @@ def append(
         ):
             if not client.answers(_ANSWER_S):
                 line.console.print(
-                    f"no service answers at {target} yet; see that it runs, as with trilith events serve FOLDER; trying on",
+                    f"no events service responds at {target} yet; retrying. You can start one with "
+                    "trilith events serve FOLDER",
                     soft_wrap=True,
                     markup=False,
                 )
@@ -105,21 +107,19 @@ def append(
 
 
 class _LeftOut:
-    """Records that cannot be read: how many, and the first few in words."""
+    """Counts unreadable records and keeps descriptions of the first few."""
 
     def __init__(self) -> None:
         self.count = 0
         self.examples: list[str] = []
 
     def add(self, number: int, reason: str, record: str) -> None:
-        """One more. number: of the record, from 0."""
         self.count += 1
         if self.count <= _EXAMPLES_SHOWN:
             self.examples.append(f"record {number:,}: {reason}: {record[:_SHOWN_CHARS]}")
 
 
 def _lines(left_out: _LeftOut) -> Iterator[dict[str, Any]]:
-    """The objects of standard input, as they come."""
     from trilith.ingest.sources.json_records import parsed_object
     from trilith.ingest.sources.object_lines import json_records
     from trilith.ingest.sources.records import printable
@@ -130,12 +130,11 @@ def _lines(left_out: _LeftOut) -> Iterator[dict[str, Any]]:
         if isinstance(value, dict) and value:
             yield value
         else:
-            reason = value if isinstance(value, str) else "an object without members"
+            reason = value if isinstance(value, str) else "an empty JSON object"
             left_out.add(number, reason, printable(record))
 
 
 def _batches(path: str, kind: str | None, left_out: _LeftOut) -> Iterator[pa.RecordBatch]:
-    """The records of a file."""
     from trilith.ingest.sources.files import find_files
     from trilith.job.open_file import reader_of_everything
 
@@ -150,16 +149,16 @@ def _batches(path: str, kind: str | None, left_out: _LeftOut) -> Iterator[pa.Rec
 @events_app.command()
 @with_access("events")
 def serve(
-    folder: Annotated[Path, typer.Argument(help="Where the streams are, or will be.")],
-    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where to listen.")] = _LISTEN,
+    folder: Annotated[Path, typer.Argument(help="Folder in which to store the streams.")],
+    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Listen address.")] = _LISTEN,
     *,
     access: Access,
 ) -> None:
-    """Take records for streams, without a model, until Ctrl-C.
+    """Run a standalone events service that stores incoming records, until Ctrl-C.
 
-    What it acknowledges is durable. Jobs learn from a stream with source: {format: log, path: FOLDER/STREAM}, in this process
-    or any other. Beyond this machine it needs a token. It speaks TLS with --tls-cert and --tls-key; with --tls-ca as well, its
-    clients must show a certificate.
+    Acknowledged records are durable. To train on a stream, set source: {format: log, path: FOLDER/STREAM} in
+    a job file. A non-loopback address requires a token. Enable TLS with --tls-cert and --tls-key, and add
+    --tls-ca to require client certificates.
 
     \b
     Examples:
@@ -177,23 +176,23 @@ def serve(
             folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise typer.BadParameter(
-                f"{folder} cannot be a folder: {error.strerror}; name another one"
+                f"cannot create the folder {folder}: {error.strerror}; give another path"
             ) from error
         tokens = [] if access.token is None else [token_source(access.token)]
         with (
             StopOnSignal(reloads=True) as signals,
             EventsServer(folder, listen, tokens=tokens, tls=access.tls) as server,
         ):
-            typer.echo(f"taking events on {server.address}; Ctrl-C stops", err=True)
+            typer.echo(f"accepting events on {server.address}; Ctrl-C stops", err=True)
             signals.stop.wait()
 
 
 @events_app.command()
 def status(
-    folder: Annotated[Path, typer.Argument(help="Of the streams.")],
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    folder: Annotated[Path, typer.Argument(help="The folder that stores the streams.")],
+    as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
 ) -> None:
-    """Say what the streams of a folder hold, and what consumers still need of them.
+    """Show each stream's offsets and size, and the positions of its consumers.
 
     \b
     Examples:
@@ -248,10 +247,10 @@ def _streams(folder: Path) -> dict[str, dict[str, Any]]:
 def tail(
     path: Annotated[Path, typer.Argument(metavar="STREAM", help="The folder of the stream.")],
     records: Annotated[
-        int, typer.Option("-n", min=0, help="How many of the newest, in each partition.")
+        int, typer.Option("-n", min=0, help="Number of recent records to print per partition.")
     ] = 10,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on with those that come, until Ctrl-C.")
+        bool, typer.Option("--follow", "-f", help="Keep printing new records until Ctrl-C.")
     ] = False,
 ) -> None:
     """Print the newest records of a stream as JSON lines.
@@ -264,7 +263,7 @@ def tail(
     with exit_codes(str(path)):
         from trilith.ingest.sources.log_source import LogSource
 
-        # Also in order to follow, which would make a log that is not there.
+        # Open without following first, because following would create a missing log.
         source = LogSource(path, follow=False)
         if follow:
             source = LogSource(path)

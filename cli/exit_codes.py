@@ -1,4 +1,4 @@
-"""Exit codes of trilith, and which error ends with which."""
+"""The exit codes of `trilith`, and the mapping from errors to exit codes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 
 class Exit(IntEnum):
-    """Exit codes of trilith. 128 + n: ended by signal n, as in shells."""
+    """The exit codes of `trilith`. As in shells, 128 + n means termination by signal n."""
 
     OK = 0
     FAILED = 1
@@ -29,23 +29,22 @@ class Exit(IntEnum):
 
 
 EXIT_CODES = (
-    "Exit codes: 0 done; 1 the run failed; 2 wrong usage or a bad job file; 3 the source could not "
-    "be read to its end; 4 the store lacks the last that was learned, or cannot be used; "
-    "5 too many records cannot be learned from; "
-    "130 (143) interrupted by Ctrl-C (SIGTERM)."
+    "Exit codes: 0 success; 1 the run failed; 2 usage error or invalid job file; 3 the source could "
+    "not be read to its end; 4 the checkpoint store is unusable or lacks the latest updates; 5 too "
+    "many invalid records; 130 interrupted by Ctrl-C; 143 stopped by SIGTERM."
 )
 
 
-# Characters of a path in a message.
+# The maximum length of a path in a message.
 _SHOWN = 200
 
 
 @contextmanager
 def exit_codes(subject: str, *, as_json: bool = False) -> Iterator[None]:
-    """End the command with the exit code of one of our errors, its message on standard error.
+    """Catch a Trilith error, print its message to standard error, and exit with its code.
 
-    subject: what the command works on; messages begin with it. as_json: an error is an object on standard
-    output as well. Any other exception is a defect: it ends the command with 1 and a traceback.
+    Messages start with `subject`. With as_json, the error is also printed as JSON. Any other exception is a
+    bug and exits with 1 and a traceback.
     """
     from trilith.base.errors import (
         IncompatibleModelError,

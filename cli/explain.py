@@ -1,4 +1,4 @@
-"""trilith explain: what each feature adds to one prediction, and the ids that weigh most."""
+"""The `trilith explain` command: per-feature contributions to a prediction, and the top IDs by weight."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def explain(
             "--candidate",
             "-c",
             metavar="K=V,K=V",
-            help="The features of one example; may be repeated, as may the pairs in it.",
+            help="The features of the example to explain, as name=value pairs. Repeatable.",
             show_default=False,
         ),
     ] = None,
@@ -42,7 +42,7 @@ def explain(
             "--context",
             "-x",
             metavar="K=V,K=V",
-            help="Features that the example shares with the rest of its slate; may be repeated.",
+            help="Features shared by all items of the example's slate, such as the user. Repeatable.",
             show_default=False,
         ),
     ] = None,
@@ -51,7 +51,7 @@ def explain(
         typer.Option(
             "--beside",
             metavar="FILE.jsonl|K=V,K=V",
-            help="The other items of the example's slate, which statistics compare it with; may be repeated.",
+            help="Other items shown in the same slate, for features that compare items. Repeatable.",
             show_default=False,
         ),
     ] = None,
@@ -60,12 +60,12 @@ def explain(
         typer.Option(
             "--slot",
             metavar="FEATURE",
-            help="Show the ids of this feature that weigh most, by its name or the number of its slot.",
+            help="List the IDs with the largest weights in this feature (name or slot number).",
             show_default=False,
         ),
     ] = None,
     rows: Annotated[
-        int, typer.Option("--rows", min=1, max=10_000, help="With --slot: how many.")
+        int, typer.Option("--rows", min=1, max=10_000, help="Number of IDs to list with --slot.")
     ] = 20,
     store: StoreToRead = None,
     epoch: Checkpoint = None,
@@ -75,22 +75,21 @@ def explain(
         typer.Option(
             "--label",
             metavar="NAME",
-            help="Of a job with several labels, which one; by default the first.",
+            help="The label to explain, if the job has several. Default: the first.",
             show_default=False,
         ),
     ] = "",
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     *,
     access: Access,
 ) -> None:
-    """Say why a prediction is what it is.
+    """Show how much each feature contributes to a prediction.
 
-    The logit of an example is the sum of what the model says where it knows nothing, and of a contribution
-    of each feature: its Shapley value. "alone" is what a feature adds by itself, "together" what it adds
-    with the others. The sum is exact. The parts are exact for logistic regression and factorisation
-    machines, and an estimate over 64 orders of the features, each taken both ways, for deep models.
-
-    A running job writes what it learned to its store every second or so, and can be read there.
+    The logit is split into a baseline and one Shapley value per feature, which sum to it exactly. The column
+    "alone" is a feature's own effect, and "together" is its effect through interactions. The values are exact
+    for logistic regression and factorization machines. For deep models, they are estimated from 64 feature
+    orders and their reverses. The model is read from the checkpoint store, even while the job runs, or from a
+    server with --target.
 
     \b
     Examples:
@@ -100,13 +99,13 @@ def explain(
       trilith explain my-job.yaml --slot recipe --rows 50 --json
     """
     if (candidate is None) == (slot is None):
-        raise typer.BadParameter("give either --candidate, or --slot")
+        raise typer.BadParameter("give either --candidate or --slot")
     if slot is not None and (context or beside):
-        raise typer.BadParameter("--context and --beside go with --candidate, not with --slot")
+        raise typer.BadParameter("--context and --beside require --candidate, not --slot")
     if target and (slot is not None or store is not None or epoch is not None):
         raise typer.BadParameter(
-            "--target asks a server to explain a prediction; leave out --slot, --store, --epoch and "
-            "--snapshot (ps-admin inspect slot N --heaviest asks a job without a store)"
+            "--target cannot be combined with --slot, --store, --epoch or --snapshot. To list the top "
+            "IDs of a running job, use ps-admin inspect slot N --heaviest"
         )
     with exit_codes(str(job_file), as_json=as_json):
         if slot is not None:
@@ -205,7 +204,7 @@ def _from_store(plan: Plan, slate: _Slate, epoch: str | None, label: str) -> Exp
 
 
 def _values(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, str]:
-    """By feature, what the example has for it; for a cross, what it has for each member."""
+    """Return each feature's value for display. A cross shows the values of its members."""
     from trilith.cli.predict import shown
 
     features = {one.name: one for one in plan.examples.features.features}
@@ -215,16 +214,15 @@ def _values(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, str]:
         one = features[name]
         if one.reads == "features":
             return " × ".join(map(value, one.members))
-        # Neither does a feature of the clock read a column, nor one that the stream knows.
+        # Time features and features filled in from the stream read no column.
         without = "now" if one.reads == "time" else "from the stream"
-        unsaid = "missing" if one.attribute_of is None else "as last said"
+        unsaid = "missing" if one.attribute_of is None else "last known value"
         return " × ".join(shown(there.get(name)) or unsaid for name in one.columns) or without
 
     return {name: value(name) for name in features}
 
 
 def _computed(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, FeatureValue]:
-    """What the job's functions make of an example, by column."""
     from trilith.model.values import python_value
     from trilith.serving.predict.inputs import input_fields
     from trilith.serving.predict.query import QueryRules, read_query
@@ -245,9 +243,9 @@ def _computed(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, Feat
 
 
 def _grouped(plan: Plan, contributions: Sequence[Contribution]) -> list[tuple[Contribution, int]]:
-    """Contributions, those of the many numbers that are counted of one id, or pair, as one; and how many each is of.
+    """Merge the contributions of all statistics of one ID or pair, and count how many were merged.
 
-    A server may count other pairs than are known here, so numbers are told by their names: "item click rate 1h rank".
+    Statistics are matched by name, such as "item click rate 1h rank", because a server may track other pairs.
     """
     from trilith.model.explanation import Contribution
     from trilith.model.features.statistic import Statistic
@@ -314,7 +312,7 @@ def _table(
     table.add_row("", "no feature is known", f"{explanation.baseline:+.4f}", "", "")
     grouped = _grouped(plan, explanation.contributions)
     for one, count in sorted(grouped, key=lambda each: -abs(each[0].total)):
-        unknown = " (no row)" if found.unknown_fids.get(one.feature) else ""
+        unknown = " (no embedding)" if found.unknown_fids.get(one.feature) else ""
         value = values.get(one.feature) or f"{figures.count(count, 'number')} of the stream"
         table.add_row(
             one.feature,
@@ -346,7 +344,6 @@ def _show_heaviest(plan: Plan, slot: str, rows: int, epoch: str | None, *, as_js
 
 
 def _heaviest_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
-    """Rows by how much they weigh. has_weight: their first float is a linear weight."""
     import math
 
     from rich.table import Table
@@ -370,7 +367,7 @@ def _heaviest_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
 
 
 def _slot_number(slot: str, features: Features) -> int:
-    """The slot of a feature by its name, or a number as it is. Raises SpecError."""
+    """Resolve a feature name or slot number to a slot. Raises SpecError."""
     from trilith.base.errors import SpecError
 
     slots = {one.name: one.slot for one in features if one.slot is not None}
@@ -379,4 +376,4 @@ def _slot_number(slot: str, features: Features) -> int:
     if slot.isascii() and slot.isdigit() and int(slot) in slots.values():
         return int(slot)
     known = ", ".join(f"{name} ({number})" for name, number in slots.items())
-    raise SpecError(f"no feature with ids is called {slot!r}; there are {known}")
+    raise SpecError(f"the model has no ID feature called {slot!r}; choose one of {known}")

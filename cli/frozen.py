@@ -1,4 +1,4 @@
-"""trilith serve --frozen: answer Predict calls from a checkpoint of the store; nothing is learned."""
+"""`trilith serve --frozen`: serve predictions from one checkpoint, without training."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ Listen = Annotated[
     typer.Option(
         "--listen",
         metavar="HOST:PORT",
-        help="With --frozen: listen there. By default where the job file says, or on any free port if "
-        "that one is taken.",
+        help="Address to listen on with --frozen. Default: serve.listen from the job file, or a free "
+        "port if that is in use.",
         show_default=False,
     ),
 ]
@@ -39,7 +39,8 @@ HeldPart = Annotated[
     typer.Option(
         "--part",
         metavar="K/N",
-        help="With --frozen: hold part K of N of the rows, for servers with --parts. It answers them, not clients.",
+        help="With --frozen, serve embedding shard K of N to servers started with --parts. Clients "
+        "cannot call it.",
         show_default=False,
     ),
 ]
@@ -48,8 +49,8 @@ PartAddresses = Annotated[
     typer.Option(
         "--parts",
         metavar="HOST:PORT[,HOST:PORT]",
-        help="With --frozen: hold no rows, and read them from the servers of each part; once for each, in order, with "
-        "all that hold the same part.",
+        help="With --frozen, fetch embeddings from servers started with --part. Give this option once "
+        "per shard, in order, listing that shard's servers.",
         show_default=False,
     ),
 ]
@@ -57,8 +58,6 @@ PartAddresses = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class FrozenOptions:
-    """What the options of --frozen say."""
-
     checkpoint: str | None
     listen: str | None
     part: str | None = None
@@ -69,10 +68,10 @@ class FrozenOptions:
 def serve_frozen(
     job_file: Path, store: str | None, options: FrozenOptions, *, plain: bool, quiet: bool
 ) -> None:
-    """Serve a checkpoint until a signal comes. Raises what load_stored_model and PredictServer raise."""
+    """Serve a checkpoint until a signal arrives."""
     from trilith.cli.running import served_job
 
-    # With --listen or --part, the ports of the job file are not this server's, or not for Predict.
+    # With --listen or --part, do not open the job file's ports for predictions.
     replicas = int(options.listen is None and options.part is None)
     with served_job(job_file, http=options.http, replicas=replicas) as (job, lobby):
         from trilith.job import resolve
@@ -98,7 +97,7 @@ def _serve(plan: Plan, options: FrozenOptions, lobby: Lobby, *, plain: bool, qui
     clock = SystemClock()
     config = with_events(plan.serve, plan)
     if options.listen is not None and options.http is None:
-        config = replace(config, http_port=None)  # that port is the job's own server's
+        config = replace(config, http_port=None)  # that port belongs to the job's own server
     part = None
     if options.part is not None:
         try:
@@ -108,15 +107,16 @@ def _serve(plan: Plan, options: FrozenOptions, lobby: Lobby, *, plain: bool, qui
     addresses = [_addresses(one) for one in options.parts or ()]
     if part is not None and addresses:
         raise typer.BadParameter(
-            "--part is for a server that holds rows, --parts for one that does not"
+            "--part and --parts cannot be combined: use --part on embedding servers, and --parts on "
+            "the servers that clients call"
         )
     if (part or addresses) and config.processes > 1:
         raise typer.BadParameter(
-            f"serve.processes is {config.processes}, and a server of parts has one process: set it to 1, and start "
-            "several"
+            f"serve.processes is {config.processes}, but --part and --parts need a single process: set "
+            "it to 1, and start several servers"
         )
     buckets = part.buckets if part else NO_BUCKETS if addresses else None
-    # Lines in any case: nothing is learned that a live panel could show.
+    # Without training, there is no progress for a live panel to show.
     with (
         StopOnSignal(reloads=True) as signals,
         ending_at_once(plan.name, signals, is_done=True),
@@ -141,7 +141,7 @@ def _serve(plan: Plan, options: FrozenOptions, lobby: Lobby, *, plain: bool, qui
                 predictor = model.predictor(clock, others)
                 compiling = "compiling the model (the first time it takes up to a minute)"
                 if others is not None:
-                    # Threads that wait for rows leave the others room to compute.
+                    # Threads that wait for embeddings leave the CPU free for other predictions.
                     config = replace(config, parallel_predictions=config.threads)
                     reporter.step(f"waiting for the parts, then {compiling}")
                     ends.callback(others.close)
@@ -153,7 +153,7 @@ def _serve(plan: Plan, options: FrozenOptions, lobby: Lobby, *, plain: bool, qui
                 lobby.close()
                 server = _started(predictor, config, options.listen)
                 if url := http_url(server):
-                    reporter.say(f"answering HTTP at {url}")
+                    reporter.say(f"serving HTTP at {url}")
                 what = f"serving {plan.name}"
             ends.callback(server.stop)
             version = model.replica.version()
@@ -162,13 +162,13 @@ def _serve(plan: Plan, options: FrozenOptions, lobby: Lobby, *, plain: bool, qui
                 f"{what} on {server.target}, frozen at epoch {model.manifest.at.epoch}, {fresh}; Ctrl-C stops"
             )
             signals.stop.wait()
-            reporter.say(Routine(f"stopped by {signals.cause}: finishing the calls under way"))
+            reporter.say(Routine(f"stopped by {signals.cause}: finishing the requests in flight"))
             server.withdraw()
             threading.Event().wait(signals.notice_s(config.notice_s))
 
 
 def _started(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:
-    """A server on the address asked for, or near that of the job file. Raises ServerStartError."""
+    """Start a server at `listen`, or else at or near the job file's address. Raises ServerStartError."""
     from trilith.base.clock import SystemClock
     from trilith.serving.starting import start_near, start_server
 
@@ -178,7 +178,7 @@ def _started(predictor: Predictor, config: ServingConfig, listen: str | None) ->
 
 
 def _holding(replica: Replica, part: Part, config: ServingConfig, listen: str | None) -> RowsServer:
-    """A server of rows, where others look for it. Raises ServerStartError."""
+    """Start an embedding server at exactly the configured address. Raises ServerStartError."""
     from trilith.serving.sharded.rows_service import RowsServer
 
     server = RowsServer(replica, part, config if listen is None else _listening(config, listen))
@@ -194,7 +194,6 @@ def _listening(config: ServingConfig, listen: str) -> ServingConfig:
 
 
 def _addresses(given: str) -> list[str]:
-    """The servers of one part."""
     from trilith.base.rpc.addresses import is_host_port
 
     found = [one.strip() for one in given.split(",")]
@@ -209,7 +208,7 @@ def _addresses(given: str) -> list[str]:
 def _read_parts(
     replica: Replica, addresses: Sequence[Sequence[str]], config: ServingConfig
 ) -> OtherParts:
-    """The weights of a replica, with the rows there. They are asked as the job's own servers are: see first_of, to_own_server."""
+    """Connect a replica to the embedding servers, using the job's own token and TLS settings."""
     from trilith.base.rpc.certificates import to_own_server
     from trilith.base.rpc.tokens import OwnToken, first_of
     from trilith.serving.sharded.other_parts import OtherParts

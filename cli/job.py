@@ -1,4 +1,4 @@
-"""trilith job: check a job file, look up its keys, print their schema."""
+"""The `trilith job` commands: validate a job file, look up its keys, and print its schema."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ job_app = typer.Typer(help=_HELP, no_args_is_help=True)
 def validate(
     job_file: JobFile,
     data: Annotated[
-        bool, typer.Option("--data/--no-data", help="Look at the data as well.")
+        bool, typer.Option("--data/--no-data", help="Also check a sample of the data.")
     ] = True,
     store: StoreToRead = None,
     reset: Reset = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
 ) -> None:
-    """Check a job file, its data and its store, and fail where training would.
+    """Check a job file, its data and its checkpoint store for errors that would stop training.
 
-    Every problem is one line: file, line, key, what was found and what is allowed. Of the data, samples
-    from the beginning to the end are read as training would read them, unless --no-data is given. A store
-    that has learned something is compared with the job: what became of the features since.
+    Each problem is reported with its file, line and key, and the allowed values. Unless you give --no-data,
+    the command parses samples from across the data as training would. If the store has a checkpoint, the
+    command also reports how the job's features have changed since.
 
     \b
     Examples:
@@ -86,8 +86,8 @@ def validate(
             from trilith.job.data_facts import data_facts
 
             opened = resolve(job)
-            # The usual spinner is made of signs that an ASCII terminal does not have.
-            with console(stderr=True).status("looking at the data", spinner="line"):
+            # The default spinner uses characters that an ASCII terminal lacks.
+            with console(stderr=True).status("checking the data", spinner="line"):
                 found = data_facts(opened)
             if isinstance(opened.source, StagedSource):
                 until = figures.instant(opened.source.until_us)
@@ -105,7 +105,7 @@ job_app.command()(reference)
 
 @job_app.command()
 def schema() -> None:
-    """Print the JSON schema of job files, for editors that complete and check YAML.
+    """Print the JSON schema of job files, for completion and validation in editors.
 
     \b
     Examples:
@@ -146,8 +146,8 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
     grain = "example by example" if by_example else f"batches of {train.batch_size:,}"
     line(
         plan.name,
-        f"{grain}, {len(plan.shards)} shard(s), {serve.replicas} replica(s), "
-        f"epochs every {figures.seconds(serve.sync_interval_s)}",
+        f"{grain}, {len(plan.shards)} shard(s), {serve.replicas} replica(s), model sync every "
+        f"{figures.seconds(serve.sync_interval_s)}",
     )
     features = Table("feature", "kind", "reads", box=SIMPLE_HEAD)
     for heading in ("slot", "table", "ttl", "admission"):
@@ -170,10 +170,10 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
     for table in table_facts(plan):
         line(
             f"table {table.name}",
-            f"{table.weights} weights + {table.state} floats of state, {table.row_bytes} bytes a row, "
+            f"{table.weights} weights + {table.state} floats of state, {table.row_bytes} bytes per row, "
             f"{figures.size(table.bytes_per_million)} per million rows with the index",
         )
-        line("", f"{table.optimizer}; starts {table.initializer}; {table.capacity}")
+        line("", f"{table.optimizer}; initializer {table.initializer}; {table.capacity}")
     if plan.examples.named:
         line("names", names_facts(plan))
     if train.unique is not None:
@@ -205,11 +205,11 @@ def _show_data(screen: Console, found: DataFacts) -> None:
         screen.print(text, soft_wrap=True)
 
     of_them = (
-        "" if found.looked_at == found.partitions else f", {found.looked_at:,} of them looked at"
+        "" if found.looked_at == found.partitions else f", {found.looked_at:,} of them sampled"
     )
     is_all = found.total == found.records
     total = "" if found.total is None or is_all else f" of {found.total:,}"
-    how = ", all read" if is_all else " read, from the beginning to the end"
+    how = ", all read" if is_all else " read, sampled across the data"
     line(
         f"data  {figures.count(found.partitions, 'partition')}{of_them}; {found.records:,}{total} records"
         f"{how}"
@@ -221,16 +221,16 @@ def _show_data(screen: Console, found: DataFacts) -> None:
     if found.examples:
         several = "" if found.examples == found.usable else f" {found.examples:,} examples,"
         if found.positives is None:
-            told = f"labels are {figures.amount(found.mean_label)} on the average"
+            told = f"mean label {figures.amount(found.mean_label)}"
         else:
             told = f"{found.positives / found.examples:.1%} positive"
-        line(f"  {found.usable:,} records can be learned from:{several} {told}")
+        line(f"  {found.usable:,} records are usable:{several} {told}")
     else:
-        line("  no record can be learned from")
+        line("  no record is usable")
     if found.retimed:
         line(
-            f"  {figures.count(found.retimed, 'event time')} far ahead of those around: the time of the record "
-            "before is taken. Where files are in no order, set source.order_by"
+            f"  {figures.count(found.retimed, 'event time')} far ahead of neighboring records: the "
+            "previous record's time is used instead. If the files are unsorted, set source.order_by"
         )
     for note in found.notes:
         line(f"  {note}")
@@ -263,7 +263,6 @@ def _show_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:
 
 
 def _as_object(fitted: FittedPlan, found: DataFacts | None) -> dict[str, Any]:
-    """All that is shown, for scripts."""
     from dataclasses import asdict, replace
 
     from trilith.job import facts

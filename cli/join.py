@@ -1,4 +1,4 @@
-"""trilith join: make examples of impressions and actions as they come."""
+"""The `trilith join` command: join impressions with actions into training examples."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from trilith.cli.options import JobFile, Quiet
 if TYPE_CHECKING:
     from trilith.ingest.joiner.process import JoinerProcess
 
-# How often progress is told.
+# The interval between progress lines.
 _TELL_EVERY_S = 10.0
 
 
@@ -22,23 +22,23 @@ def join(
         str,
         typer.Option(
             metavar="K/N",
-            help="Join the K-th of N parts of the requests; start one process for each part.",
+            help="Process only share K of N of the requests. Start one process for each share.",
         ),
     ] = "1/1",
     to_end: Annotated[
         bool,
         typer.Option(
             "--to-end",
-            help="End with the newest records there are, and all windows with them. Actions that come later "
-            "are lost.",
+            help="Stop at the current end of the streams and close all label windows. Later actions are "
+            "lost.",
         ),
     ] = False,
     quiet: Quiet = False,
 ) -> None:
-    """Make examples of impressions and actions, exactly one for each impression, until Ctrl-C or SIGTERM.
+    """Join impressions with user actions into labeled examples, until Ctrl-C or SIGTERM.
 
-    The join section of the job file says which streams, which labels, and how long each is waited for. It
-    may be killed at any moment: started again, it goes on where it was.
+    Each impression yields exactly one example. The job file's join section defines the streams, the labels
+    and their time windows. The command is safe to kill, and resumes where it stopped.
 
     \b
     Examples:
@@ -82,7 +82,7 @@ def _progress(process: JoinerProcess) -> str:
         "waiting": process.waiting,
         "corrections": counts.corrections,
         "duplicates": counts.duplicates,
-        "of unused responses": counts.discarded,
+        "from unused responses": counts.discarded,
         "too late": counts.too_late,
         "unusable": counts.unusable_impressions + counts.unusable_actions,
         "actions": counts.actions,

@@ -1,4 +1,4 @@
-"""trilith load: Predict requests at a given rate, and their latency."""
+"""The `trilith load` command: load-test prediction servers."""
 
 from __future__ import annotations
 
@@ -22,53 +22,54 @@ if TYPE_CHECKING:
     from trilith.tools.load.ramp import Step
     from trilith.tools.load.synthetic import SyntheticRequests
 
-# Requests are built before the first is sent, so that sending costs little; after the last, the first is sent again.
+# Requests are built in advance, so that sending is cheap, and are then reused in a cycle.
 _MOST_REQUESTS, _MOST_BYTES = 1_000, 256 << 20
-# A first answer may take long, on a server that has just started.
+# The first response of a newly started server may be slow.
 _FIRST_S = 30.0
 
 
 @with_access("predict")
 def load(
-    target: Annotated[list[str], typer.Argument(metavar="HOST:PORT...", help="The servers.")],
+    target: Annotated[list[str], typer.Argument(metavar="HOST:PORT...", help="Servers to test.")],
     rate: Annotated[
-        float, typer.Option("--rate", "-r", min=0.01, help="Requests a second.")
+        float, typer.Option("--rate", "-r", min=0.01, help="Requests per second.")
     ] = 100.0,
     duration: Annotated[
-        str, typer.Option("--duration", "-d", metavar="TIME", help="For how long.")
+        str,
+        typer.Option("--duration", "-d", metavar="TIME", help="Duration of the test, such as 30s."),
     ] = "10s",
     deadline: Annotated[
         str,
-        typer.Option(metavar="TIME", help="Of a request, from the moment at which it is due."),
+        typer.Option(metavar="TIME", help="Deadline per request, from its scheduled time."),
     ] = "1s",
-    callers: Annotated[int, typer.Option(min=1, help="The most requests under way.")] = 64,
+    callers: Annotated[int, typer.Option(min=1, help="Maximum number of requests in flight.")] = 64,
     arrivals: Annotated[
         Literal["poisson", "even"],
-        typer.Option(help="As independent users come, in bursts, or evenly apart."),
+        typer.Option(help="Send at random times (poisson) or at equal intervals (even)."),
     ] = "poisson",
     requests: Annotated[
         str | None,
         typer.Option(
             metavar="FILE|STREAM",
-            help="Send the requests of this log, again and again, instead of synthetic ones.",
+            help="Replay the requests in this log, in a loop, instead of sending synthetic ones.",
             show_default=False,
         ),
     ] = None,
-    candidates: Annotated[int, typer.Option(min=1, help="Of a request.")] = 100,
+    candidates: Annotated[int, typer.Option(min=1, help="Items per request.")] = 100,
     shared: Annotated[
         float,
         typer.Option(
             min=0,
             max=1,
-            help="Synthetic requests: the share of the features that all candidates share.",
+            help="Fraction of features in a synthetic request that are shared by all candidates.",
         ),
     ] = 0.5,
     ids: Annotated[
-        int, typer.Option(min=1, help="Synthetic requests: how many ids a feature has, from 0.")
+        int, typer.Option(min=1, help="Distinct IDs per feature in synthetic requests.")
     ] = 100_000,
-    seed: Annotated[int, typer.Option(min=0, help="Of all that is drawn.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="Seed for requests and timing.")] = 0,
     retry: Annotated[
-        bool, typer.Option("--retry/--no-retry", help="Ask servers again until the deadline.")
+        bool, typer.Option("--retry/--no-retry", help="Retry failed requests until the deadline.")
     ] = True,
     ramp: Annotated[
         float | None,
@@ -76,32 +77,29 @@ def load(
             min=1,
             max=100,
             metavar="PERCENT",
-            help="Find the highest rate at which this part of the requests is answered within --deadline. Begins "
-            "with --rate; each try takes --duration.",
+            help="Find the highest rate at which this percentage of requests meets --deadline. Starts "
+            "at --rate, and tests each rate for --duration.",
             show_default=False,
         ),
     ] = None,
     report: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Write plots there, as HTML.", show_default=False, dir_okay=False
+            metavar="FILE", help="Write an HTML report.", show_default=False, dir_okay=False
         ),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     *,
     access: Access,
 ) -> None:
-    """Ask servers for predictions at a given rate, and say how long answers took.
+    """Load-test prediction servers at a given request rate, and report latency.
 
-    Requests are sent when they are due, whether or not earlier ones were answered, and latency counts from then: a server
-    that stands still for a second is slow for all who would have asked in it.
+    Requests are sent on schedule, even if earlier ones are still pending (open loop). Latency is measured
+    from the scheduled time, so server stalls are fully counted. The exit code is 1 if any request fails.
 
-    Synthetic requests have a value for each feature of the model. A log is a stream of impressions, a file with the model's
-    columns, where rows with the same request_id are one request, or JSON objects with a context and candidates.
-
-    A server with serve.impressions writes these requests down like any others, and the job learns from them.
-
-    Ends with 1 if a request failed.
+    Synthetic requests have a value for every feature. A log for --requests is an impression stream, a file
+    with the model's columns (grouped by request_id), or JSON objects with a context and candidates. A server
+    with serve.impressions logs the test requests like real ones, and the job trains on them.
 
     \b
     Examples:
@@ -145,7 +143,7 @@ def load(
 def _build_requests(
     client: PredictClient, log: str | None, synthetic: SyntheticRequests, most: int, seed: int
 ) -> list[pb.PredictRequest]:
-    """The requests to send, once a server has taken the first. most: synthetic ones. Raises what the client does; SourceError."""
+    """Build the requests, and send the first as a check. `most` limits the number of synthetic ones."""
     import numpy as np
 
     from trilith.cli.terminal.console import console
@@ -177,7 +175,7 @@ def _measure(
     wanted: float | None,
     signals: StopOnSignal,
 ) -> list[Step]:
-    """One load, or those of a ramp; without the one in which it was told to stop."""
+    """Run one load test, or a ramp of tests. A ramp omits a step that was interrupted."""
     from trilith.base.clock import SystemClock
     from trilith.cli.load_outcome import progress_of
     from trilith.cli.terminal.console import console

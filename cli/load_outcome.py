@@ -1,4 +1,4 @@
-"""The output of trilith load: its progress, its figures and its report."""
+"""The output of `trilith load`: progress, results and the HTML report."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from trilith.tools.load.ramp import Step
     from trilith.tools.load.summary import LoadSummary
 
-# What the line of progress is about.
+# The time window that the progress line covers.
 _RECENT_S = 2.0
 
 
 def progress_of(settings: LoadSettings, now_s: float, recording: Recording) -> str:
-    """A line on the requests of the last two seconds that are over."""
+    """Return a progress line for the completed requests of the last two seconds."""
     begin, end = np.searchsorted(recording.due_s, [now_s - _RECENT_S, now_s]).tolist()
     statuses = np.array(recording.statuses[begin:end])
     took_ms = (recording.ended_s - recording.due_s)[begin:end][statuses == OK] * 1e3
@@ -41,7 +41,6 @@ def progress_of(settings: LoadSettings, now_s: float, recording: Recording) -> s
 
 
 def write_report(file: Path, step: Step, target: Sequence[str]) -> None:
-    """The page of a load. Raises RunError if it cannot be written."""
     title = f"{figures.count(step.load.requests, 'request')} to {', '.join(target)}"
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -51,7 +50,7 @@ def write_report(file: Path, step: Step, target: Sequence[str]) -> None:
 
 
 def print_load(steps: Sequence[Step], chosen: Step, ramp: float | None, *, as_json: bool) -> None:
-    """Print the figures of a load; of a ramp, all of its loads, and which of them is the answer."""
+    """Print the results of a load test. For a ramp, also print every step and the highest passing rate."""
     if as_json:
         found = chosen.load.as_json()
         if ramp is not None:
@@ -66,7 +65,7 @@ def print_load(steps: Sequence[Step], chosen: Step, ramp: float | None, *, as_js
     if ramp is not None:
         screen.print(_ramp_table(steps))
         highest = f"{chosen.rate_per_s:,.4g}/s" if chosen.holds else "no rate that was tried"
-        screen.print(f"{ramp:g} % are answered in time up to: {highest}")
+        screen.print(f"highest rate at which {ramp:g} % of requests meet the deadline: {highest}")
     screen.print(_table(chosen.load))
     for status, fault in chosen.load.faults.items():
         screen.print(f"{status}: {fault}", style="dim")
@@ -107,8 +106,8 @@ def _table(load: LoadSummary) -> Any:
     if load.epochs is not None:
         table.add_row("age of the weights p50", figures.span(load.staleness_s["p50"]))
         table.add_row("  max", figures.span(load.staleness_s["max"]))
-        table.add_row("newest event learned", figures.instant(load.newest_event_ts_us))
+        table.add_row("newest trained event", figures.instant(load.newest_event_ts_us))
         table.add_row("model", ", ".join(load.models))
         table.add_row("epochs", "{:,} to {:,}".format(*load.epochs))
-        table.add_row("ids without a row, an answer", f"{load.unknown_ids:,.0f}")
+        table.add_row("unknown IDs per response", f"{load.unknown_ids:,.0f}")
     return table

@@ -1,4 +1,4 @@
-"""trilith models, trilith promote: the models that a job's servers answer with."""
+"""The `trilith models` and `trilith promote` commands, which manage A/B tests of served models."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.reports import ServedModel
 
-_HELP = """The models that a job's servers answer with: its own, and candidates that other jobs learn.
+_HELP = """A/B test models: serve challengers trained by other jobs next to a job's own model.
 
---target names the job that serves, as for ps-admin: its store, or HOST:PORT of its admin service; once for all commands in
-TRILITH_TARGET.
+Select the serving job with --target or TRILITH_TARGET. Give its checkpoint store, or HOST:PORT of its admin
+service.
 
 \b
 Examples:
@@ -45,17 +45,18 @@ def _on_job(function: Callable[..., None]) -> Callable[..., None]:
     return on_target(function, _codes)
 
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="Of the model: see trilith models list.")]
-_SHARE = "Of the requests that name no model: 5%, 0.05."
+Name = Annotated[str, typer.Argument(metavar="NAME", help="A name from trilith models list.")]
+_SHARE = "The model's share of the requests that do not select a model, such as 5% or 0.05."
 
 
 @models_app.command("list")
 @_on_job
 def list_(session: Session) -> None:
-    """List the models, with their shares, how current they are, and how good.
+    """List the served models with their traffic shares, freshness and metrics.
 
-    The metrics are those of progressive validation, over the windows of event time in which a model and the live one saw the
-    same examples. The difference is that of the log loss to the live model's, with its 95 % interval; below 0 is better.
+    Metrics come from progressive validation, over the time windows in which a model saw the same examples as
+    the live model. The column "difference" is the model's log loss minus the live model's, with a 95 %
+    confidence interval. Negative values are better.
 
     \b
     Examples:
@@ -73,23 +74,26 @@ def list_(session: Session) -> None:
 def add(
     session: Session,
     job_file: Annotated[
-        Path, typer.Argument(metavar="JOB.yaml", help="The file of the job that learns the model.")
+        Path, typer.Argument(metavar="JOB.yaml", help="The challenger's job file.")
     ],
     share: Annotated[str, typer.Option("--share", metavar="SHARE", help=_SHARE)] = "0%",
     store: Annotated[
         str | None,
-        typer.Option("--store", metavar="URL", help="Its store, instead of that in its file."),
+        typer.Option("--store", metavar="URL", help="The challenger's store, if not its default."),
     ] = None,
     new_columns: Annotated[
         bool,
         typer.Option(
-            "--new-columns", help="It may read columns that no model of the server reads yet."
+            "--new-columns",
+            help="Allow the challenger to use columns that no served model uses yet.",
         ),
     ] = False,
 ) -> None:
-    """Have the servers follow another job's model, and give it a share of the requests once it is ready.
+    """Serve another job's model as a challenger, with a share of the requests once it is ready.
 
-    It is read from that job's store, so the job may run anywhere. Variables in its file count as not set: --store gives the URL.
+    The servers keep loading the challenger's updates from its checkpoint store, so its job can run anywhere.
+    Environment variables in its job file are treated as unset, so give --store if the store's URL depends on
+    one.
 
     \b
     Examples:
@@ -127,7 +131,7 @@ def share_(
     name: Name,
     share: Annotated[str, typer.Argument(metavar="SHARE", help=_SHARE)],
 ) -> None:
-    """Give a candidate another share of the requests.
+    """Change a challenger's share of the requests.
 
     \b
     Examples:
@@ -138,7 +142,7 @@ def share_(
     found = operate(
         job,
         operation_names.share_model(name, wanted),
-        f"sharing requests with {name}",
+        f"changing the share of {name}",
         lambda: job.share_model(name, wanted),
     )
     session.show(found, lambda: _table(found))
@@ -147,7 +151,7 @@ def share_(
 @models_app.command()
 @_on_job
 def remove(session: Session, name: Name) -> None:
-    """Have the servers forget a candidate. The job that learns it goes on.
+    """Stop serving a challenger. The job that trains it keeps running.
 
     \b
     Examples:
@@ -173,14 +177,16 @@ def promote(
         typer.Option(
             "--max-behind",
             metavar="DURATION",
-            help="By how much its newest event may be older than that of any other model.",
+            help="Reject the promotion if the model's newest event lags any other model's by more than "
+            "this.",
         ),
     ] = "60s",
 ) -> None:
-    """Have another model answer all requests that are no candidate's share, without failing one.
+    """Make a challenger the live model, with zero downtime.
 
-    The model before is kept current, so that you can go back by promoting it. The choice is in the store of the job that
-    serves, and outlasts its restarts.
+    The live model handles all requests outside the challengers' shares. The previous live model stays up to
+    date, so you can promote it again to switch back. The choice is saved in the serving job's checkpoint
+    store and survives restarts.
 
     \b
     Examples:
@@ -198,11 +204,10 @@ def promote(
 
 
 def _share_of(text: str) -> float:
-    """Raises typer.BadParameter."""
     try:
         return float(text[:-1]) / 100 if text.endswith("%") else float(text)
     except ValueError:
-        raise typer.BadParameter(f"{text!r} is no share; for instance 5% or 0.05") from None
+        raise typer.BadParameter(f"invalid share {text!r}; write it like 5% or 0.05") from None
 
 
 def _table(models: Sequence[ServedModel]) -> Table:
@@ -214,9 +219,9 @@ def _table(models: Sequence[ServedModel]) -> Table:
     if has_scores:
         columns += ["log loss", "difference", "AUC", "calibration"]
     has_faults = any(model.fault for model in models)
-    # Of a job that answers with its own model alone there is nothing to tell.
+    # Show the trainer column only if there are challengers.
     has_others = len(models) > 1
-    ends = (*(["fault"] if has_faults else []), *(["learned by"] if has_others else []))
+    ends = (*(["fault"] if has_faults else []), *(["trained by"] if has_others else []))
     table = table_of("model", "label", *columns, *ends, text=("model", "label", *ends))
     for model in models:
         behind = None if model.behind_s is None else max(model.behind_s, 0.0)

@@ -1,4 +1,4 @@
-"""The commands on a Ray cluster: what --cluster stands for, in train and in serve."""
+"""The --cluster mode of `trilith train` and `trilith serve`, which runs a job on Ray."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Address = Annotated[
     typer.Option(
         "--cluster",
         metavar="ADDRESS",
-        help="Run on the Ray cluster there: auto (this machine's), HOST:PORT, ray://HOST:PORT.",
+        help="Run on this Ray cluster: auto (the local one), HOST:PORT or ray://HOST:PORT.",
         show_default=False,
         rich_help_panel=_PANEL,
     ),
@@ -40,7 +40,7 @@ Shards = Annotated[
     int | None,
     typer.Option(
         min=1,
-        help="Shards that the rows are spread over. Default: as the job file says.",
+        help="Number of parameter server shards. Overrides the job file.",
         show_default=False,
         rich_help_panel=_PANEL,
     ),
@@ -49,7 +49,7 @@ Standbys = Annotated[
     int | None,
     typer.Option(
         min=0,
-        help="Hot copies of each shard. Default: as the job file says.",
+        help="Number of hot standbys per shard. Overrides the job file.",
         show_default=False,
         rich_help_panel=_PANEL,
     ),
@@ -58,7 +58,7 @@ Workers = Annotated[
     int | None,
     typer.Option(
         min=1,
-        help="Processes that learn. Default: as the job file says.",
+        help="Number of training processes. Overrides the job file.",
         show_default=False,
         rich_help_panel=_PANEL,
     ),
@@ -67,7 +67,7 @@ Replicas = Annotated[
     int | None,
     typer.Option(
         min=0,
-        help="Servers of predictions. Default: as the job file says.",
+        help="Number of prediction servers. Overrides the job file.",
         show_default=False,
         rich_help_panel=_PANEL,
     ),
@@ -75,14 +75,15 @@ Replicas = Annotated[
 ShowLogs = Annotated[
     bool,
     typer.Option(
-        "--show-logs", help="Print what the job's processes print.", rich_help_panel=_PANEL
+        "--show-logs", help="Print the output of the job's processes.", rich_help_panel=_PANEL
     ),
 ]
 Replace = Annotated[
     bool,
     typer.Option(
         "--replace",
-        help="Where the job runs there already, take its place: its replicas answer until the new ones do.",
+        help="Replace the job if it is already running. Its old replicas serve until the new ones are "
+        "ready.",
         rich_help_panel=_PANEL,
     ),
 ]
@@ -98,9 +99,9 @@ def shipped(
     serve: bool = False,
     keep_going: bool = False,
 ) -> JobText:
-    """The job, ready to be sent. numbers: of processes, by the name of their option.
+    """Package a job file for a cluster. Raises JobFileError if the job cannot run on one.
 
-    Raises JobFileError for what cannot run on a cluster.
+    numbers: Process counts, keyed by option name.
     """
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.job.resolve_runtime import Spread
@@ -117,11 +118,10 @@ def shipped(
 
 
 def refuse_numbers(**numbers: object) -> None:
-    """Options that mean nothing in one process. Raises typer.BadParameter."""
     given = [f"--{name.replace('_', '-')}" for name, value in numbers.items() if value]
     if given:
         raise typer.BadParameter(
-            f"{', '.join(given)} is for a cluster; add --cluster auto, or say it in the job file"
+            f"{', '.join(given)} is for a cluster; add --cluster auto, or set it in the job file"
         )
 
 
@@ -137,7 +137,7 @@ def train_there(
     quiet: bool,
     show_logs: bool,
 ) -> int:
-    """Learn to the end of the stream, or to a signal; the exit code. Raises what running() does."""
+    """Train on a cluster until the stream ends or a signal arrives, and return the exit code."""
     from trilith.cli.outcome import outcome as found_of
     from trilith.cli.outcome import show_outcome
     from trilith.worker.metrics.heads import new_metrics
@@ -157,12 +157,12 @@ def train_there(
         if _detach_on_hangup(run, signals, plan):
             return signals.exit_code
         if not run.has_begun:
-            reporter.say(Routine(f"stopped by {signals.cause}, before it learned anything"))
+            reporter.say(Routine(f"stopped by {signals.cause}, before training started"))
             return signals.exit_code
         failure = None if glance is None else glance.failure
         if signals.stop.is_set():
             reporter.say(
-                Routine(f"stopped by {signals.cause}: finishing what is under way, and saving it")
+                Routine(f"stopped by {signals.cause}: finishing the batches in flight, and saving")
             )
         outcome = run.finish(digest=digest)
     metrics = new_metrics(plan.train.metrics)
@@ -184,7 +184,7 @@ def serve_there(
     quiet: bool,
     show_logs: bool,
 ) -> None:
-    """Learn and serve until a signal, or until another command takes the job over. Raises what running() does."""
+    """Train and serve on a cluster until a signal arrives or another command replaces the job."""
     from trilith.cluster.errors import ReplacedError
 
     plan, shown = job.plan(source=False), {"plain": plain, "quiet": quiet, "show_logs": show_logs}
@@ -202,11 +202,11 @@ def serve_there(
             if _detach_on_hangup(run, signals, plan):
                 return
             if not run.has_begun:
-                reporter.say(Routine(f"stopped by {signals.cause}, before it learned anything"))
+                reporter.say(Routine(f"stopped by {signals.cause}, before training started"))
                 return
             if glance is None or glance.result is None or not glance.result.is_handed_over:
                 cause = f" by {signals.cause}" if signals.cause else ""
-                reporter.say(Routine(f"stopped{cause}: finishing the calls under way, and saving"))
+                reporter.say(Routine(f"stopped{cause}: finishing requests in flight, and saving"))
             outcome = run.finish()
         except ReplacedError as error:
             reporter.say(str(error))
@@ -215,7 +215,7 @@ def serve_there(
 
 
 def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: Plan) -> bool:
-    """Leave a job with replicas running if the terminal has gone: a dropped SSH session is no order to stop."""
+    """Detach from a serving job on SIGHUP, so that a dropped SSH session does not stop it."""
     if signals.signal != signal.SIGHUP or not plan.cluster.replicas:
         return False
     run.detach()
@@ -224,7 +224,7 @@ def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: Plan) -> boo
 
 @contextmanager
 def _outlasting_hangups() -> Iterator[None]:
-    """SIGHUP does nothing while the job starts, before StopOnSignal hears it."""
+    """Ignore SIGHUP while the job starts, until StopOnSignal handles it."""
     before = signal.getsignal(signal.SIGHUP)
     if before == signal.SIG_DFL:
         signal.signal(signal.SIGHUP, lambda *_: None)
@@ -246,7 +246,7 @@ def _running(
     serves: bool = False,
     replace: bool = False,
 ) -> Iterator[tuple[ClusterRun, Reporter, StopOnSignal]]:
-    """The job on its cluster, who tells of it, and who hears signals."""
+    """Run the job on its cluster, and yield the run, its reporter and the signal handler."""
     from trilith.cli.reporter import reporting
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.ray.launch import running
@@ -262,7 +262,7 @@ def _running(
             show_logs=show_logs,
             replace=replace,
         ) as run,
-        # Ray sets a handler of its own when it connects.
+        # Entered last because Ray installs its own signal handler when it connects.
         StopOnSignal(reloads=serves) as signals,
     ):
         yield run, reporter, signals
@@ -274,8 +274,8 @@ def _say_reach(plan: Plan, reporter: Reporter) -> None:
     if plan.serve.replicas and is_loopback(plan.serve.host):
         reporter.say(
             Routine(
-                "replicas listen on 127.0.0.1, where only their own machines reach them; set "
-                "serve.listen: 0.0.0.0:8500 and serve.tokens to let others in"
+                "replicas listen on 127.0.0.1, so other machines cannot reach them; to allow that, set "
+                "serve.listen: 0.0.0.0:8500 and serve.tokens"
             )
         )
 

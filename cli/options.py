@@ -1,4 +1,4 @@
-"""Options that several commands of trilith have."""
+"""Options shared by several `trilith` commands."""
 
 from __future__ import annotations
 
@@ -12,19 +12,17 @@ JobFile = Annotated[
 ]
 Plain = Annotated[
     bool,
-    typer.Option(
-        "--plain", help="Lines instead of the live panel, as where output is no terminal."
-    ),
+    typer.Option("--plain", help="Print log lines instead of the live progress panel."),
 ]
 Quiet = Annotated[
-    bool, typer.Option("--quiet", "-q", help="No progress: results, and what goes wrong.")
+    bool, typer.Option("--quiet", "-q", help="Hide progress, and print only results and problems.")
 ]
 Store = Annotated[
     str | None,
     typer.Option(
         "--store",
         metavar="URL",
-        help="Keep what is learned there (a folder, s3://…), instead of where the job file says.",
+        help="Save checkpoints to this folder or URL (such as s3://…). Overrides the job file.",
         show_default=False,
     ),
 ]
@@ -33,7 +31,7 @@ StoreToRead = Annotated[
     typer.Option(
         "--store",
         metavar="URL",
-        help="The store to read, instead of the one that the job file names.",
+        help="The checkpoint store to read. Overrides the job file.",
         show_default=False,
     ),
 ]
@@ -43,7 +41,7 @@ FromEpoch = Annotated[
         "--from",
         min=1,
         metavar="EPOCH",
-        help="Go on from this checkpoint instead of the newest.",
+        help="Resume from this checkpoint instead of the newest (see ps-admin list).",
         show_default=False,
     ),
 ]
@@ -52,8 +50,7 @@ Reset = Annotated[
     typer.Option(
         "--reset",
         metavar="NAME",
-        help="Let a feature, a table, a slot (TABLE.SLOT) or a dense variable begin afresh; may be "
-        "repeated.",
+        help="Reset the weights of a feature, table, slot (TABLE.SLOT) or dense variable. Repeatable.",
         show_default=False,
     ),
 ]
@@ -63,8 +60,8 @@ InitFrom = Annotated[
     typer.Option(
         "--init-from",
         metavar="URL",
-        help="Begin a new model with the newest checkpoint of this store, as far as it fits, instead of what the job "
-        "file says.",
+        help="Warm-start a new model with the compatible weights in this store's newest checkpoint. "
+        "Overrides the job file.",
         show_default=False,
     ),
 ]
@@ -72,7 +69,7 @@ KeepGoing = Annotated[
     bool,
     typer.Option(
         "--keep-going",
-        help="Learn on, however many records cannot be used (train.max_unusable: null).",
+        help="Keep training however many records are invalid (sets train.max_unusable: null).",
     ),
 ]
 
@@ -82,8 +79,7 @@ Checkpoint = Annotated[
         "--epoch",
         "--snapshot",
         metavar="EPOCH|NAME",
-        help="The checkpoint of the store to read: by its epoch, or a snapshot's name; by default the "
-        "newest.",
+        help="The checkpoint to read (epoch number or snapshot name). Default: the newest.",
         show_default=False,
     ),
 ]
@@ -96,7 +92,7 @@ FiguresFile = Annotated[
     typer.Option(
         "--json",
         metavar="FILE",
-        help="Write all figures there.",
+        help="Write all metrics to this JSON file.",
         show_default=False,
         dir_okay=False,
         writable=True,
@@ -108,7 +104,7 @@ ServersToAsk = Annotated[
         "--target",
         "-t",
         metavar="HOST:PORT",
-        help="Ask this running server instead of reading the store; may be repeated.",
+        help="Query this running server instead of reading the checkpoint store. Repeatable.",
         show_default=False,
     ),
 ]

@@ -1,4 +1,4 @@
-"""What a run came to, for people and for scripts."""
+"""The final metrics of a run, as terminal tables and as JSON."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 _REASONS_SHOWN = 5
-# Of labels that are numbers.
+# The metrics shown for regression labels.
 _NUMBER_FIGURES = (
     ("progressive RMSE", "rmse"),
-    ("  of guessing the mean", "rmse_of_guessing"),
+    ("  mean baseline", "rmse_of_guessing"),
     ("mean absolute error", "mae"),
     ("mean prediction", "mean_prediction"),
     ("mean label", "mean_label"),
@@ -41,7 +41,7 @@ _NUMBER_FIGURES = (
 def outcome(
     name: str, progress: RunProgress, metrics: ProgressiveMetrics, digest: str | None
 ) -> dict[str, Any]:
-    """Everything of interest as plain values; numbers of the whole run stand at the top."""
+    """Return a run's results as JSON-compatible values, with whole-run metrics at the top level."""
     totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
     latest = latest_half(windows)
     verdict, freshness, plain = verdict_on(metrics), metrics.freshness(), metrics.plain_order()
@@ -102,7 +102,7 @@ def outcome(
 
 
 def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
-    """Print what a run came to, and write it where that is wanted. Raises RunError if it cannot be."""
+    """Print a run's results, and write them to `json_file` if given. Raises RunError."""
     screen = console()
     for table in (outcome_table(found), *group_tables(found)):
         screen.print(table)
@@ -120,7 +120,6 @@ def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
 
 
 def write_json(file: Path, found: dict[str, Any]) -> None:
-    """Write an outcome; the folder is made where it is missing. Raises RunError."""
     text = json.dumps(found, indent=2, allow_nan=False) + "\n"
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -130,13 +129,12 @@ def write_json(file: Path, found: dict[str, Any]) -> None:
 
 
 def outcome_table(found: dict[str, Any]) -> Table:
-    """The figures of a run, one a row."""
     table = Table(title=str(found["job"]), title_justify="left", show_header=False)
     table.add_column(style="dim")
     table.add_column(justify="right")
     table.add_row("examples", f"{found['examples']:,}")
     if found["examples_before"]:
-        table.add_row("  of earlier runs", f"{found['examples_before']:,}")
+        table.add_row("  from earlier runs", f"{found['examples_before']:,}")
     table.add_row("time", figures.span(found["elapsed_s"]))
     table.add_row("examples/s", f"{found['examples_per_s']:,.0f}")
     if "rmse" in found:
@@ -146,13 +144,13 @@ def outcome_table(found: dict[str, Any]) -> Table:
         table.add_row("progressive AUC", figures.metric(found["auc"]))
         _add_plain(table, found, "auc")
         table.add_row("progressive log loss", figures.metric(found["log_loss"]))
-        table.add_row("  of guessing the rate", figures.metric(found["base_rate_log_loss"]))
+        table.add_row("  base-rate baseline", figures.metric(found["base_rate_log_loss"]))
         table.add_row("normalized entropy", figures.metric(found["normalized_entropy"]))
         table.add_row("calibration", figures.metric(found["calibration"]))
     if "impressions" in found:
         table.add_row("impressions", f"{found['impressions']:,}")
         table.add_row("  with a click", f"{found['impressions_clicked']:,}")
-        table.add_row("  not all of it clicked", f"{found['impressions_mixed']:,}")
+        table.add_row("  with mixed labels", f"{found['impressions_mixed']:,}")
         for name, value in found.items():
             if name in ("gauc", "mrr") or name.startswith("ndcg@"):
                 table.add_row(name.upper(), figures.metric(value))
@@ -170,13 +168,13 @@ def outcome_table(found: dict[str, Any]) -> Table:
     for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).shown():
         table.add_row(*cells)
     if found["late"]:
-        table.add_row("examples that came late", f"{found['late']:,}")
+        table.add_row("late examples", f"{found['late']:,}")
     if found["retimed"]:
-        table.add_row("event times far ahead of all around", f"{found['retimed']:,}")
+        table.add_row("outlier event times corrected", f"{found['retimed']:,}")
     if found["repeated"]:
-        table.add_row("records left out, as they came before", f"{found['repeated']:,}")
+        table.add_row("duplicate records skipped", f"{found['repeated']:,}")
     if found["passed_over"]:
-        table.add_row("records passed over", f"{found['passed_over']:,}")
+        table.add_row("records skipped", f"{found['passed_over']:,}")
     if found["batches_dropped"]:
         table.add_row("batches dropped", f"{found['batches_dropped']:,}")
     if "digest" in found:
@@ -185,14 +183,13 @@ def outcome_table(found: dict[str, Any]) -> Table:
 
 
 def _add_plain(table: Table, found: dict[str, Any], name: str) -> None:
-    """What the plain order has in place of a figure of the model, where they are compared."""
     value = found.get(f"{name}_by_recent_clicks")
     if value is not None:
         table.add_row(f"  by {found['recent_clicks']}", figures.metric(value))
 
 
 def group_tables(found: dict[str, Any]) -> list[Table]:
-    """Metrics by label, where there are several, and by value, a table for each column of group_by."""
+    """Render tables of metrics per label and per value of each group_by column."""
     tables = []
     if "labels" in found:
         table = Table("label", title="by label", title_justify="left")

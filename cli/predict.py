@@ -1,4 +1,4 @@
-"""trilith predict: ask servers for the probabilities of candidates."""
+"""The `trilith predict` command: score candidates on running servers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Targets = Annotated[
         "--target",
         "-t",
         metavar="HOST:PORT",
-        help="A server; may be repeated.",
+        help="Address of a prediction server. Repeatable.",
         show_default=False,
     ),
 ]
@@ -40,8 +40,8 @@ def predict(
             "--candidates",
             "-c",
             metavar="FILE.jsonl|K=V,K=V",
-            help="One JSON object for each line (-: standard input), or one candidate as name=value "
-            "pairs; may be repeated.",
+            help="One candidate item as name=value pairs, or a JSON Lines file of items (- for standard "
+            "input). Repeatable.",
             show_default=False,
         ),
     ],
@@ -51,18 +51,19 @@ def predict(
             "--context",
             "-x",
             metavar="K=V,K=V",
-            help="Features that all candidates share; may be repeated.",
+            help="Features shared by all candidates, such as the user. Repeatable.",
             show_default=False,
         ),
     ] = None,
-    timeout: Annotated[float, typer.Option(min=0.001, help="Seconds, including retries.")] = 5.0,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the answer as JSON.")] = False,
+    timeout: Annotated[float, typer.Option(min=0.001, help="Total timeout in seconds.")] = 5.0,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the response as JSON.")] = False,
     *,
     access: Access,
 ) -> None:
-    """Ask running servers for the probability of each candidate.
+    """Request a prediction for each candidate item from running servers.
 
-    Features have the names of the job file's columns. Values are sent in the type that the model takes; | separates those of a multi-valued column.
+    Name the features by their columns in the job file. Values are converted to the types that the model
+    expects. Separate the values of a multi-valued column with |.
 
     \b
     Examples:
@@ -99,7 +100,6 @@ def _predict(
 
 
 def candidates_in(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
-    """The candidates of one --candidates: those of a file, or one as name=value pairs."""
     if given == "-":
         return _objects(typer.get_binary_stream("stdin").read(), "standard input")
     file = Path(given)
@@ -128,12 +128,11 @@ def _objects(data: bytes, where: str) -> list[dict[str, FeatureValue]]:
             raise typer.BadParameter(f"{where}, {what} {number}: {value}")
         found.append(value)
     if not found:
-        raise typer.BadParameter(f"{where} has no candidates; give one JSON object for each line")
+        raise typer.BadParameter(f"{where} has no candidates; give one JSON object per line")
     return found
 
 
 def merged(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, FeatureValue]:
-    """The name=value pairs of several options; commas separate pairs in one option."""
     values: dict[str, FeatureValue] = {}
     for text in given:
         for pair in text.split(","):
@@ -192,12 +191,12 @@ def _footnote(answer: Prediction) -> str:
     unknown = sum(answer.unknown_fids.values())
     return (
         f"{answer.version.model}, epoch {epochs}, {freshness(answer.version, answer.staleness_s)}, "
-        f"{unknown} id(s) without a row"
+        f"{unknown} unknown ID(s)"
     )
 
 
 def freshness(version: ModelVersion, staleness_s: float) -> str:
-    """How fresh an answer is: the age of its weights, and the newest event that they learned from."""
+    """Describe the age of a model's weights and the newest event that it was trained on."""
     from trilith.base import formatting as figures
 
     newest = figures.instant(version.newest_event_ts_us)

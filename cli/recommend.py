@@ -1,4 +1,4 @@
-"""trilith recommend: ask servers for the best of all items."""
+"""The `trilith recommend` command: request top-k recommendations from running servers."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ _FILTER = re.compile(r"\s*([^=!<>]+?)\s*(!=|<=|>=|=)\s*(.+)")
 
 
 def _repeated(*flags: str, metavar: str, what: str) -> Any:
-    return typer.Option(
-        *flags, metavar=metavar, help=f"{what}; may be repeated.", show_default=False
-    )
+    return typer.Option(*flags, metavar=metavar, help=f"{what}. Repeatable.", show_default=False)
 
 
 @with_access("predict")
@@ -31,29 +29,32 @@ def recommend(
     target: Targets,
     context: Annotated[
         list[str] | None,
-        _repeated("--context", "-x", metavar="K=V,K=V", what="Who asks, and where"),
+        _repeated("--context", "-x", metavar="K=V,K=V", what="The user's features"),
     ] = None,
-    top: Annotated[int, typer.Option("--top", "-k", min=1, help="How many items.")] = 10,
+    top: Annotated[int, typer.Option("--top", "-k", min=1, help="Number of items to return.")] = 10,
     where: Annotated[
         list[str] | None,
         _repeated(
-            "--where", "-w", metavar="FILTER", what="Of an attribute: K=V|V, K!=V|V, K>=N or K<=N"
+            "--where", "-w", metavar="FILTER", what="Item filter: K=V|V, K!=V|V, K>=N or K<=N"
         ),
     ] = None,
     exclude: Annotated[
-        list[str] | None, _repeated("--exclude", metavar="ITEM", what="An item to leave out")
+        list[str] | None,
+        _repeated("--exclude", metavar="ITEM", what="Exclude this item from the results"),
     ] = None,
     include_had: Annotated[
-        bool, typer.Option("--include-had", help="Also items that are in the user's history.")
+        bool,
+        typer.Option("--include-had", help="Include items that are already in the user's history."),
     ] = False,
-    timeout: Annotated[float, typer.Option(min=0.001, help="Seconds, including retries.")] = 5.0,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the answer as JSON.")] = False,
+    timeout: Annotated[float, typer.Option(min=0.001, help="Total timeout in seconds.")] = 5.0,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the response as JSON.")] = False,
     *,
     access: Access,
 ) -> None:
-    """Ask running servers for the best of all items that they know.
+    """Request the top-k recommendations for a user from running servers.
 
-    The job says which feature the items are: serve.recommend.item.
+    The servers search all known items. Set serve.recommend.item in the job file to the feature that
+    identifies items.
 
     \b
     Examples:
@@ -88,7 +89,7 @@ def recommend(
     screen.print(
         answer_table([{"item": item} for item in answer.items], answer)
         if answer.items
-        else "no item is left"
+        else "no items match"
     )
     screen.print(
         f"of {figures.count(answer.among, 'item')}; {freshness(answer.version, answer.staleness_s)}",
@@ -105,7 +106,9 @@ def _filters(given: Sequence[str]) -> Where:
     for text in given:
         parts = _FILTER.fullmatch(text)
         if parts is None:
-            raise typer.BadParameter(f"{text!r} is no filter; for instance brand=acme or price<=20")
+            raise typer.BadParameter(
+                f"invalid filter {text!r}; write it like brand=acme or price<=20"
+            )
         name, sign, value = parts.groups()
         side = {">=": "at_least", "<=": "at_most"}.get(sign, "")
         if name in found and getattr(found[name], side, 0) is not None:
@@ -119,5 +122,5 @@ def _filters(given: Sequence[str]) -> Where:
             bound = int(value) if value.removeprefix("-").isdecimal() else float(value)
             found[name] = replace(found.get(name, Between()), **{side: bound})
         except ValueError:
-            raise typer.BadParameter(f"{value!r} in {text!r} is no number") from None
+            raise typer.BadParameter(f"{value!r} in the filter {text!r} is not a number") from None
     return found

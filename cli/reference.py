@@ -1,4 +1,4 @@
-"""trilith job reference: what a key of a job file means, in a terminal."""
+"""The `trilith job reference` command: print the documentation of job file keys."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from trilith.job.reference import Key, Part
 
-# What stands for a name in the place of a part, and what a person may write there, or leave out.
+# Placeholders in key paths, and patterns for the optional names that users may type instead.
 _NAMES = {"[NAME]": r"(\[[^\]]*\])?", ".NAME": r"(\.[^.]+)?"}
 _WIDEST = 100
 
@@ -24,14 +24,15 @@ def reference(
         str | None,
         typer.Argument(
             metavar="KEY",
-            help="A key (train.batch_size), or a part (train.metrics); its last name is enough.",
+            help="A key (train.batch_size) or a section (train.metrics). The last component alone also "
+            "works.",
             show_default=False,
         ),
     ] = None,
 ) -> None:
-    """Print what a key of a job file means: its type, default and an example.
+    """Print the description, type, default and an example of a job file key.
 
-    Without KEY, the keys at the top. docs/reference/job-file.md has all of them on one page.
+    Without KEY, the command lists the top-level keys. docs/reference/job-file.md has the full reference.
 
     \b
     Examples:
@@ -53,7 +54,6 @@ def reference(
 
 
 def _found(parts: Sequence[Part], wanted: str) -> Iterator[str]:
-    """The part at this place; else the key at this place; else all keys of this name."""
     for part in parts:
         if _is_at(part.place, wanted):
             yield from _part(part)
@@ -99,7 +99,7 @@ def _within(part: Part, key: Key) -> str:
 
 
 def _is_at(place: str, wanted: str) -> bool:
-    """Whether a person means this place: features[user].ttl, features.ttl."""
+    """Return whether user input, such as features[user].ttl or features.ttl, matches a key path."""
     pattern = re.escape(place)
     for name, written in _NAMES.items():
         pattern = pattern.replace(re.escape(name), written)
@@ -107,14 +107,12 @@ def _is_at(place: str, wanted: str) -> bool:
 
 
 def _shown(place: str) -> str:
-    """A place without its names, as it can be typed."""
     for name in _NAMES:
         place = place.replace(name, "")
     return place
 
 
 def _wrapped(text: str, indent: str = "") -> Iterator[str]:
-    """Lines no wider than the terminal."""
     width = min(shutil.get_terminal_size((_WIDEST, 24)).columns, _WIDEST)
     for paragraph in text.split("\n\n"):
         yield from textwrap.wrap(paragraph, width, initial_indent=indent, subsequent_indent=indent)

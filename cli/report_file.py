@@ -1,4 +1,4 @@
-"""The report that a training command leaves: where it goes, and what it is made of."""
+"""Collect and write the HTML report of a training command."""
 
 from __future__ import annotations
 
@@ -20,43 +20,42 @@ Report = Annotated[
     typer.Option(
         "--report",
         metavar="FILE",
-        help="Write the report, one HTML file, there instead of to runs/JOB/report.html.",
+        help="Path of the HTML report. Default: runs/JOB/report.html.",
         show_default=False,
         dir_okay=False,
     ),
 ]
 NoReport = Annotated[
-    bool, typer.Option("--no-report", help="Write none.", envvar="TRILITH_NO_REPORT")
+    bool,
+    typer.Option("--no-report", help="Do not write an HTML report.", envvar="TRILITH_NO_REPORT"),
 ]
 
 
 class ReportFile:
-    """The report of one run: told how it goes, then written. Without one, nothing is kept."""
+    """Records a run's progress and writes its HTML report."""
 
     def __init__(self, job_file: Path, asked: Path | None, *, none: bool = False) -> None:
-        """asked: where somebody wants it; None: in the folder of the job's runs, if that can be written.
+        """Prepare the report. Raises JobFileError.
 
-        none: nobody wants one, unless it was asked for. Raises JobFileError.
+        asked: The report's path. If None, use runs/JOB/report.html if that is writable.
+        none: Write no report unless `asked` is given.
         """
         from trilith.job import load_job
         from trilith.tools.report import RunHistory
 
         self._is_wanted = asked is not None or not none
         self._asked = asked
-        # As of now: the file may be another one by the end of the run.
+        # Read the job file now, because it may change during the run.
         self._document = load_job(job_file).document if self._is_wanted else None
         self._history = RunHistory()
 
     def note(self, progress: RunProgress) -> None:
-        """Take in how the run stands."""
         self._history.note(progress)
 
     def write(
         self, plan: Plan, progress: RunProgress, metrics: ProgressiveMetrics, found: dict[str, Any]
     ) -> None:
-        """Write it, and print where. found: as cli.outcome has it. Raises RunError where a file that was
-        asked for cannot be written.
-        """
+        """Write the report and print its path. `found` comes from outcome(). Raises as write_page() does."""
         import yaml
 
         from trilith.model.event_time import OffsetClock
@@ -79,9 +78,9 @@ class ReportFile:
 
 
 def write_page(page: Page, asked: Path | None, usual: Path) -> None:
-    """Write a report where somebody wants it, or to the usual place if that can be; print where it is.
+    """Write a report to `asked`, or else to `usual`, and print its path.
 
-    Raises RunError where a file that was asked for cannot be written.
+    Raises RunError if `asked` is not writable. If `usual` is not writable, only prints a warning.
     """
     from trilith.tools.report import render_page
 

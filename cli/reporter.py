@@ -40,14 +40,14 @@ _STYLES = {_TRAINING: "green", "finished": "green", "failed": "red"}
 
 
 class Reporter(Protocol):
-    """Prints a run's progress. say() may be called from any thread, the others from the run's thread."""
+    """Prints a run's progress. Only say() is thread-safe; call the other methods from the run's thread."""
 
     def say(self, message: str) -> None:
-        """Print a message that stays: an address, what an operator did."""
+        """Print a permanent message, such as an address or an operator's action."""
         ...
 
     def step(self, message: str) -> None:
-        """Print what is being done before the run starts or goes on."""
+        """Show the current preparation step, such as compiling."""
         ...
 
     def progress(self, progress: RunProgress) -> None:
@@ -57,10 +57,10 @@ class Reporter(Protocol):
 
 @contextmanager
 def reporting(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
-    """A panel if standard output and error are terminals, else lines; JSON where the environment says TRILITH_LOG=json.
-    All use standard error.
+    """Yield a reporter on standard error: a live panel on a terminal, and log lines otherwise.
 
-    plain: lines in any case. quiet: no progress and nothing that is routine.
+    TRILITH_LOG=json selects JSON lines. `plain` forces log lines. `quiet` hides progress and routine
+    messages.
     """
     screen = console(stderr=True)
     if is_json() and not quiet:
@@ -78,25 +78,24 @@ def reporting(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
 
 
 class QuietReporter:
-    """Prints what a person must know, and no progress."""
+    """Prints important messages only, without progress."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
 
     def say(self, message: str) -> None:
-        """One line, unless it is routine."""
         if not isinstance(message, Routine):
             self._console.print(message, soft_wrap=True)
 
     def step(self, message: str) -> None:
-        """Nothing."""
+        """Do nothing."""
 
     def progress(self, progress: RunProgress) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 class LineReporter:
-    """A line every few seconds while it learns, and one when that changes."""
+    """Prints a progress line every few seconds during training, and on every state change."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -110,7 +109,7 @@ class LineReporter:
         self.say(f"{message} …")
 
     def progress(self, progress: RunProgress) -> None:
-        """A line, if the last one is a few seconds old, or elapsed time went back (a new coordinator)."""
+        """Print a line if one is due, or if elapsed time went backward because of a new coordinator."""
         before = self._state
         self._state = _TRAINING if progress.history is not None else state_text(progress)
         went_back = progress.elapsed_s < self._next_s - _LINE_EVERY_S
@@ -121,27 +120,22 @@ class LineReporter:
 
 
 class PanelReporter:
-    """A panel that is repainted as the run goes on."""
-
     def __init__(self, name: str, live: Live) -> None:
         self._name = name
         self._live = live
 
     def say(self, message: str) -> None:
-        """One line above the panel."""
         self._live.console.print(message, soft_wrap=True)
 
     def step(self, message: str) -> None:
-        """One line in place of the panel."""
         self._live.update(Spinner("line", Text(f"{message} …")))
 
     def progress(self, progress: RunProgress) -> None:
-        """Repaint the panel."""
         self._live.update(progress_panel(self._name, progress))
 
 
 class JsonReporter:
-    """One JSON object on each line. The figures of a run are a line every few seconds, and one where its state changes."""
+    """Prints JSON lines, with progress every few seconds and on every state change."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -155,7 +149,6 @@ class JsonReporter:
         self._write(message)
 
     def progress(self, progress: RunProgress) -> None:
-        """One line with all figures, if it is time for one."""
         now_s = self._clock.monotonic_s()
         if now_s < self._due_s and progress.state == self._state:
             return
@@ -202,7 +195,6 @@ def progress_line(progress: RunProgress) -> str:
 
 
 def progress_panel(name: str, progress: RunProgress) -> RenderableType:
-    """A run as a panel of figures, with what is counted of trouble and the store below them."""
     stream = {
         "examples": f"{progress.examples:,}",
         "rate": figures.rate(progress.examples_per_s),
@@ -228,7 +220,7 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         "epoch": f"{progress.epoch:,}",
     }
     grid = Table.grid(padding=(0, 1))
-    # As wide as most values get, so that the panel stays as it is.
+    # Wide enough for most values, so that the panel keeps its size.
     for width in (len("2023-11-14 22:13:20"), len("0.7512"), len("123,456,789")):
         grid.add_column(style="dim", no_wrap=True)
         grid.add_column(style="bold", no_wrap=True, min_width=width)
@@ -257,7 +249,6 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
 
 
 def state_text(progress: RunProgress) -> str:
-    """What the run is at, as a person reads it."""
     state = "end of stream" if progress.state == "finished" else progress.state
     if progress.history is not None:
         state = str(progress.history)
@@ -267,7 +258,6 @@ def state_text(progress: RunProgress) -> str:
 
 
 def _store(progress: RunProgress) -> str:
-    """The state of the store, and the newest checkpoint."""
     if progress.saved_epoch is None:
         return str(progress.store)
     return f"{progress.store}, saved epoch {progress.saved_epoch:,}"

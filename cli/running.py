@@ -1,4 +1,4 @@
-"""The frame of a run that commands share: a plan, kernels compiled, a reporter, a way to stop."""
+"""Steps shared by commands that run a job: planning, compiling, starting and stopping."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.job.warmup import Duty
     from trilith.ps.store.resume import ResumeSpec
 
-# A compilation is left so long after a signal; kernels that are only loaded may be there by then.
+# The grace period for compilation after a signal. Cached kernels may finish loading within it.
 _LOOK_S = 0.1
 
 
@@ -37,10 +37,10 @@ def planned(
     keep_going: bool = False,
     follow: bool = False,
 ) -> Plan:
-    """The plan of a job, or of its file. store, init_from: URLs instead of the job's. keep_going: any share may be unusable.
-    follow: go on as records are added to the source, where the job leaves that open.
+    """Resolve a job or job file into a plan, applying overrides. Raises JobFileError or SourceError.
 
-    Raises JobFileError, SourceError.
+    keep_going: Tolerate any share of invalid records.
+    follow: Wait for new records at the end of the source, unless the job file says otherwise.
     """
     from trilith.job import Job, load_job, resolve
     from trilith.job.plan import with_options
@@ -54,10 +54,10 @@ def planned(
 def served_job(
     job_file: Path, *, http: str | None, replicas: int | None = None, shares_ports: bool = False
 ) -> Iterator[tuple[Job, Lobby]]:
-    """A job file that this process is about to serve, and its ports, which answer health checks.
+    """Load a job file for serving, and open its ports for health checks. Raises JobFileError.
 
-    Call it before anything runs here: see serving.multiprocess.early_fork. http: in place of serve.http. replicas: None: as many as the file
-    says. Raises JobFileError.
+    Call this before starting threads (see serving.multiprocess.early_fork). `http` and `replicas` override
+    the job file.
     """
     from trilith.cluster.fleet.lobby import Lobby
     from trilith.job.document import read_document
@@ -65,7 +65,7 @@ def served_job(
     document = read_document(job_file, os.environ)
     if http is not None:
         document = document.changed(("serve", "http"), http)
-    # A process with threads cannot fork: it opens its ports once it has.
+    # A process with threads cannot fork safely, so it opens its ports only after forking.
     forks = document.at(("serve", "processes")) not in (None, 1)
     with Lobby() as lobby:
         if not forks:
@@ -83,11 +83,11 @@ def served_job(
 
 
 def go_on_from(plan: Plan, epoch: int | None, reset: Sequence[str] | None) -> ResumeSpec:
-    """What the run is to go on from. Raises NoStoreError where it could not."""
+    """Return the checkpoint to resume from. Raises NoStoreError if that needs a missing store."""
     from trilith.base.errors import NoStoreError
 
     if plan.store is None and (epoch is not None or reset):
-        raise NoStoreError("going on from a checkpoint")
+        raise NoStoreError("resuming from a checkpoint")
     from trilith.ps.store.resume import ResumeSpec
 
     return ResumeSpec(epoch, tuple(reset or ()))
@@ -96,7 +96,7 @@ def go_on_from(plan: Plan, epoch: int | None, reset: Sequence[str] | None) -> Re
 def compile_kernels(
     plan: Plan, reporter: Reporter, duty: Duty = "everything", stop: threading.Event | None = None
 ) -> None:
-    """Compile before anything is timed or served; says so, since it takes a while the first time. Raises as unless_stopped does."""
+    """Compile the kernels before timing or serving starts, with progress. See unless_stopped()."""
     from trilith.base.jit.kernel_folder import is_named
     from trilith.job.warmup import warm_up
 
@@ -107,9 +107,9 @@ def compile_kernels(
 
 
 def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | None) -> None:
-    """Compile, in a thread that is left behind once stop is set: nothing interrupts the compiler.
+    """Run a compilation in a thread, and abandon it if `stop` is set, since it cannot be interrupted.
 
-    Raises what compiling does, and CompilingStoppedError: see ending_at_once.
+    Raises the compilation's error, or CompilingStoppedError (see ending_at_once).
     """
     if stop is None:
         compile_all()
@@ -130,19 +130,19 @@ def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | No
 
 
 class CompilingStoppedError(Exception):
-    """A signal came while kernels were compiled."""
+    """A signal arrived while kernels were compiling."""
 
 
 @contextmanager
 def ending_at_once(name: str, signals: StopOnSignal, *, is_done: bool) -> Iterator[None]:
-    """End the process where a compilation was left behind, once all within has ended in order. is_done: with exit code 0.
+    """Exit immediately, after inner contexts have closed, if a compilation was abandoned.
 
-    An interpreter that ends the usual way would take LLVM from under that thread.
+    A normal interpreter shutdown would unload LLVM while that thread uses it. `is_done` selects exit code 0.
     """
     try:
         yield
     except CompilingStoppedError:
-        sys.stderr.write(f"{name}: stopped by {signals.cause} while it compiled\n")
+        sys.stderr.write(f"{name}: stopped by {signals.cause} while compiling\n")
         sys.stderr.flush()
         os._exit(0 if is_done else signals.exit_code)
 
@@ -158,9 +158,9 @@ def local_run(
     lobby: Lobby | None = None,
     waiting: WaitingProcess | None = None,
 ) -> LocalRun:
-    """A run that has the store: what it goes on from is checked, then kernels compiled, unless it has waited.
+    """Create a LocalRun: open the store, check the checkpoint, and compile kernels unless `waiting`.
 
-    on_progress: told how it goes, as the reporter is. Raises what LocalRun and compile_kernels() raise.
+    Progress goes to both the reporter and `on_progress`.
     """
     from trilith.base.clock import SystemClock
     from trilith.base.redaction import printable_url
@@ -189,7 +189,7 @@ def local_run(
 
 @contextmanager
 def started(run: LocalRun, reporter: Reporter) -> Iterator[LocalRun]:
-    """The run, once it listens and has said where; closed at the end. Raises what its start_servers() does."""
+    """Start the run's servers, print their addresses, and close the run on exit."""
     from trilith.base.units import Routine
 
     with run:
@@ -198,7 +198,7 @@ def started(run: LocalRun, reporter: Reporter) -> Iterator[LocalRun]:
         if run.admin_address is not None:
             reporter.say(told(f"ps-admin reaches this job at {run.admin_address}"))
         if run.page_url is not None:
-            reporter.say(told(f"see how it stands: {run.page_url}"))
+            reporter.say(told(f"status page: {run.page_url}"))
         if run.events_address is not None:
-            reporter.say(f"taking events on {run.events_address}")
+            reporter.say(f"accepting events on {run.events_address}")
         yield run

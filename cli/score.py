@@ -1,4 +1,4 @@
-"""trilith score: a file of records in, a file of their probabilities out."""
+"""The `trilith score` command: batch inference from a file of records to a file of predictions."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ def score(
     file: Annotated[
         str,
         typer.Argument(
-            metavar="FILE|-", help="The records: a file, a URL, or - for standard input."
+            metavar="FILE|-",
+            help="A file or URL with the records to score, or - for standard input.",
         ),
     ],
     out: Annotated[
@@ -45,7 +46,7 @@ def score(
             "--out",
             "-o",
             metavar="FILE",
-            help="Where to write: .csv, .jsonl or .parquet; - prints CSV.",
+            help="Output file (.csv, .jsonl or .parquet), or - for CSV on standard output.",
             show_default=False,
         ),
     ],
@@ -54,7 +55,7 @@ def score(
         typer.Option(
             "--keep",
             metavar="COLUMN",
-            help="Repeat this column of the records, as text; may be repeated.",
+            help="Copy this input column to the output, as a string. Repeatable.",
             show_default=False,
         ),
     ] = None,
@@ -66,22 +67,20 @@ def score(
         typer.Option(
             "--format",
             metavar="FORMAT",
-            help="Of the records: csv, tsv, jsonl, parquet, arrow; by default as the name tells.",
+            help="Input format: csv, tsv, jsonl, parquet or arrow. Default: inferred from the file name.",
             show_default=False,
         ),
     ] = None,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="Print what came of it as one JSON object.")
-    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print a summary as JSON.")] = False,
     *,
     access: Access,
 ) -> None:
-    """Predict every record of a file with what the job has learned.
+    """Score every record of a file with the trained model (batch inference).
 
-    Records are read, and features made of them, as in training; they need no label. A row is written for
-    each record, in their order: its number from 0, the probability, or why there is none. Where records
-    hold lists (explode), each item has a row. The model comes out of the job's store, whether the job runs
-    or not, or from a running server.
+    Records are parsed as in training, but need no label. The output has one row per record, in input order,
+    with the record's 0-based number and its prediction or the reason for rejecting it. With explode, each
+    item gets its own row. The model comes from the job's checkpoint store, or from a running server with
+    --target.
 
     \b
     Examples:
@@ -92,7 +91,7 @@ def score(
     """
     _check_options(out, store, epoch, target, kind, as_json=as_json)
     if Path(out).exists() and Path(file).exists() and Path(out).samefile(file):
-        raise typer.BadParameter(f"--out {out} is the file to be scored; give another name")
+        raise typer.BadParameter(f"--out {out} would overwrite the input file; give another name")
     with exit_codes(str(job_file), as_json=as_json):
         from trilith.job import load_job
 
@@ -101,7 +100,7 @@ def score(
             counts, last = _score(job, path, out, keep or [], store, epoch, target, kind, access)
     _tell(out, counts, last, as_json=as_json)
     if counts.records and not counts.predictions:
-        typer.echo(f"{file}: no record could be predicted", err=True)
+        typer.echo(f"{file}: no record could be scored", err=True)
         raise typer.Exit(Exit.UNUSABLE)
 
 
@@ -123,7 +122,8 @@ def _check_options(
         raise typer.BadParameter("--json and --out - both print; write the predictions to a file")
     if target and (store is not None or checkpoint is not None):
         raise typer.BadParameter(
-            "--target asks a server for what it serves; leave out --store, --epoch and --snapshot"
+            "--target uses the server's current model, so it cannot be combined with --store, --epoch "
+            "or --snapshot"
         )
     if kind is not None and kind not in FORMATS:
         raise typer.BadParameter(f"--format {kind} is not one of {', '.join(FORMATS)}")
@@ -131,7 +131,6 @@ def _check_options(
 
 @contextmanager
 def _at_a_path(file: str) -> Iterator[str]:
-    """The path of the records; those of standard input are put into a file for as long as it takes."""
     if file != "-":
         yield file
         return
@@ -178,7 +177,7 @@ def _score(
         wanted = list(dict.fromkeys([*reader.columns, *keep]))
         records.check(wanted)
         if reader.lacks_time:
-            typer.echo(f"{path} has no event time: predicted as of now", err=True)
+            typer.echo(f"{path} has no event time, so the current time is used", err=True)
         if reader.lacks_slates:
             lists = () if examples.explode is None else examples.explode.lists.values()
             column = next(iter((*examples.features.slate_columns, *lists)))
@@ -203,7 +202,6 @@ def _score(
 def _scorer(
     plan: Plan, checkpoint: str | None, target: list[str] | None, clock: Clock, access: Access
 ) -> Iterator[tuple[Scorer, ExampleSpec]]:
-    """Who predicts, and how its examples are made."""
     from trilith.tools.scoring.scorers import ServedScorer, StoredScorer
 
     if target:
@@ -219,7 +217,6 @@ def _scorer(
 
 
 def _tell(out: str, counts: ScoreCounts, last: Prediction | None, *, as_json: bool) -> None:
-    """Say what came of it: on standard error, or as JSON."""
     from trilith.base import formatting as figures
     from trilith.cli.predict import freshness
 

@@ -1,4 +1,4 @@
-"""trilith serve: learn from a job's stream and answer Predict calls, in one process."""
+"""The `trilith serve` command: train on a job's stream and serve predictions."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def serve(
         typer.Option(
             "--http",
             metavar="HOST:PORT",
-            help="Answer HTTP and JSON there as well. Default: as the job file says (serve.http).",
+            help="Also serve the HTTP/JSON API at this address. Overrides serve.http in the job file.",
             show_default=False,
         ),
     ] = None,
@@ -55,14 +55,13 @@ def serve(
         bool,
         typer.Option(
             "--wait",
-            help="Where another process has the store, serve its checkpoints, and learn once that one has ended.",
+            help="If another process is training on the store, serve its checkpoints and take over when "
+            "it exits.",
         ),
     ] = False,
     frozen: Annotated[
         bool,
-        typer.Option(
-            "--frozen", help="Serve a checkpoint of the store as it is, and learn nothing."
-        ),
+        typer.Option("--frozen", help="Serve one fixed checkpoint without training."),
     ] = False,
     epoch: Checkpoint = None,
     listen: Listen = None,
@@ -78,22 +77,21 @@ def serve(
     plain: Plain = False,
     quiet: Quiet = False,
 ) -> None:
-    """Learn from a job's stream and serve what was learned, until Ctrl-C or SIGTERM.
+    """Train on a job's stream and serve real-time predictions, until Ctrl-C or SIGTERM.
 
-    The replicas listen where the job file says (serve.listen) and answer once the first block has
-    arrived. They go on serving after the end of the stream, and where the source breaks off, which
-    ends with exit code 3. Where too many records cannot be used, a new model ends at once with 5; one
-    that was learned before goes on being served. Stopping is orderly: calls under way are finished, what
-    was learned is saved where the job has a store, then it ends with 0. With --cluster it runs on a Ray
-    cluster, and with --replace in place of the job that runs there: no call fails.
+    The servers listen at serve.listen and respond once they have received the model. They keep serving after
+    the stream ends. They also keep serving if the source fails, and the exit code is then 3. If too many
+    records are invalid, a new model exits at once with code 5, while a resumed model keeps serving. On
+    shutdown, requests in flight finish, the model is saved if the job has a store, and the exit code is 0.
+    SIGHUP reloads tokens and certificates.
 
-    With --wait any number of processes serve one job: one learns, the others answer from its checkpoints and pass
-    events on to it. Start the new one, wait until it is ready, send the old one SIGTERM: no call fails. SIGHUP
-    has tokens and certificates read again.
+    With --wait, several processes can serve one job: one trains, and the others serve its checkpoints and
+    forward events to it. To deploy with zero downtime, start the new process, wait until it is ready, and
+    send SIGTERM to the old one. On a Ray cluster (--cluster), use --replace instead.
 
-    With --frozen it serves one checkpoint of the store and learns nothing. It only reads: beside a running
-    job or without one, and as many times as you start it. A model that is larger than one machine is served in
-    parts: servers with --part hold its rows, and those with --parts answer clients.
+    With --frozen, the command serves one checkpoint and never writes to the store, so any number of such
+    servers can run next to a job. For a model larger than one machine, start embedding servers with --part
+    and client-facing servers with --parts.
 
     \b
     Examples:
@@ -109,22 +107,24 @@ def serve(
     options = FrozenOptions(epoch, listen, part, parts)
     if not frozen and options != FrozenOptions(None, None):
         raise typer.BadParameter(
-            "--epoch, --snapshot, --listen, --part and --parts go with --frozen"
+            "--epoch, --snapshot, --listen, --part and --parts require --frozen"
         )
     numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
     if cluster is None and replace:
         raise typer.BadParameter(
-            "--replace is for a cluster; add --cluster auto, or have one process take over with --wait"
+            "--replace is for a cluster; add --cluster auto, or use --wait to take over from a local "
+            "process"
         )
     if cluster is None:
         refuse_numbers(**numbers, show_logs=show_logs)
     elif http is not None or wait:
         raise typer.BadParameter(
-            "--http and --wait are for one process; on a cluster set serve.http in the job file, and deploy with --replace"
+            "--http and --wait do not work with --cluster; set serve.http in the job file, and deploy "
+            "with --replace"
         )
     if wait and (from_epoch is not None or reset):
         raise typer.BadParameter(
-            "--from and --reset are for a start that has the store to itself; leave --wait out"
+            "--from and --reset need exclusive use of the store, so they cannot be combined with --wait"
         )
     if frozen:
         training = {
@@ -178,10 +178,9 @@ def serve(
 
 
 def _refuse_with_frozen(**given: object) -> None:
-    """Options of a job that learns. Raises typer.BadParameter."""
     wrong = [name for name, value in given.items() if value]
     if wrong:
         raise typer.BadParameter(
-            f"{', '.join(wrong)} {'is' if len(wrong) == 1 else 'are'} for a job that learns; leave "
+            f"{', '.join(wrong)} {'is' if len(wrong) == 1 else 'are'} only for training; leave "
             f"{'it' if len(wrong) == 1 else 'them'} out with --frozen (--epoch chooses a checkpoint)"
         )

@@ -1,4 +1,4 @@
-"""A process of trilith serve from its plan to its end: it waits if it is to, learns and answers, and leaves with notice."""
+"""The lifecycle of a local `trilith serve` process: wait for the store, train and serve, then drain."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 def serve_here(
     plan: Plan, wanted: ResumeSpec, lobby: Lobby, *, wait: bool, plain: bool, quiet: bool
 ) -> None:
-    """Serve until a signal comes. wait: see WaitingProcess. Raises what that and LocalRun do."""
+    """Serve in this process until a signal arrives. For `wait`, see WaitingProcess."""
     with (
         StopOnSignal(reloads=True) as signals,
         ending_at_once(plan.name, signals, is_done=True),
@@ -65,7 +65,6 @@ def serve_here(
 
 
 def _learn(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
-    """Until a signal has come, and the servers have left."""
     has_left = threading.Event()
 
     def leave() -> None:
@@ -81,10 +80,10 @@ def _learn(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
     try:
         run.run(has_left, hold=True)
     except (SourceError, UnusableDataError) as error:
-        # A model that users depend on is not taken from them since a log went bad.
+        # Bad data must not take down a previously trained model that users depend on.
         if isinstance(error, UnusableDataError) and not run.progress().examples_before:
             raise
-        reporter.say(f"{error}; serving what was learned until then")
+        reporter.say(f"{error}; still serving the model trained so far")
         run.hold(has_left)
         raise
     finally:
@@ -96,11 +95,11 @@ def _say_where(
     plan: Plan, replicas: Sequence[ReplicaProcess], reporter: Reporter, how: str = ""
 ) -> None:
     if urls := [one.http_url for one in replicas if one.http_url]:
-        reporter.say(f"answering HTTP at {', '.join(urls)}")
+        reporter.say(f"serving HTTP at {', '.join(urls)}")
     addresses = ", ".join(one.address for one in replicas)
     reporter.say(f"serving {plan.name} on {addresses}{how}; Ctrl-C stops")
 
 
 def _say_stopped(signals: StopOnSignal, reporter: Reporter) -> None:
     cause = f" by {signals.cause}" if signals.cause else ""
-    reporter.say(Routine(f"stopped{cause}: finishing the calls under way"))
+    reporter.say(Routine(f"stopped{cause}: finishing the requests in flight"))

@@ -1,4 +1,4 @@
-"""Signals as a request to stop, also while the main thread is in a kernel."""
+"""Turn signals into a stop request, even while the main thread is running a kernel."""
 
 from __future__ import annotations
 
@@ -20,15 +20,14 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class StopOnSignal:
-    """Sets stop at the first SIGINT, SIGTERM or SIGHUP, ends the process at the second.
+    """Sets `stop` on the first SIGINT, SIGTERM or SIGHUP, and exits the process on the second.
 
-    The interpreter writes signals to a socket, and a thread reads them from it. No handler takes a
-    lock, so a signal may come while the main thread waits for stop or runs a kernel. A context manager;
-    enter it in the main thread.
+    Enter this context manager in the main thread. A background thread reads signals from the wakeup socket
+    and no handler takes a lock, so signals work while the main thread waits or runs a kernel.
     """
 
     def __init__(self, *, reloads: bool = False) -> None:
-        """reloads: for servers. SIGHUP has tokens and certificates read again, unless it says that the terminal is gone."""
+        """With `reloads`, SIGHUP reloads tokens and certificates, unless the terminal was closed."""
         self._reloads = reloads
         self._had_terminal = _has_terminal()
         self.stop = threading.Event()
@@ -41,25 +40,25 @@ class StopOnSignal:
 
     @property
     def cause(self) -> str:
-        """The signal as a person calls it; empty if none came."""
+        """The name of the received signal, such as "Ctrl-C", or "" if there was none."""
         if self.signal is None:
             return ""
         return "Ctrl-C" if self.signal == signal.SIGINT else self.signal.name
 
     def notice_s(self, usual_s: float) -> float:
-        """How long servers go on answering: whoever presses Ctrl-C does not wait."""
+        """Return how long servers keep serving before shutdown: `usual_s` after SIGTERM, else 0."""
         return usual_s if self.signal == signal.SIGTERM else 0.0
 
     @property
     def exit_code(self) -> int:
-        """0, or 128 + the number of the signal, as in shells."""
+        """The exit code: 0, or 128 plus the signal number, as in shells."""
         return 0 if self.signal is None else 128 + self.signal
 
     def __enter__(self) -> Self:
         self._thread.start()
         self._fd_before = signal.set_wakeup_fd(self._writer.fileno())
         for number in _SIGNALS:
-            # nohup ignores the end of the terminal on purpose; a shell's & ignores SIGINT without one.
+            # Respect nohup, which ignores SIGHUP on purpose. A shell's & ignores SIGINT only incidentally.
             if number == signal.SIGHUP and signal.getsignal(number) == signal.SIG_IGN:
                 continue
             self._before[number] = signal.signal(number, _nothing)
@@ -81,7 +80,7 @@ class StopOnSignal:
                 if number == signal.SIGHUP and self._is_reload():
                     read_all_again()
                     logger.warning(
-                        "SIGHUP: tokens and certificates are read again, and nothing else"
+                        "SIGHUP: reloaded tokens and certificates; other settings are unchanged"
                     )
                     continue
                 if self.stop.is_set():
@@ -102,5 +101,5 @@ def _has_terminal() -> bool:
 
 
 def _nothing(number: int, frame: FrameType | None) -> None:
-    """A handler, since the interpreter writes only signals that have one to the socket."""
+    """Do nothing. Python writes a signal to the wakeup socket only if the signal has a handler."""
     del number, frame

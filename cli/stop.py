@@ -1,4 +1,4 @@
-"""trilith stop: end a job that runs on a cluster, in order, from anywhere."""
+"""The `trilith stop` command: gracefully stop a job on a cluster."""
 
 from __future__ import annotations
 
@@ -18,16 +18,15 @@ def stop(
         typer.Option(
             "--cluster",
             metavar="ADDRESS",
-            help="The Ray cluster it runs on: auto (this machine's), HOST:PORT, ray://HOST:PORT.",
+            help="The job's Ray cluster: auto (the local one), HOST:PORT or ray://HOST:PORT.",
         ),
     ] = "auto",
 ) -> None:
-    """End a job that runs on a cluster, and save what it learned.
+    """Gracefully stop a job on a Ray cluster, and save its model.
 
-    Workers come to rest, replicas finish their calls, then every process of the job ends, also replicas that a failed
-    serve --replace has left. Where its coordinator does not answer,
-    the processes are ended all the same, the store keeps its newest checkpoint, and this ends with
-    exit code 4.
+    Workers and replicas finish their work in flight, and then all of the job's processes exit, including
+    replicas left by a failed serve --replace. If the coordinator does not respond, the processes are stopped
+    anyway, the store keeps its newest checkpoint, and the exit code is 4.
 
     \b
     Examples:
@@ -42,7 +41,7 @@ def stop(
             typer.echo(f"{name}: stopping", err=True)
             outcome = finish()
         if outcome is None:
-            typer.echo(f"{name}: ended what was left of it", err=True)
+            typer.echo(f"{name}: stopped its remaining processes", err=True)
             return
         progress = outcome.progress
         saved = "" if progress.saved_epoch is None else f", saved epoch {progress.saved_epoch:,}"
@@ -54,8 +53,7 @@ def stop(
 
 
 def _name_of(job: str) -> str:
-    """The name that a file gives, or the text itself where there is no such file."""
-    # Unlike is_file(), it takes a text of any length.
+    # Unlike Path.is_file(), this accepts a string of any length.
     if not os.path.isfile(job):  # noqa: PTH113
         if Path(job).suffix in {".yaml", ".yml"}:
             raise typer.BadParameter(

@@ -1,4 +1,4 @@
-"""trilith train: learn from a job's stream to its end, and say how good the predictions were."""
+"""The `trilith train` command: train on a job's stream to its end, and report metrics."""
 
 from __future__ import annotations
 
@@ -55,7 +55,8 @@ def train(
     digest: Annotated[
         bool,
         typer.Option(
-            "--digest", help="Print a hash of all that was learned: equal hashes, equal models."
+            "--digest",
+            help="Print a hash of the trained weights, to check that two runs produce the same model.",
         ),
     ] = False,
     store: Store = None,
@@ -72,15 +73,15 @@ def train(
     plain: Plain = False,
     quiet: Quiet = False,
 ) -> None:
-    """Learn from a job's stream, each example predicted before it is learned from.
+    """Train a model on a job's stream, and report its metrics.
 
-    Prints progressive AUC, log loss, normalized entropy and calibration, whether that is better than
-    guessing the rate, and where the report with the plots is: runs/JOB/report.html here. The same job on the same
-    stream gives the same digest, bit for bit. With a store, it goes on where it stopped or was killed,
-    to the same end, and ps-admin operates it meanwhile.
+    Each example is predicted before it is trained on (progressive validation). The command prints AUC, log
+    loss, normalized entropy and calibration, compares them with the base-rate baseline, and writes plots to
+    runs/JOB/report.html. Runs are reproducible bit for bit. With a checkpoint store, a stopped or killed run
+    resumes and reaches the same result. You can operate a running job with ps-admin.
 
-    With --cluster it runs on a Ray cluster, as the job file's cluster section says. Ctrl-C stops it in
-    order; where this command is killed the job goes on, and the same command attaches to it again.
+    With --cluster, the job runs on Ray as configured in the job file's cluster section. Ctrl-C stops the job
+    gracefully. If this command is killed, the job keeps running, and the same command reattaches to it.
 
     \b
     Examples:
@@ -165,7 +166,7 @@ def _train(
             elif failure is None and plan.train.max_examples is None and _may_grow(plan.source):
                 reporter.say(
                     Routine(
-                        "there are no more records yet; with source.follow: true it waits for them"
+                        "there are no more records yet; set source.follow: true to wait for new ones"
                     )
                 )
             metrics = run.metrics
@@ -175,8 +176,9 @@ def _train(
         if failure is not None:
             if isinstance(failure, UnusableDataError) and progress.saved_epoch != saved_before:
                 typer.echo(
-                    f"epoch {progress.saved_epoch} is saved, and some of these records are behind it: "
-                    "to read them again, go on from an earlier one (--from EPOCH), or with another store",
+                    f"epoch {progress.saved_epoch} is saved, and is already past some of these records; "
+                    "to read them again, resume from an earlier checkpoint (--from EPOCH), or use "
+                    "another store",
                     err=True,
                 )
             raise failure
@@ -184,7 +186,7 @@ def _train(
 
 
 def _may_grow(source: Source) -> bool:
-    """Whether it is a stream that others write to, read to its present end."""
+    """Return whether the source is a live stream that is only read up to its current end."""
     from trilith.ingest.stream.events import LiveSource
 
     return isinstance(source, LiveSource) and not source.is_live
@@ -193,7 +195,7 @@ def _may_grow(source: Source) -> bool:
 def _learn(
     run: LocalRun, stop: threading.Event
 ) -> tuple[RunProgress, SourceError | UnusableDataError | UnsavedError | None]:
-    """Run; where the source breaks off or the store fails, what was learned is still told."""
+    """Train, and return the progress with any source or store error, so results can still be shown."""
     from trilith.cluster.errors import UnsavedError
     from trilith.ingest.errors import SourceError, UnusableDataError
 

@@ -1,4 +1,4 @@
-"""trilith tune: search for the best settings of a job within a budget, and write the job file that has them."""
+"""The `trilith tune` command: search for hyperparameters within a budget, and write the best job file."""
 
 from __future__ import annotations
 
@@ -33,50 +33,49 @@ def tune(
         typer.Option(
             "--search",
             metavar="KEY=LOW..HIGH",
-            help="A key of the job file and where its value may lie: model.dim=4..32, or a choice, as "
-            "model.kind=fm,deepfm; may be repeated.",
+            help="A job file key with a range (model.dim=4..32) or choices (model.kind=fm,deepfm) to "
+            "search. Repeatable.",
             show_default=False,
         ),
     ],
-    trials: Annotated[int, typer.Option(min=1, help="How many settings to try.")] = 32,
+    trials: Annotated[int, typer.Option(min=1, help="Number of configurations to try.")] = 32,
     time: Annotated[
         str | None,
         typer.Option(
             metavar="DURATION",
-            help="Begin nothing that would not end within so long, as 30m.",
+            help="Time budget, such as 30m. Trials that would not finish in time are not started.",
             show_default=False,
         ),
     ] = None,
     together: Annotated[
-        int, typer.Option(min=2, max=64, help="How many learn side by side, from one reading.")
+        int, typer.Option(min=2, max=64, help="Trials to train in one pass over the data.")
     ] = 8,
     out: Annotated[
         Path | None,
         typer.Option(
             "--out",
             metavar="FILE",
-            help="Write the best job file there instead of to JOB-tuned.yaml beside the job file.",
+            help="Path of the tuned job file. Default: JOB-tuned.yaml next to the original.",
             show_default=False,
             dir_okay=False,
         ),
     ] = None,
     max_examples: Annotated[
         int | None,
-        typer.Option(min=1, help="Learn from so many records of the stream.", show_default=False),
+        typer.Option(min=1, help="Maximum records to train each trial on.", show_default=False),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, help="Of what is tried.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="Random seed for the search.")] = 0,
     processes: Processes = None,
     keep_going: KeepGoing = False,
     plain: Plain = False,
     quiet: Quiet = False,
 ) -> None:
-    """Search for the settings with which a job predicts best, and write the job file that has them.
+    """Search for the best hyperparameters of a job, and write them to a new job file.
 
-    Settings are tried by `trilith compare`, several from one reading of the stream, and suggested by Optuna from how the ones
-    before did. A range whose ends are ten times apart or more is searched by ratio. The best is chosen by the loss of
-    predictions made before each example was learned from. Comments of the job file stay.
-
-    Ctrl-C ends the search with the best so far. Needs the extra tune: pip install 'trilith[tune]'.
+    Optuna suggests trials based on earlier results, and several trials train in one pass over the data, as in
+    `trilith compare`. A range that spans a factor of ten or more is searched on a log scale. The trial with
+    the lowest progressive validation loss wins. The new job file keeps your comments. Ctrl-C stops the search
+    and uses the best trial so far. This command requires the optional extra "tune".
 
     \b
     Examples:
@@ -129,18 +128,18 @@ def _check_extra() -> None:
         import optuna  # noqa: F401
         import ruamel.yaml  # noqa: F401
     except ImportError as error:
-        raise RunError(f"tune needs {error.name}: pip install 'trilith[tune]'") from error
+        raise RunError(f"tune needs {error.name}; install Trilith with the extra 'tune'") from error
 
 
 def _check_target(job_file: Path, target: Path) -> None:
     from trilith.cluster.errors import RunError
 
-    # Unlike resolve(), it takes a loop of links.
+    # Unlike Path.resolve(), this tolerates symlink loops.
     there, own = (Path(os.path.realpath(one)) for one in (target, job_file))
     if there.parent != own.parent:
         raise RunError(
-            f"{target} is in another folder than the job file, where its relative paths start; write it beside "
-            "it, and move it then"
+            f"{target} is not in the job file's folder, so its relative paths would break; write it "
+            "next to the job file, and move it afterward"
         )
     if there == own:
         raise RunError(f"{target} is the job file itself; name another one (--out)")
@@ -181,7 +180,6 @@ def _tell(reporter: Reporter, found: Sequence[Trial]) -> None:
 
 
 def _show(found: Sequence[Trial], title: str) -> None:
-    """The best ones, compared over all rounds."""
     from trilith.cli.compare import show
     from trilith.tools.compare.findings import findings
 
@@ -192,16 +190,15 @@ def _show(found: Sequence[Trial], title: str) -> None:
 
 
 def _write(job_file: Path, target: Path, found: Sequence[Trial]) -> None:
-    """The job file with the best settings. Raises JobFileError, RunError."""
     from trilith.cluster.errors import RunError
     from trilith.job import load_job
     from trilith.tools.compare.job_text import text_with
 
     best = found[0]
     if not best.changes:
-        typer.echo("nothing tried is better than the job as it is; no job file was written")
+        typer.echo("no trial beat the original settings; no job file was written")
         return
-    heading = f"{job_file.name} with what trilith tune found best: log loss {best.loss:.4f}"
+    heading = f"{job_file.name} as tuned by trilith tune: log loss {best.loss:.4f}"
     text = text_with(job_file.read_text(encoding="utf-8"), best.changes, heading)
     try:
         target.write_text(text, encoding="utf-8")

@@ -1,4 +1,4 @@
-"""trilith warm-up: compile kernels ahead of time, into the usual cache or a folder for an image."""
+"""The `trilith warm-up` command: compile kernels ahead of time, into the cache or a portable folder."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.cli.reporter import Reporter
 
 _NAME = "warm-up"
-# Most kernels take less than a second, and a log does not want a line for each.
+# Most kernels compile in under a second, so one log line per kernel would be too many.
 _STEP_EVERY_S = 2.0
 
 
@@ -29,7 +29,7 @@ def warm_up(
         Path | None,
         typer.Argument(
             metavar="[JOB.yaml]",
-            help="Compile for this job. Default: for any job.",
+            help="Compile only the kernels that this job needs. Default: the kernels for any job.",
             show_default=False,
         ),
     ] = None,
@@ -39,7 +39,8 @@ def warm_up(
             "--out",
             metavar="DIR",
             file_okay=False,
-            help="Into this folder, for processes with TRILITH_KERNELS=DIR. Default: into this machine's cache.",
+            help="Write the kernels to this folder, for use with TRILITH_KERNELS=DIR. Default: this "
+            "machine's cache.",
             show_default=False,
         ),
     ] = None,
@@ -47,18 +48,19 @@ def warm_up(
         bool,
         typer.Option(
             "--native",
-            help="With --out: for processors like this one. Default: for x86-64-v3, or any of another architecture.",
+            help="With --out, compile for this machine's CPU. Default: portable code (x86-64-v3 on x86, "
+            "otherwise generic).",
         ),
     ] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     plain: Plain = False,
     quiet: Quiet = False,
 ) -> None:
-    """Compile kernels now, so that a job starts in seconds.
+    """Compile the numba kernels ahead of time, so that jobs start in seconds.
 
-    It needs the job file and the modules that it names: no data, store, broker or tokens. The folder of --out can be part of an
-    image: it may be copied, read-only, and used by anybody who has the same Python, numba and Trilith. What is in it
-    already stays, if it is of these.
+    This needs only the job file and the Python modules it refers to, not the data, store, broker or tokens.
+    The --out folder can be copied into a container image and used read-only with the same versions of Python,
+    numba and Trilith. Kernels already in the folder are kept if they match these versions.
 
     \b
     Examples:
@@ -73,7 +75,7 @@ def warm_up(
 
     clock = SystemClock()
     began_s = clock.monotonic_s()
-    # What is found there would not be compiled.
+    # Otherwise kernels found in that folder would not be compiled.
     os.environ.pop(VARIABLE, None)
     with (
         exit_codes(_NAME, as_json=as_json),
@@ -88,7 +90,7 @@ def warm_up(
 
 
 def _filling(out: Path, stack: ExitStack, *, native: bool) -> Filling:
-    """The folder, and numba told what to compile for: it reads that when it is imported."""
+    """Prepare the output folder and set numba's target CPU. Call this before importing numba."""
     from trilith.base.jit.kernel_folder import Filling, fill
     from trilith.base.jit.kernel_target import native_target, portable_target
 
@@ -100,9 +102,9 @@ def _filling(out: Path, stack: ExitStack, *, native: bool) -> Filling:
         os.environ.update(
             NUMBA_CPU_NAME=target.cpu,
             NUMBA_CPU_FEATURES="",
-            # A library that this machine may have, and another not.
+            # Other machines may not have the SVML library.
             NUMBA_DISABLE_INTEL_SVML="1",
-            # The usual cache has no use for this code.
+            # Keep the portable code out of the regular cache.
             NUMBA_CACHE_DIR=stack.enter_context(TemporaryDirectory(prefix="trilith-")),
         )
     folder = Filling(out.absolute(), target)

@@ -1,4 +1,4 @@
-"""What a job's data is like: samples from its beginning, its middle and its end, read as training does."""
+"""Profile a job's data by parsing samples from its beginning, middle and end as training would."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import Prepared
 
 SAMPLE_RECORDS = 1_000
-# Of every kind of partition the first, the middle and the last; of as many kinds.
+# Sample the first, middle and last partition of each name pattern, for up to _MOST_KINDS patterns.
 _PARTITIONS_OF_A_KIND, _MOST_KINDS = 3, 8
-# Samples over all partitions, and at least so many of each.
+# The total number of samples, and the minimum per partition.
 _SAMPLES, _LEAST_SAMPLES = 12, 3
-# No partition has so many records.
+# An offset beyond the end of any partition.
 _BEYOND = 1 << 40
 _DIGITS = re.compile(r"\d+")
 _US = 1_000_000
@@ -48,9 +48,9 @@ _US = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class ColumnFacts:
-    """What a feature reads. missing: the share of examples without a value.
+    """Sample statistics of a column that a feature reads.
 
-    least, most: of numbers, None without any; distinct: how many ids there are in the samples.
+    `missing` is a share of examples, `least` and `most` are the numeric range, and `distinct` counts IDs.
     """
 
     feature: str
@@ -63,7 +63,7 @@ class ColumnFacts:
 
 @dataclass(frozen=True, slots=True)
 class ReasonFacts:
-    """Why records cannot be learned from, how many, and what most of them have, where that is known."""
+    """A reason for rejecting records, with their count and the most common offending value, if known."""
 
     reason: str
     records: int
@@ -72,13 +72,13 @@ class ReasonFacts:
 
 @dataclass(frozen=True, slots=True)
 class DataFacts:
-    """The samples of a stream.
+    """The profile of a stream's samples.
 
-    partitions: there are; looked_at: of those. total: records of these, None without end. records: in the
-    samples; usable: of those. examples: that these make; positives: of
-    those; None where labels are numbers, of which mean_label is the mean. first_us, last_us: the
-    extremes of event time; None: events have none. retimed: examples whose own time is far ahead of those
-    around them. notes: what is noteworthy, a line each. refusal: why training would end before or at the end.
+    looked_at, total: The number of sampled partitions, and their record count (None if unbounded).
+    records, usable, examples: Sampled records, the valid ones among them, and the examples they yield.
+    positives, mean_label: Set for binary labels and for numeric labels, respectively.
+    retimed: The number of examples whose event time is far ahead of their neighbors'.
+    refusal: The error that would end training, if any.
     """
 
     partitions: int
@@ -99,9 +99,9 @@ class DataFacts:
 
 
 def data_facts(plan: Plan) -> DataFacts:
-    """Look at the data of a job. plan.source: opened.
+    """Sample and profile the data of a plan whose source is open.
 
-    Raises what training would raise at once: SourceError, and FeatureError if a column is missing.
+    Raises the errors that would stop training at once: SourceError, or FeatureError for a missing column.
     """
     names = plan.source.partitions()
     chosen = partitions_to_look_at(names)
@@ -122,7 +122,7 @@ def data_facts(plan: Plan) -> DataFacts:
 
 
 def partitions_to_look_at(names: Sequence[str]) -> list[str]:
-    """The first, the middle and the last partition of every kind: of names that differ in digits alone."""
+    """Return the first, middle and last of each group of partitions whose names differ only in digits."""
     kinds: dict[str, list[str]] = {}
     for name in names:
         kinds.setdefault(_DIGITS.sub("#", title_of(name)), []).append(name)
@@ -134,7 +134,7 @@ def partitions_to_look_at(names: Sequence[str]) -> list[str]:
 
 
 def sample_spans(length: int | None, count: int) -> list[tuple[int, int]]:
-    """Where to read in a partition of so many records (None: without end): evenly, both ends included."""
+    """Return evenly spaced offset ranges that include both ends. `length` is None if unbounded."""
     if length is None:
         return [(0, SAMPLE_RECORDS)]
     if length <= count * SAMPLE_RECORDS:
@@ -145,7 +145,7 @@ def sample_spans(length: int | None, count: int) -> list[tuple[int, int]]:
 
 
 def _length(source: Source, partition: str) -> int | None:
-    """How many records a partition has; None: it has no end. Raises SourceError if it is damaged."""
+    """Return a partition's record count, or None if unbounded. Raises SourceError if it is damaged."""
     if isinstance(source, KnownByContent):
         return source.records(partition)
     try:
@@ -169,8 +169,6 @@ def _sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroB
 
 
 class _Seen:
-    """Adds samples up."""
-
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         self._usability = Usability(plan.train.max_unusable)
@@ -183,7 +181,6 @@ class _Seen:
         self._revealed = Revealed(plan.examples.features.layout)
 
     def add(self, sample: Iterator[MicroBatch]) -> None:
-        """Take down a sample."""
         explode = self._plan.examples.explode
         for raw in sample:
             if (raw.event_ts_us < 0).any():
@@ -206,7 +203,6 @@ class _Seen:
         self._blamed.update((one.reason, one.value) for one in rejected)
         self._examples += batch.size
         if batch.labels is not None:
-            # Of several labels, the first.
             first = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
             if not self._plan.examples.label.loss.of_numbers:
                 self._revealed.add(replace(batch, labels=first))
@@ -243,7 +239,6 @@ class _Seen:
         )
 
     def _notes(self) -> list[str]:
-        """What is noteworthy of the first records, and of all samples."""
         notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
         reported = [note.split()[:3] for note in notes]
         notes += [note for note in self._ids.notes() if note.split()[:3] not in reported]
@@ -251,27 +246,23 @@ class _Seen:
         for name in self._revealed.names():
             if not any(note.startswith(f"feature {name} reads ") for note in notes):
                 notes.append(
-                    f"feature {name} decides the label in all samples: does a request know it? A copy of the label, or "
-                    "what is known only afterwards, leaves the model nothing to learn"
+                    f"feature {name} determines the label in all samples, so it may be leaking the "
+                    "label; remove it unless its value is known at request time"
                 )
         return notes
 
 
 class _Columns:
-    """What features read, over all samples."""
-
     def __init__(self, features: FeatureSpec) -> None:
         self._features = features
-        # Columns that a function computes in another way each time.
+        # Computed columns whose function is not deterministic.
         self.unsteady: dict[str, None] = {}
         self._examples = 0
-        # By feature and column.
         self._missing: Counter[tuple[str, str]] = Counter()
         self._ids: dict[tuple[str, str], set[int]] = {}
         self._ranges: dict[tuple[str, str], tuple[float, float]] = {}
 
     def add(self, records: MicroBatch) -> None:
-        """Take down the rows of a sample, whether they can be learned from or not."""
         if self._features.computed:
             found_out = unsteady(self._features.computed, records.columns, self._features.missing)
             self.unsteady.update(dict.fromkeys(found_out))
@@ -304,7 +295,6 @@ class _Columns:
             self._ranges[at] = (min(least, float(values.min())), max(most, float(values.max())))
 
     def facts(self) -> list[ColumnFacts]:
-        """A line for each column that a feature reads."""
         found = []
         for at in ((one.name, column) for one in self._features.features for column in one.columns):
             least, most = self._ranges.get(at, (None, None))
@@ -322,7 +312,6 @@ class _Columns:
 
 
 def _reasons(blamed: Mapping[tuple[str, str | None], int]) -> list[ReasonFacts]:
-    """By reason, the most frequent first, each with its commonest value."""
     counts: Counter[str] = Counter()
     values: dict[str, Counter[str]] = {}
     for (reason, value), count in blamed.items():

@@ -1,7 +1,6 @@
-"""Settings that a job leaves out: by its model, its features, and what a store has learned already.
+"""Choose defaults for the settings that a job omits, based on its model, features and store.
 
-benchmarks/defaults.py measures them. A store goes on as it began: where it was written under other defaults,
-those hold for it.
+benchmarks/defaults.py measures these defaults. An existing store keeps the defaults it was created with.
 """
 
 from __future__ import annotations
@@ -32,22 +31,22 @@ if TYPE_CHECKING:
     from trilith.ps.optimizers import Optimizer
     from trilith.worker.batch_loop import Grain
 
-# Kinds of model whose kernel learns example by example.
+# Model kinds that support per-example updates.
 BY_EXAMPLE = tuple(name for name, model in MODELS.items() if model.by_example)
-# Examples between two pushes where each is learned from alone, and otherwise of a step.
+# Examples per push with per-example updates, and examples per mini-batch step otherwise.
 _PUSH_EXAMPLES = 1_024
 _STEP_EXAMPLES = 64
-# Of a step where nothing is learned by example, which smaller steps make up for in part.
+# The step size of multi-label models. Small steps partly make up for the lack of per-example updates.
 _HEADS_EXAMPLES = 32
-# Of a step with statistics, which say as much of new ids as of old ones: a step is cheaper then than what it loses.
+# The step size with statistics. They already describe new IDs, so larger steps lose little quality.
 _COUNTED_EXAMPLES = 512
-# Learning rates of rows with several heads, over all features, and the bounds of each.
+# For multi-label models: the learning rate summed over all features, and its bounds per feature.
 _RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
 
 
 @dataclass(frozen=True, slots=True)
 class Defaults:
-    """What a job that says nothing gets. learned: by its store; None: nothing yet."""
+    """The default settings of a job. `learned` describes its store's model, or is None for a new one."""
 
     job: Job
     learned: Learned | None = None
@@ -63,14 +62,14 @@ class Defaults:
 
     @property
     def _learns_by_example(self) -> bool:
-        """Whether the model can: several labels are learned from batches."""
+        """Whether the model supports per-example updates. Multi-label models need batches."""
         return self._model.by_example and self.job.settings.labels is None
 
     @property
     def initial_bias(self) -> float | None:
-        """Log-odds to begin at; None: the observed rate. A store from before there was one began at 0."""
+        """The initial log-odds, or None for the observed rate. Stores without a base rate use 0."""
         if self.job.settings.base is not None:
-            # At what the base says, which is of all negatives.
+            # Start at the base model's prediction, which assumes that no negatives are dropped.
             return -self._shift
         given = self.job.settings.train.initial_bias
         if given is None and self.learned is not None and self.loss.variable == BASE_RATE:
@@ -79,7 +78,6 @@ class Defaults:
 
     @property
     def loss(self) -> Loss:
-        """What the label is judged by, or the labels."""
         heads = heads_of(self.job)
         if heads:
             return HeadsLoss(heads)
@@ -87,18 +85,18 @@ class Defaults:
         return LOGISTIC if label is None else LOSSES[label.loss]
 
     def model_maker(self, layout: FeatureLayout) -> Callable[[], Model]:
-        """Makes the model, with its inputs normalised; the exactness probe as it is. It can be pickled."""
+        """Return a picklable factory for the model, with normalized inputs except for the exactness probe."""
         if not self._model.predicts:
             return partial(self._model.build, layout, self.loss.heads)
         return partial(_normalised, self._model, layout, self.initial_bias, self.loss, self._shift)
 
     def row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
-        """The optimizer of a table's rows, as the job has it or else by default."""
+        """Return a table's optimizer from the job file, or the default."""
         section = self.job.settings.tables.get(table)
         found = None if section is None else section.optimizer
         found = found or self._of_store(table)
         if found is None and self.loss.heads:
-            # All features of an example correct the same errors at once.
+            # All features of an example correct the same error at once, so they share the rate.
             rate = _RATE_OF_ALL / max(1, layout.things)
             return AdaGrad(learning_rate=min(max(rate, _LEAST_RATE), _LARGEST_RATE))
         found = found or self._by_model()
@@ -107,7 +105,7 @@ class Defaults:
         return found
 
     def dense_optimizer(self, variable: str) -> Optimizer:
-        """The optimizer of the bias and weights of numbers (`linear`), or of a layer."""
+        """Return the optimizer of a dense variable: `linear` (bias and numeric weights) or a layer."""
         if self.job.settings.dense.optimizer is not None:
             return self.job.settings.dense.optimizer
         if not self._model.predicts:
@@ -115,20 +113,19 @@ class Defaults:
         if self._began_before():
             return FtrlProximal(alpha=0.1) if self._model.is_linear else AdaGrad()
         if variable.rpartition(".")[2] != LINEAR:
-            # Gradients of layers are means over a batch, and small: a higher accumulator would hold them back.
+            # Layer gradients are small batch means, so a larger accumulator would slow training.
             return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)
         if self._learns_by_example:
             return AdaGrad(initial_accumulator=1.0)
         return AdaGrad()
 
     def initializer(self, leading_zeros: int) -> Initializer:
-        """Where a table's rows start."""
         if self._model.is_linear:
             return Initializer()
         return Initializer("normal", 0.01, leading_zeros)
 
     def grain(self, optimizers: Mapping[str, Optimizer]) -> Grain:
-        """optimizers: of the rows, by table."""
+        """Return whether to update per example or per batch, given each table's optimizer."""
         given = self.job.settings.train.grain
         if given:
             return given
@@ -141,8 +138,8 @@ class Defaults:
             and sampling.correction == "weight"
             and isinstance(optimizer, Kalman)
         ):
-            # The filter takes one example that counts a hundred times for less than a hundred examples, and would
-            # predict several times too much.
+            # The Kalman filter treats one example of weight 100 as less than 100 examples, and would
+            # overpredict severalfold.
             return "batch"
         if isinstance(optimizer, Kalman):
             return "auto"
@@ -162,7 +159,7 @@ class Defaults:
 
     @property
     def grows(self) -> bool:
-        """Whether batches grow with the stream; see job.stream."""
+        """Whether the batch size grows as training proceeds."""
         settings = self.job.settings
         is_open = not settings.train.batch_size and not self.loss.heads
         return is_open and self._model.has_layers and settings.statistics is not None
@@ -173,14 +170,14 @@ class Defaults:
         return Kalman() if self._learns_by_example else AdaGrad()
 
     def _began_before(self) -> bool:
-        """Whether a store was written before the observed rate was the default."""
+        """Return whether the store predates the observed rate as the default bias."""
         settings = self.job.settings
         if self.learned is None or settings.base or settings.train.initial_bias is not None:
             return False
         return self.loss.variable not in self.learned.description.dense
 
     def _of_store(self, table: str) -> Optimizer | None:
-        """What the store learned the table with, if that is not today's default."""
+        """Return the optimizer that the store's table uses, if it differs from the current default."""
         if self.learned is None or table not in self.learned.description.tables:
             return None
         name = self.learned.description.tables[table].optimizer

@@ -1,13 +1,11 @@
-"""A YAML file as plain data with the line of every key, and errors that name file, line and key.
+"""Read a YAML job file as plain data, so that errors can report the file, line and key.
 
-Scalars follow YAML 1.2: `off` and `no` are text, `1e-3` is a number, `12:30` is text. A key given
-twice is an error. ${NAME} and ${NAME:-default} are replaced by environment variables before a scalar
-is read as a number or a text.
+Scalars follow YAML 1.2: `off`, `no` and `12:30` are strings, and `1e-3` is a number. Duplicate keys are
+errors. ${NAME} and ${NAME:-default} are expanded from the environment before a scalar's type is inferred.
+File size, nesting depth and expanded size are limited. Messages never show the value of a variable or of a
+key whose name suggests a secret.
 
-A file is bounded in size, in depth, and in what its anchors and variables expand to. No message shows
-what a variable held, or what a key holds that is named like a secret.
-
-It stands beside job, which takes a second to load: a server reads its ports before that.
+This module is light so that a server can read its ports before the schema loads, which takes a second.
 """
 
 from __future__ import annotations
@@ -35,14 +33,14 @@ if TYPE_CHECKING:
 # Far above what a job of 10,000 features needs.
 _LONGEST_FILE = 2 << 20
 _DEEPEST = 32
-# With every alias and variable written out: its characters, and so much for every value.
+# Limit after expanding aliases and variables, counting all characters plus _VALUE_SIZE per value.
 _LARGEST_EXPANSION = 32 << 20
 _VALUE_SIZE = 64
 _LONGEST_NUMBER = 40
-# A variable with a shorter text is not looked for in the messages of others.
+# Variable values shorter than this are not redacted from error messages.
 _LEAST_SECRET = 8
 
-# The place of a value: keys and list positions from the root.
+# The location of a value: keys and list indices, starting at the root.
 KeyPath = tuple[str | int, ...]
 
 _VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)(?::-([^}]*))?\}")
@@ -61,7 +59,7 @@ _CONSTANTS: dict[str, bool | None] = {
     "False": False,
     "FALSE": False,
 }
-# What PyYAML repeats of a file, which may be a token that begins with & or *.
+# PyYAML quotes anchor names in errors, and one may be a secret token that starts with & or *.
 _ANCHOR = re.compile(r"(alias|anchor|handle) (['\"]).*?\2")
 _SPEC_ERRORS = (
     PsError,
@@ -75,10 +73,11 @@ _SPEC_ERRORS = (
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A mapping read from a file, and the line of each of its keys and items.
+    """A parsed YAML mapping, with the line number of every key and list item.
 
-    file: the name to use in messages. folder: relative paths in the file start from it. written: by
-    its text, what the file has in place of a value that came out of environment variables.
+    file: The file name shown in messages.
+    folder: The base folder for relative paths.
+    written: Maps each value expanded from environment variables to its unexpanded text.
     """
 
     file: str
@@ -88,18 +87,17 @@ class Document:
     written: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     def line(self, path: KeyPath) -> int | None:
-        """The line of a key, or of the nearest key or item around it."""
+        """Return the line number of a key, or of its nearest ancestor in the file."""
         for end in range(len(path), -1, -1):
             if path[:end] in self.lines:
                 return self.lines[path[:end]]
         return None
 
     def path(self, text: str) -> Path:
-        """A path that the file names. Raises SpecError: see local_path()."""
+        """Resolve a path relative to the file's folder. Raises SpecError as local_path() does."""
         return local_path(text, self.folder)
 
     def at(self, path: KeyPath) -> Any:
-        """The value at a place, or None."""
         found: Any = self.root
         for key in path:
             try:
@@ -109,9 +107,9 @@ class Document:
         return found
 
     def changed(self, path: KeyPath, value: Any) -> Document:
-        """The document with another value at a place; mappings on the way there that are missing are made.
+        """Return a copy with the value at a key path replaced, creating missing mappings.
 
-        A text in the path finds an item of a list by its name. Raises JobFileError where there is no such place.
+        A string in the path selects a list item by name. Raises JobFileError if the path is invalid.
         """
         root = dict(self.root)
         here: Any = root
@@ -127,7 +125,7 @@ class Document:
                 raise JobFileError(
                     [
                         self.problem(
-                            at, f"is a value, so it has no key {path[end]}; change the value itself"
+                            at, f"is not a mapping, so it has no key {path[end]}; set it as a whole"
                         )
                     ]
                 )
@@ -136,7 +134,7 @@ class Document:
         return replace(self, root=root)
 
     def _key_in(self, here: Any, at: KeyPath, key: str | int) -> str | int:
-        """The key, or the number of the item of that name or number."""
+        """Return a mapping key unchanged, or convert a list item's name or number to its index."""
         if not isinstance(here, list):
             return key
         names = [item.get("name") if isinstance(item, dict) else item for item in here]
@@ -148,7 +146,7 @@ class Document:
         raise JobFileError([self.problem(at, f"has no item {key}; allowed: {known}")])
 
     def dotted(self, path: KeyPath) -> str:
-        """A path as people read it: features[user].ttl. A list item goes by its name if it has one."""
+        """Format a key path such as features[user].ttl, using the names of list items if they have one."""
         text = ""
         for end, key in enumerate(path, start=1):
             if isinstance(key, str):
@@ -161,14 +159,13 @@ class Document:
         return text
 
     def problem(self, path: KeyPath, message: str) -> Problem:
-        """A problem at a place of this document."""
         for value, written in self.written.items():
             if len(value) >= _LEAST_SECRET:
                 message = message.replace(value, written)
         return Problem(self.file, self.line(path), self.dotted(path), message)
 
     def shown(self, value: Any, key: str | int = "") -> Any:
-        """A value of this document as a message may show it. key: the last of its path."""
+        """Return a value with secrets redacted for use in messages. `key` is the value's own key."""
         if value is None or isinstance(value, bool):
             return value
         if isinstance(key, str) and is_secret(key):
@@ -185,32 +182,32 @@ class Document:
 
 
 class ErrorLocations:
-    """Turns errors of the parts that a plan is built from into problems of the job file."""
+    """Converts errors raised while building a plan into errors located in the job file."""
 
     def __init__(self, document: Document) -> None:
         self._document = document
 
     @contextmanager
     def located_at(self, *path: str | int) -> Iterator[None]:
-        """Raise an error about a specification as JobFileError for this place."""
+        """Re-raise specification errors as a JobFileError at this key path."""
         try:
             yield
         except _SPEC_ERRORS as error:
             raise JobFileError([self._document.problem(path, str(error))]) from error
 
     def refuse(self, path: KeyPath, message: str) -> NoReturn:
-        """Raise JobFileError for a place; the message says what to change."""
+        """Raise JobFileError at a key path. The message should explain what to change."""
         raise JobFileError([self._document.problem(path, message)])
 
 
 def read_document(file: Path, environment: Mapping[str, str]) -> Document:
-    """Read a file. Raises JobFileError if it cannot be read or is not a YAML mapping."""
+    """Read a YAML file. Raises JobFileError if it is unreadable or not a mapping."""
     name = str(file)
     try:
         with file.open("rb") as opened:
             data = opened.read(_LONGEST_FILE + 1)
         if len(data) > _LONGEST_FILE:
-            message = f"has more than {_LONGEST_FILE >> 20} MiB; a job file has some kilobytes"
+            message = f"has more than {_LONGEST_FILE >> 20} MiB, the limit for a job file"
             raise JobFileError([Problem(name, None, "", message)])
         text = data.decode("utf-8")
     except OSError as error:
@@ -223,7 +220,6 @@ def read_document(file: Path, environment: Mapping[str, str]) -> Document:
 
 
 def parse_document(text: str, file: str, folder: Path, environment: Mapping[str, str]) -> Document:
-    """The document in a text. Raises JobFileError."""
     try:
         node = yaml.compose(text, Loader=_Loader)
     except yaml.MarkedYAMLError as error:
@@ -243,29 +239,29 @@ def parse_document(text: str, file: str, folder: Path, environment: Mapping[str,
 
 
 def _unseen(lines: Sequence[str]) -> str:
-    """A sign of the last two lines that looks like a blank and is none for YAML, in words; empty: there is none."""
+    """Return a hint if the last two lines have a leading tab or a non-breaking space, else ""."""
     for number, line in reversed(list(enumerate(lines, start=1))[-2:]):
         if line.startswith("\t"):
-            return f"; line {number} begins with a tab: indent with blanks"
+            return f"; line {number} begins with a tab: indent with spaces"
         if "\u00a0" in line:
-            return f"; line {number} has a non-breaking space: type a blank in its place"
+            return f"; line {number} has a non-breaking space: replace it with a normal space"
     return ""
 
 
 def variables_of(text: str) -> list[str]:
-    """The environment variables that a text refers to, each once."""
+    """Return the distinct environment variables that a text refers to."""
     return list(dict.fromkeys(match[1] for match in _VARIABLE.finditer(text)))
 
 
 def url_or_path(text: str, folder: Path) -> str:
-    """A URL as it is; anything else as a path that starts from the folder. Raises SpecError: see local_path()."""
+    """Return a URL unchanged, or resolve a path relative to the folder. Raises SpecError."""
     if "://" in text or text.startswith("memory:") or is_almost_a_url(text):
         return text
     return str(local_path(text, folder))
 
 
 class _Loader(yaml.SafeLoader):
-    """Refuses a text that is nested too deep, before the interpreter's stack ends."""
+    """A YAML loader that rejects deep nesting before it overflows the interpreter's stack."""
 
     _depth = 0
 
@@ -274,7 +270,7 @@ class _Loader(yaml.SafeLoader):
         if self._depth > _DEEPEST:
             mark = self.peek_event().start_mark  # type: ignore[no-untyped-call]
             raise yaml.MarkedYAMLError(
-                problem=f"it is nested more than {_DEEPEST} deep", problem_mark=mark
+                problem=f"it is nested more than {_DEEPEST} levels deep", problem_mark=mark
             )
         try:
             return super().compose_node(parent, index)
@@ -283,8 +279,6 @@ class _Loader(yaml.SafeLoader):
 
 
 class _Reader:
-    """Reads one file, from YAML nodes to values."""
-
     def __init__(self, file: str, environment: Mapping[str, str]) -> None:
         self.lines: dict[KeyPath, int] = {}
         self.written: dict[str, str] = {}
@@ -332,7 +326,7 @@ class _Reader:
                 self.written[text] = _VARIABLE.sub(r"${\1}", node.value)
         self._check_text(text, node, path)
         self._expand(node, path, len(text))
-        if node.style is not None:  # quoted, or a block of text
+        if node.style is not None:  # quoted or block scalar
             return text
         if text in _CONSTANTS:
             return _CONSTANTS[text]
@@ -343,17 +337,17 @@ class _Reader:
             self._refuse(
                 node,
                 path,
-                f"has a number of {len(text):,} characters; at most {_LONGEST_NUMBER} are read: put it "
-                "in quotes if it is a text",
+                f"the number has {len(text):,} characters, but the limit is {_LONGEST_NUMBER}; put it "
+                "in quotes if it is a string",
             )
         return int(text) if is_integer else float(text)
 
     def _check_text(self, text: str, node: yaml.Node, path: KeyPath) -> None:
-        """Refuse what no program can write down: "\\ud83d", or bytes of a variable that are not UTF-8."""
+        """Reject strings that cannot be encoded as UTF-8, such as "\\ud83d"."""
         try:
             text.encode()
         except UnicodeEncodeError:
-            self._refuse(node, path, "has half of a surrogate pair, or bytes that are not UTF-8")
+            self._refuse(node, path, "contains an unpaired surrogate or bytes that are not UTF-8")
 
     def _expand(self, node: yaml.Node, path: KeyPath, size: int) -> None:
         self._expansion += size
@@ -361,8 +355,8 @@ class _Reader:
             self._refuse(
                 node,
                 path,
-                f"the file expands to more than {_LARGEST_EXPANSION >> 20} MiB here; write less with "
-                "anchors (&, *) and variables",
+                f"the file expands to more than {_LARGEST_EXPANSION >> 20} MiB here; use fewer anchors "
+                "(&, *) and variables",
             )
 
     def _variable(self, match: re.Match[str], node: yaml.Node, path: KeyPath) -> str:

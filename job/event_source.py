@@ -1,4 +1,4 @@
-"""Keys that the sections of several sources have."""
+"""Job file keys shared by several source formats."""
 
 from typing import Annotated, Any
 
@@ -9,15 +9,15 @@ from trilith.job.section import Section
 
 
 class UniqueSection(Section):
-    """How an event is known that comes again, as streams deliver it that lose none."""
+    """Deduplication of events, for streams with at-least-once delivery."""
 
     column: Text = key(
-        "Column with a value of its own for each event. An event without one is learned from.",
+        "Column with a unique ID for each event. Events without a value are never treated as duplicates.",
         "messageId",
     )
     within: Annotated[Duration, at_most("3650d")] = key(
-        "How far the times of two events with the same value may be apart. As long is each remembered, "
-        "in event time; for good where events have none.",
+        "Deduplication window: how long each event ID is remembered, in event time. If events have no "
+        "time, IDs are remembered forever.",
         "1h",
         default=86_400.0,
     )
@@ -28,11 +28,11 @@ def _named(value: object) -> object:
 
 
 class EventSource(Section):
-    """Keys of all sources whose events have been."""
+    """Keys shared by all sources of recorded events."""
 
     lateness: Duration | None = key(
-        "How far an event's time may be behind the newest before it; one that is further is "
-        "learned from, and counted as late. null: none is late.",
+        "How far an event may lag the newest event so far before it is counted as late. Late events "
+        "are still trained on. If null, no event counts as late.",
         "10m",
         default=3_600.0,
     )
@@ -40,24 +40,22 @@ class EventSource(Section):
         UniqueSection | None,
         BeforeValidator(_named, json_schema_input_type=UniqueSection | Text | None),
     ] = key(
-        "What makes an event unique: a column, or a column and a window. Each event is then learned from "
-        "once, and counted as repeated when it comes again. null: every record is an event of its own.",
+        "Column that identifies an event, or a mapping with a column and a window. Duplicates are "
+        "skipped and counted as repeated. If null, records are not deduplicated.",
         "messageId",
         default=None,
     )
 
 
 def unique_column(source: object) -> str | None:
-    """The column that makes events unique; None: every record is an event of its own."""
     unique: UniqueSection | None = getattr(source, "unique", None)
     return None if unique is None else unique.column
 
 
 def path_key() -> Any:
-    """Of files, of type str."""
     return key(
-        "A file, a folder or a glob; relative to the job file, or a URL. Each file is a partition "
-        "of the stream.",
+        "File, folder, glob or URL to read, relative to the job file. Each file is one partition of "
+        "the stream.",
         "data/clicks.csv",
         "s3://bucket/clicks/*.csv.gz",
         min_length=1,
@@ -66,23 +64,21 @@ def path_key() -> Any:
 
 
 def order_by_key(default: str | None = None) -> Any:
-    """Of files, of type str | None."""
     return key(
-        "Column that each partition is sorted by, in memory. null: records are in the order of "
-        "time already.",
+        "Column to sort each file by, in memory. If null, the records must already be in time order.",
         "shown_at",
         default=default,
     )
 
 
 class FilesSource(EventSource):
-    """Keys of all sources that read files. Files are read in the order of time."""
+    """Keys shared by all file sources. Files are read in time order."""
 
     path: str = path_key()
     order_by: str | None = order_by_key()
     follow: bool = key(
-        "Whether to go on as lines are appended, files are rotated and new ones come, instead "
-        "of ending with the files that are there. A line counts once it has ended.",
+        "Whether to keep reading as lines are appended, files are rotated and new files appear, "
+        "instead of stopping at the end. Only complete lines are read.",
         True,
         default=False,
     )

@@ -1,4 +1,4 @@
-"""The sections of a job file about when an event happened, and what is predicted: event_time, label, labels, negatives."""
+"""The job file sections event_time, label, labels and negatives."""
 
 from typing import Literal
 
@@ -8,38 +8,38 @@ from trilith.job.section import Section
 
 
 class EventTimeSection(Section):
-    """When an event happened: a column, or the order of the records at a fixed rate.
+    """The source of each event's timestamp: a column, or the record order at a fixed rate.
 
-    Event time drives expiry, windows of metrics and the hour of the day. Without this section events have
-    no time.
+    Event time drives expiry, metric windows and time-of-day features. Without this section, events have no
+    time.
     """
 
     column: Text | None = key(
-        "Column with the time of the event. null: `records_per_s` makes the time.",
+        "Column with the event's timestamp. If null, set `records_per_s` instead.",
         "shown_at",
         default=None,
     )
     unit: Literal["auto", "s", "ms", "us", "ns", "min", "d", "excel", "iso"] | None = key(
-        "Unit of numbers, counted from 1970-01-01 UTC. auto: told by their digits; excel: "
-        "days as its cells count them; iso: there are no numbers. ISO 8601 texts are read with any unit. null: auto.",
+        "Unit of numeric timestamps, counted from 1970-01-01 UTC. auto (or null) infers the unit from "
+        "the number of digits, excel means Excel serial dates, and iso allows no numbers. ISO 8601 "
+        "strings are accepted with any unit.",
         "ms",
         default=None,
     )
     format: str | None = key(
-        "strptime pattern of the column's texts, instead of a unit.",
+        "strptime pattern for parsing the timestamps. Use it instead of `unit`.",
         "%y%m%d%H",
         pattern="%",
         default=None,
     )
     zone: str | None = key(
-        "Time zone of dates and clock times that have none of their own, by its name in the IANA's "
-        "list. null: UTC.",
+        "IANA time zone for timestamps that do not specify one. If null, UTC is used.",
         "Europe/Berlin",
         min_length=1,
         default=None,
     )
     records_per_s: RatePerS | None = key(
-        "Records in a second of event time, for data without a time of its own. Instead of "
+        "Records per second of simulated event time, for data without timestamps. Use it instead of "
         "`column`.",
         1_000,
         default=None,
@@ -47,12 +47,12 @@ class EventTimeSection(Section):
 
 
 class LabelSection(Section):
-    """What is predicted: a column of 0 and 1, -1 and 1, or true and false; any values with a rule; or numbers."""
+    """The prediction target: a binary column (0/1, -1/1 or true/false), any column with a rule, or a number."""
 
-    column: Text = key("Column with the label.", "clicked")
+    column: Text = key("Column that holds the label.", "clicked")
     positive_if: str | None = key(
-        "Rule for which values are positive: a comparison (>=, >, <=, <, ==, !=), or `in "
-        "[…]` and `not in […]`. null: 1 and true are.",
+        "Rule that selects the positive values: a comparison (>=, >, <=, <, ==, !=), `in […]` or `not "
+        "in […]`. If null, 1 and true are positive.",
         ">= 4",
         "== purchase",
         "in [cart, purchase]",
@@ -66,9 +66,9 @@ class LabelSection(Section):
         "poisson",
         "squared",
     ] = key(
-        "What is predicted, and how that is judged. logistic: the probability of a positive. squared: "
-        "a number; poisson: a count; weighted_logistic: a time, such as that watched. fake_negative_weighted and "
-        "fake_negative_calibration: the probability, where each positive also came as a negative before "
+        "Loss function. logistic predicts a probability, squared a number, poisson a count, and "
+        "weighted_logistic a duration such as watch time. fake_negative_weighted and "
+        "fake_negative_calibration predict a probability when each positive first arrives as a negative "
         "(docs/guides/labels.md).",
         "squared",
         default="logistic",
@@ -76,40 +76,40 @@ class LabelSection(Section):
 
 
 class HeadSection(LabelSection):
-    """One of several labels of a model."""
+    """One label of a multi-task model."""
 
     name: str | None = key(
-        "Name of the label in answers and metrics. null: that of its column.",
+        "Name of the label in responses and metrics. If null, the column name is used.",
         "click",
         pattern=r"^[A-Za-z0-9_-]+$",
         max_length=100,
         default=None,
     )
     weight: float = key(
-        "What its loss counts for beside those of the other labels.", 0.5, ge=0, le=1e6, default=1.0
+        "Weight of this label's loss relative to the other labels.", 0.5, ge=0, le=1e6, default=1.0
     )
 
 
 class NegativesSection(Section):
-    """Which negatives are learned from."""
+    """Downsampling or generation of negative examples."""
 
     keep: float = key(
-        "Share of the negatives that is learned from, chosen by their place in the stream. "
-        "Predictions and metrics are those of the whole stream.",
+        "Fraction of negative examples to train on, selected by their position in the stream. "
+        "Predictions and metrics still refer to the full stream.",
         0.1,
         gt=0,
         le=1,
         default=1.0,
     )
     correction: Literal["weight", "log_odds"] = key(
-        "What makes up for the others. log_odds: each negative counts once, and predictions are "
-        "corrected. weight: each counts 1 / keep times.",
+        "How to correct for dropped negatives. log_odds shifts the predictions, and weight gives each "
+        "kept negative a weight of 1 / keep.",
         "weight",
         default="log_odds",
     )
     draw: DrawSection | None = key(
-        "Draws negatives for a log that holds only clicks; the column `label` is made. null: the "
-        "log has its own.",
+        "Generates random negatives, and the column `label`, for a log that contains only clicks. If "
+        "null, the log must contain its own negatives.",
         {"per_record": 4, "columns": ["article", "category"]},
         default=None,
     )

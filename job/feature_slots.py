@@ -1,7 +1,6 @@
-"""In which order a model has a job's features, and in which slots: by name, as the store knows them.
+"""Assign an order and slots to a job's features, matching them by name with those in the store.
 
-The place in the job file decides only where no store says otherwise: it is new, or was written before
-stores knew features by name.
+The order in the job file applies only if the store is new or does not record feature names.
 """
 
 from __future__ import annotations
@@ -21,9 +20,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class FeatureSlots:
-    """order: places in the job file's list, in the model's order.
+    """The assignment of slots to features.
 
-    slots: by place; of a dense input 0, which means nothing.
+    `order` lists job file indices in model order. `slots` is in job file order, with a dummy 0 for dense
+    inputs.
     """
 
     order: tuple[int, ...]
@@ -31,10 +31,10 @@ class FeatureSlots:
 
 
 def feature_slots(sections: Sequence[FeatureSection], stored: Features | None) -> FeatureSlots:
-    """stored: the features that the store knows; None: it does not know them by name.
+    """Assign slots, given the features that the store records by name (or None).
 
-    Known features keep their order and slots, also where the job has taken them up again. New ones come
-    after them, each in the lowest slot above 0 that nobody has or had, unless the job gives one.
+    Stored features keep their order and slots, even if they were removed and added again. New features
+    follow, each in the lowest positive slot that was never used, unless the job file sets one.
     """
     if stored is None:
         by_place = tuple(

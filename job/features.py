@@ -1,4 +1,4 @@
-"""The features section of a job file: how raw columns become slots and dense inputs."""
+"""The job file's features section, which maps raw columns to ID features and dense inputs."""
 
 from dataclasses import fields
 from functools import reduce
@@ -14,7 +14,7 @@ from trilith.model.features import KINDS, Feature, FidFeature, ValueFeature
 
 def _column_key() -> Any:
     return key(
-        "Column that it reads. null: the one with the feature's name.",
+        "Input column of the feature. If null, the column with the feature's name is used.",
         "user_country",
         min_length=1,
         default=None,
@@ -23,22 +23,22 @@ def _column_key() -> Any:
 
 def _keep_names_key() -> Any:
     return key(
-        "Keep the text of each id as long as its row, up to 8,303 bytes, so that explain, inspect and "
-        "export can name it. A short one takes about 80 bytes, in replicas as well.",
+        "Whether to store each ID's original string (up to 8,303 bytes), so that explain, inspect and "
+        "export can show it. A short string takes about 80 bytes, also in each replica.",
         True,
         default=False,
     )
 
 
-# What float32 can hold.
+# A range that fits into float32.
 _Number = Annotated[float, bounded(ge=-1e30, le=1e30)]
 
 
 def _in_requests_key() -> Any:
     return key(
-        "Value that all candidates of a request have, whatever it carries: for what was true of the moment alone, such as the position "
-        "at which an item was shown. The model learns what the position does, and its own order is not that of the page. null: what "
-        "the request carries.",
+        "Fixed value to use for this feature at inference time, whatever the request contains. Use it "
+        "to remove position bias: train on the logged position, and score all candidates at the same "
+        "one. If null, the request's value is used.",
         1,
         "top",
         default=None,
@@ -47,26 +47,26 @@ def _in_requests_key() -> Any:
 
 @section
 class Admission:
-    """Which new ids get a row. Give one of the two keys."""
+    """The rule for when a new ID gets its own embedding. Set exactly one of the two keys."""
 
     after: int | None = key(
-        "At its so many-th occurrence, an id does.", 3, ge=1, le=65_535, default=None
+        "Occurrences needed for an embedding.", 3, ge=1, le=65_535, default=None
     )
     probability: float | None = key(
-        "At each occurrence, with this probability.", 0.1, gt=0, le=1, default=None
+        "Chance of admission per occurrence.", 0.1, gt=0, le=1, default=None
     )
 
 
 class FeatureSection(Section):
-    """Keys of all features; the others are those of their classes in trilith.model.features."""
+    """Keys shared by all features. Each kind adds the settings of its class in trilith.model.features."""
 
-    name: Name = key("Name of the feature, by which a store remembers it.", "country")
+    name: Name = key("Feature name, which identifies it in checkpoints.", "country")
 
     if TYPE_CHECKING:
         kind: str
 
     def feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Feature:
-        """The feature in a slot. is_unscaled: a store has learned its numbers as they are. Raises FeatureError."""
+        """Build the feature. `is_unscaled` means the store was trained on raw values. Raises FeatureError."""
         made = KINDS[self.kind]
         given = {
             one: getattr(self, one) for one in _settings(made) if one in type(self).model_fields
@@ -79,28 +79,30 @@ class FeatureSection(Section):
 
 
 class FidFeatureSection(FeatureSection):
-    """Keys of all features that have rows."""
+    """Keys shared by all features that have embeddings."""
 
     slot: int | None = key(
-        "Number of the feature in its ids. Features with the same slot share rows, ttl, "
-        "admission and learning_rate, which are set in one of them. null: its place in the list, from 1; "
-        "a store remembers it.",
+        "Number of the feature's ID namespace. Features with the same slot share embeddings, ttl, "
+        "admission and learning_rate; set those on only one of them. If null, the feature's position "
+        "in the list (from 1) is used, and the store remembers it.",
         7,
         ge=0,
         le=65_535,
         default=None,
     )
-    table: Name = key("Table that its rows are in.", "users", default="default")
+    table: Name = key("Embedding table of this feature.", "users", default="default")
     ttl: Duration | None = key(
-        "Event time after which an unseen id loses its row; at least 1s. null: never.",
+        "How long an ID may go unseen, in event time, before its embedding expires. At least 1s. If "
+        "null, embeddings never expire.",
         "90d",
         default=None,
     )
     admission: Admission | None = key(
-        "Which new ids get a row. null: all.", {"after": 3}, default=None
+        "When a new ID gets an embedding. If null, at once.", {"after": 3}, default=None
     )
     learning_rate: float | None = key(
-        "Instead of the learning_rate of the table's optimizer (alpha of ftrl). null: the table's.",
+        "Learning rate for this feature (alpha for ftrl). If null, the rate of the table's optimizer "
+        "is used.",
         0.01,
         ge=1e-9,
         le=1e6,
@@ -110,29 +112,30 @@ class FidFeatureSection(FeatureSection):
 
 @section
 class ComputedSection:
-    """A column that a Python function computes of others, the same in training and in serving."""
+    """A column that a Python function computes from other columns, identically in training and serving."""
 
     function: str = key(
-        "MODULE:NAME of a function, which may lie beside the job file. It is given whole columns and returns one.",
+        "Python function, as MODULE:NAME. The module may be next to the job file. The function takes "
+        "whole columns and returns one column.",
         "shop_features:price_band",
         pattern=r"^[\w.]+:[\w.]+$",
     )
     of: dict[str, Literal["number", "text", "numbers", "texts"]] = key(
-        "The columns it is given, in order: a number as a NumPy array of floats, NaN where there is none, a time as seconds "
-        "since 1970; a text as a list, with None; numbers and texts as a list for each record, for columns that hold several.",
+        "Input columns and their types, in argument order. number is passed as a NumPy float array "
+        "(NaN if missing, times as Unix seconds), and text as a list of strings (None if missing). "
+        "numbers and texts are passed as one list per record.",
         {"price": "number", "category": "text"},
         min_length=1,
     )
 
 
 def _settings(feature: type[Feature]) -> dict[str, Any]:
-    """The fields of a kind of feature, by name."""
     made: Any = feature
     return {one.name: one for one in fields(made)}
 
 
 def section_of(feature: type[Feature]) -> type[FeatureSection]:
-    """The section of a kind of feature, whose keys are its settings."""
+    """Generate the job file section for a feature class from its settings."""
     hints = get_type_hints(feature, include_extras=True)
     keys: dict[str, Any] = {"kind": (Literal[feature.kind], ...)}
     for name, setting in _settings(feature).items():
@@ -154,7 +157,7 @@ def section_of(feature: type[Feature]) -> type[FeatureSection]:
 
 
 _SECTIONS = [section_of(feature) for feature in KINDS.values()]
-# Jobs are pickled, with their classes by name.
+# Pickle looks up these generated classes by name.
 globals().update({section.__name__: section for section in _SECTIONS})
 if TYPE_CHECKING:
     AnyFeature = FeatureSection

@@ -1,4 +1,4 @@
-"""The model of another job, for the servers of this one: features from its job file, what it learned from its store."""
+"""Load another job's model as a challenger, from its job file and its checkpoint store."""
 
 from __future__ import annotations
 
@@ -30,31 +30,34 @@ if TYPE_CHECKING:
     from trilith.ps.store.serving_record import ModelSource
 
 
-# In place of the tokens of services that are not started.
+# A placeholder for the tokens of services that are never started.
 _NO_TOKEN = "no-token-is-needed"  # noqa: S105
 
 
 def followed_model(
     source: ModelSource, resolve: Callable[..., Plan], host: Job | None = None
 ) -> FollowedModel:
-    """As the newest checkpoint of its store has it. resolve: of job.resolve. host: the job that serves.
+    """Describe a challenger as of its newest checkpoint. `host` is the job that will serve it.
 
-    The file comes from whoever may operate the job that serves. That one has secrets in its environment, and code that is
-    nobody else's to call: variables count as not set, and functions are refused before their modules are imported. Modules and
-    encoders must be named by the host, and come from its folder. Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError, StoreError.
+    The job file comes from an operator, who must not gain access to the host's secrets or run arbitrary code.
+    So environment variables count as unset, computed columns are rejected before any import, and modules and
+    encoders must be listed by the host and load from its folder.
+
+    Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
     """
     job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
     _check_computed(job)
     _check_loads(job, () if host is None else (*_loads(host), *host.settings.serve.modules))
     base = _base_of(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
-    # Its own services need their tokens; nothing of them is started here.
+    # Resolving the job requires its tokens, although none of its services start here.
     job = replace(job, environment=dict.fromkeys(token_variables(job.settings), _NO_TOKEN))
     plan = resolve(job, source=NoSource(), store=source.store, base=base)
     for name in job.settings.model.loads:
         if other := other_source(name, job.document.folder):
             raise SpecError(
-                f"{name} of {job.name} differs from {other}, which the servers have; give a module that was changed another name"
+                f"{name} of {job.name} differs from {other}, which the servers have; give the changed "
+                "module another name"
             )
     if plan.store is None:
         raise NoStoreError(f"serving model {job.name}")
@@ -62,8 +65,8 @@ def followed_model(
     manifest = Catalog(open_location(url)).newest_whole()
     if manifest is None or not manifest.holds_model:
         raise NoCheckpointError(
-            f"store {printable_url(url)} of job {job.name} holds no model yet; start the job with trilith train "
-            f"{source.file}, and add its model once it has learned something"
+            f"store {printable_url(url)} of job {job.name} holds no model yet; start the job with "
+            f"trilith train {source.file}, and add its model after the first checkpoint"
         )
     plan = plan.fitted(Learned(manifest.description))
     specs = plan.shard_specs(len(manifest.shards))
@@ -74,7 +77,7 @@ def followed_model(
         store=url,
         features=plan.examples.features,
         make_model=plan.make_model,
-        # By that name its blocks are known, whatever the file calls the job.
+        # Blocks carry the stored model name, which may differ from the job's name.
         specs=tuple(replace(spec, model=manifest.model) for spec in specs),
         added=source.added,
     )
@@ -83,8 +86,8 @@ def followed_model(
 def _check_computed(job: Job) -> None:
     if job.settings.computed:
         raise SpecError(
-            f"{job.name} computes columns by functions, and code is not added to running servers; compute them before the "
-            "requests, and read them as columns"
+            f"{job.name} has computed columns, and code is not added to running servers; compute the "
+            "values in the client, and read them as plain columns"
         )
 
 
@@ -97,13 +100,13 @@ def _check_loads(job: Job, allowed: Collection[str]) -> None:
     for name in _loads(job):
         if name not in allowed:
             raise SpecError(
-                f"{job.name} runs {name}, and code is not added to running servers; name it in serve.modules of the job that "
-                "serves, and start that again"
+                f"{job.name} runs {name}, and code is not added to running servers; name it in "
+                "serve.modules of the serving job, and restart that job"
             )
 
 
 def _base_of(job: Job) -> ModelSource | None:
-    """The file of the job of its base, if it has one. What is in another file of this machine, no message says."""
+    """Return the job file of the base model, if any. Errors never reveal the contents of local files."""
     try:
         source = base_source(job, ErrorLocations(job.document))
         if source is not None:

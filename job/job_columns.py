@@ -1,4 +1,4 @@
-"""Columns that a job names: all, those that it reads as numbers, and those that its source lacks."""
+"""Find the columns that a job uses, and report those that its source lacks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def number_columns(job: Job) -> frozenset[str]:
-    """Those of features that read numbers, weights, labels that are numbers, and computed columns."""
+    """Return the columns that are parsed as numbers for features, labels, weights or computed columns."""
     settings = job.settings
     features = [one.feature() for one in settings.features]
     numbers = [column for one in features if one.reads == "number" for column in one.columns]
@@ -36,9 +36,9 @@ def number_columns(job: Job) -> frozenset[str]:
 
 
 def named_columns(job: Job) -> frozenset[str]:
-    """Those of features, labels, weights, times and computed columns."""
+    """Return the columns used by features, labels, weights, event time and computed columns."""
     settings = job.settings
-    # A clock's name is often that of a column too.
+    # A time feature often has the name of a column.
     features = [name for one in settings.features for name in one.feature().columns or (one.name,)]
     others = (settings.label, *(settings.labels or ()), settings.weight, settings.event_time)
     named = [one.column for one in others if one is not None and one.column is not None]
@@ -47,7 +47,7 @@ def named_columns(job: Job) -> frozenset[str]:
 
 
 def refuse_absent(job: Job, column: str, known: Sequence[str], errors: ErrorLocations) -> NoReturn:
-    """Raise JobFileError for a column that no file has, at the key that names it."""
+    """Raise JobFileError for a column that the data lacks, at the key that refers to it."""
     settings = job.settings
     key: KeyPath = ("source",)
     if settings.label is not None and settings.label.column == column:

@@ -1,4 +1,4 @@
-"""Job files: YAML, environment variables and feature ranges, then each key checked by itself."""
+"""Load a job file: parse YAML, expand variables and feature ranges, and validate each key."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ if TYPE_CHECKING:
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 _LONGEST_RANGE = 10_000
 _LONGEST_END = 18
-# One for each slot.
+# At most one feature per slot.
 _MOST_FEATURES = 1 << 16
 _FEATURES = "features"
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job file whose keys are all known and of the right type, and the file itself.
+    """A job file whose keys have been validated individually.
 
-    environment: the variables that it may speak of. served_from: the folder of the job whose servers answer with its model, if that
-    is another one.
+    environment: The environment variables that the job may use.
+    served_from: The folder of the job that serves this model as a challenger, if any.
     """
 
     settings: JobSettings
@@ -48,7 +48,6 @@ class Job:
 
     @property
     def code_folder(self) -> Path:
-        """Where the modules and encoders lie that it names."""
         return self.served_from or self.document.folder
 
     @property
@@ -61,8 +60,9 @@ def load_job(
     environment: Mapping[str, str] | None = None,
     changes: Mapping[KeyPath, Any] | None = None,
 ) -> Job:
-    """Read a job file. environment: None means that of the process. changes: values in place of those of the file,
-    or beside them, by their paths (Document.changed). Raises JobFileError.
+    """Read and validate a job file. Raises JobFileError.
+
+    `environment` defaults to os.environ. `changes` sets values by key path (see Document.changed).
     """
     known = _environment(environment)
     document = read_document(Path(path), known)
@@ -78,7 +78,7 @@ def parse_job(
     folder: Path | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> Job:
-    """A job from the text of a file; its relative paths start from folder. As load_job."""
+    """Parse and validate the text of a job file, with paths relative to `folder`. See load_job()."""
     where = Path.cwd() if folder is None else folder
     known = _environment(environment)
     return checked_job(parse_document(text, file, where, known), known)
@@ -86,12 +86,11 @@ def parse_job(
 
 @cache
 def job_schema() -> dict[str, Any]:
-    """The JSON schema of job files, for editors."""
     return JobSettings.model_json_schema(schema_generator=_InOrder)
 
 
 class _InOrder(GenerateJsonSchema):
-    """Leaves keys in the order in which they are written, in examples too, and calls them as a job file does."""
+    """A schema generator that keeps keys in declaration order and uses their job file names."""
 
     def encode_default(self, dft: object) -> object:
         return super().encode_default(as_written(dft))
@@ -106,10 +105,9 @@ def _environment(given: Mapping[str, str] | None) -> Mapping[str, str]:
 
 
 def checked_job(document: Document, environment: Mapping[str, str]) -> Job:
-    """The job of a file that was read. Raises JobFileError."""
     document = _with_ranges_expanded(document)
     try:
-        # In JSON, unlike in Python, strict mode tells texts from numbers and takes lists for tuples.
+        # Validate as JSON, where strict mode distinguishes strings from numbers but accepts lists for tuples.
         settings = JobSettings.model_validate_json(json.dumps(document.root), strict=True)
     except ValidationError as error:
         raise JobFileError(problems_of(document, error, job_schema())) from error
@@ -117,11 +115,10 @@ def checked_job(document: Document, environment: Mapping[str, str]) -> Job:
 
 
 def _with_ranges_expanded(document: Document) -> Document:
-    """The document with one entry for each feature that a range in a name stands for.
+    """Expand each feature whose name has a range into one entry per number, in all of its strings.
 
-    The range is replaced in all texts of the entry. Raises JobFileError for a range that runs
-    backwards or is longer than _LONGEST_RANGE, for two different ranges in one entry, and for more
-    than _MOST_FEATURES in all.
+    Raises JobFileError for a descending or overlong range, two different ranges in one entry, or too many
+    features.
     """
     entries = document.root.get(_FEATURES)
     if not isinstance(entries, list):
@@ -153,14 +150,14 @@ def _expanded(document: Document, path: KeyPath, entry: Any) -> list[Any]:
     first, last = (int(end[:_LONGEST_END]) for end in found.groups())
     if not first <= last < first + _LONGEST_RANGE:
         message = (
-            f"found the range {found[0]}; it must run upwards, over at most {_LONGEST_RANGE:,} "
+            f"found the range {found[0]}; it must be ascending and cover at most {_LONGEST_RANGE:,} "
             "numbers"
         )
         raise JobFileError([document.problem((*path, "name"), message)])
     for key, value in entry.items():
         others = set(_RANGE.findall(str(value))) - {found.groups()}
         if others:
-            message = f"found another range than {found[0]} of the name; use the same one"
+            message = f"found a range that differs from {found[0]} in the feature's name; use the same one"
             raise JobFileError([document.problem((*path, key), message)])
     return [_replaced(entry, found[0], str(number)) for number in range(first, last + 1)]
 

@@ -1,4 +1,4 @@
-"""The join section of a job file: how impressions and actions become examples."""
+"""The job file's join section, which turns impressions and actions into labeled examples."""
 
 from typing import Annotated, Literal
 
@@ -24,34 +24,35 @@ MOST_PARTITIONS = 128
 
 
 class JoinedLabelSection(Section):
-    """A column of the examples that actions decide."""
+    """A label column that is derived from user actions."""
 
     action: Text | None = key(
-        "The actions that count. null: those with the label's own name.", "purchase", default=None
+        "Action that sets the label. Default: the label's name.", "purchase", default=None
     )
     window: Annotated[Duration, at_most("3650d")] = key(
-        "How long after its impression an action counts, in event time.", "3d"
+        "Attribution window: how long after the impression an action still counts, in event time.",
+        "3d",
     )
     value: Literal["occurred", "first", "last", "largest"] = key(
-        "What the column holds: whether there was such an action, as 1 or 0; or the value of the "
-        "first, the last or the largest one, null if there was none.",
+        "Value of the label. occurred gives 1 if the action happened, and 0 otherwise. first, last and "
+        "largest give the value of that action, or null if there was none.",
         "largest",
         default="occurred",
     )
     delay: bool = key(
-        "Whether a column NAME_delay_us says how long after the impression the action came.",
+        "Whether to add a column NAME_delay_us with the time from the impression to the action.",
         True,
         default=False,
     )
 
 
 class JoinKafkaSection(Section):
-    """The broker whose topics are joined (needs trilith[kafka])."""
+    """The Kafka cluster whose topics are joined (needs trilith[kafka])."""
 
     servers: Text = servers_key()
     payload: KafkaPayload = key(
-        "What messages of impressions and actions hold, as in `source`. Examples are written as "
-        "JSON; with avro and protobuf, so is what `serve.impressions` writes.",
+        "Encoding of impression and action messages, as in `source`. Examples are written as JSON. "
+        "With avro or protobuf, `serve.impressions` also writes JSON.",
         "msgpack",
         default="json",
     )
@@ -66,7 +67,7 @@ class JoinKafkaSection(Section):
     tls: KafkaTlsSection | None = kafka_tls_key()
     sasl: KafkaSaslSection | None = sasl_key()
     settings: dict[str, str] | None = key(
-        "Further settings of librdkafka, by its names; they win over Trilith's. null: none.",
+        "Additional librdkafka settings, which override Trilith's own. If null, there are none.",
         {"linger.ms": "5"},
         default=None,
         repr=False,
@@ -74,88 +75,90 @@ class JoinKafkaSection(Section):
 
 
 class JoinSection(Section):
-    """How impressions and the actions on them become examples, one for each impression."""
+    """The joiner, which combines each impression with the user's actions into one labeled example."""
 
     path: Text | None = key(
-        "The folder of the streams; relative to the job file. null: that of the events service, "
-        "or `events`.",
+        "Folder of the streams, relative to the job file. If null, the events service's folder is "
+        "used, or `events` if there is no such service.",
         "runs/clicks/events",
         default=None,
     )
     kafka: JoinKafkaSection | None = key(
-        "Join topics of a broker instead: the streams are topics, and `path` has the joiner's state "
-        "alone. null: streams of the embedded log.",
+        "Joins Kafka topics instead of local streams; `path` then holds only the joiner's state. If "
+        "null, the embedded event log is used.",
         {"servers": "broker-1:9092"},
         default=None,
     )
     impressions: _Stream = key(
-        "The stream of what was shown.", "impressions", default="impressions"
+        "Stream of impressions: the items shown to users.", "impressions", default="impressions"
     )
-    actions: _Stream = key("The stream of what was done with it.", "actions", default="actions")
+    actions: _Stream = key("Stream of user actions, such as clicks.", "actions", default="actions")
     examples: _Stream = key(
         "The stream that examples are written to.", "joined", default="examples"
     )
     partitions: int | None = key(
-        "How many partitions of examples to write, so that as many workers can train. The number "
-        "can grow between runs, but never shrinks. null: one for each worker.",
+        "Number of partitions of the examples stream, which limits how many workers can train. It can "
+        "grow between runs, but never shrink. If null, there is one per worker.",
         8,
         ge=1,
         le=MOST_PARTITIONS,
         default=None,
     )
     labels: dict[str, JoinedLabelSection] = key(
-        "Labels of the examples, by the names of their columns.",
+        "Labels to add to the examples, keyed by column name.",
         {"click": {"window": "10m"}, "purchase": {"window": "3d"}},
         min_length=1,
         max_length=32,
     )
     policy: Literal["wait", "drop", "fake_negatives", "two_windows"] = key(
-        "What is done about labels that come late. wait: an example is written when the longest "
-        "window has ended. drop: after first_window, and later labels are lost. two_windows: after "
-        "first_window, and once more at the end if a label has changed. fake_negatives: at once, as negative, "
-        "and once more for each label that comes; the job's label needs a loss for it.",
+        "How to handle delayed labels. wait writes each example when its longest window ends. drop "
+        "writes it after first_window and loses later labels. two_windows writes it after "
+        "first_window, and again at the end if a label changed. fake_negatives writes a negative at "
+        "once and another example for each label that arrives; it needs a fake_negative loss.",
         "two_windows",
         default="wait",
     )
     first_window: Duration | None = key(
-        "How long after its impression an example is written first, with drop and two_windows.",
+        "Delay from an impression until its example is first written, for the policies drop and "
+        "two_windows.",
         "1m",
         default=None,
     )
     on_lost: OnLost = on_lost_key()
     lateness: Annotated[Duration, at_most("365d")] = key(
-        "How far a record's event time may be behind the newest of its stream, as where one of several "
-        "senders stood still. Windows end so much later.",
+        "How far a record's event time may lag the newest in its stream, for example because one "
+        "producer stalled. Label windows close this much later.",
         "1m",
         default=10.0,
     )
     remember: Annotated[Duration, at_most("3650d")] = key(
-        "How long after its example an impression is known, so that one which comes again gives "
-        "none; one that comes later still is left out and counted. Actions wait as long for their impression.",
+        "How long an impression is remembered after its example is written, so that duplicates are "
+        "ignored. Even later duplicates are skipped and counted. Actions wait equally long for their "
+        "impression.",
         "1d",
         default=3_600.0,
     )
     idle: Duration = key(
-        "How long a stream may say that it has nothing new before it no longer holds up the end of "
-        "windows: as long as all who send it may stand still while the other stream goes on. Pauses of the joiner, the "
-        "events service and brokers do not count.",
+        "How long a stream may be idle before label windows close without it. Set it to the longest "
+        "time that all of its producers may stall while the other stream continues. Pauses of the "
+        "joiner, events service or brokers do not count.",
         "1m",
         default=10.0,
     )
     max_ahead: Duration = key(
-        "How far an event time may be ahead of this machine's clock when the record is appended, or with "
-        "Kafka read; one that is further cannot be used.",
+        "How far an event time may be ahead of this machine's clock when the record is appended (or "
+        "read, with Kafka). Records further ahead are rejected.",
         "1h",
         default=300.0,
     )
     commit_every: Duration = key(
-        "How long an example waits at most to be written. Each commit syncs to disk.",
+        "Maximum delay before finished examples are written. Each commit syncs to disk.",
         "1s",
         default=0.1,
     )
     memory: Size = key(
-        "What the columns of waiting impressions take in memory; the others are read from disk "
-        "when they are due. Beside it, an impression takes about 100 bytes.",
+        "Memory budget for the columns of impressions that await their labels; the rest are read from "
+        "disk when due. Each impression also takes about 100 bytes.",
         "2GiB",
         default=256 << 20,
     )

@@ -1,4 +1,4 @@
-"""The source section of a job file where records are still added: the embedded log, and Kafka."""
+"""The job file's source section for live streams: the embedded event log and Kafka."""
 
 from typing import Any, Literal
 
@@ -13,8 +13,8 @@ KafkaPayload = Literal["json", "msgpack", "arrow", "avro", "protobuf"]
 
 def _begin_key() -> Any:
     return key(
-        "Where to begin a stream that nothing was learned from yet: with the oldest record that "
-        "is left, or with those to come.",
+        "Where a new model starts reading: at the oldest retained record (beginning), or with new "
+        "records only (end).",
         "end",
         name="from",
         default="beginning",
@@ -23,30 +23,28 @@ def _begin_key() -> Any:
 
 def _follow_key() -> Any:
     return key(
-        "Whether to go on as records are appended. null: `trilith serve` does, and `trilith "
-        "train` ends with the newest record there is.",
+        "Whether to wait for new records at the end of the stream. If null, `trilith serve` waits and "
+        "`trilith train` stops.",
         True,
         default=None,
     )
 
 
 def on_lost_key() -> Any:
-    """Of type OnLost."""
     return key(
-        "What to do where records that come next were deleted or damaged: stop and say so, or "
-        "pass over them and say how many.",
+        "What to do if unread records were deleted or damaged: stop with an error, or skip them and "
+        "report their number.",
         "skip",
         default="stop",
     )
 
 
 class EmbeddedLogSource(EventSource):
-    """A stream of the embedded log, to which the events service and the joiner append."""
+    """A stream in the embedded event log, which the events service and the joiner write."""
 
     format: Literal["log"]
     path: str = key(
-        "The folder of the stream; relative to the job file. Its sub-folders 0, 1, … are "
-        "partitions, if it has them.",
+        "Folder of the stream, relative to the job file. Subfolders named 0, 1, … are its partitions.",
         "events/examples",
         min_length=1,
     )
@@ -56,34 +54,34 @@ class EmbeddedLogSource(EventSource):
 
 
 class KafkaTlsSection(Section):
-    """TLS to a broker or a schema registry; files are relative to the job file."""
+    """TLS settings for a Kafka broker or schema registry. Paths are relative to the job file."""
 
     ca: Text | None = key(
-        "PEM file with the authorities to trust. null: those of the machine.",
+        "PEM file with the trusted certificate authorities. If null, the system's are used.",
         "tls/ca.crt",
         default=None,
     )
     cert: Text | None = key(
-        "PEM file with this client's certificate. null: it shows none.",
+        "PEM file with the client certificate. If null, no certificate is presented.",
         "tls/client.crt",
         default=None,
     )
     key: Text | None = key(
-        "PEM file with the certificate's private key. null: there is no certificate.",
+        "PEM file with the client certificate's private key. Leave it null if there is no certificate.",
         "tls/client.key",
         default=None,
     )
 
 
 class KafkaSaslSection(Section):
-    """How to log in to a broker."""
+    """SASL authentication with a Kafka broker."""
 
     mechanism: Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] = key(
-        "By which the broker checks a password.", "PLAIN", default="SCRAM-SHA-512"
+        "SASL mechanism for password authentication.", "PLAIN", default="SCRAM-SHA-512"
     )
-    username: Text = key("Who logs in.", "trilith")
+    username: Text = key("SASL user name.", "trilith")
     password: Text = key(
-        "The password, best kept in the environment.", "${KAFKA_PASSWORD}", repr=False
+        "SASL password, ideally from the environment.", "${KAFKA_PASSWORD}", repr=False
     )
 
 
@@ -91,39 +89,42 @@ class RegistrySection(Section):
     """A schema registry with Confluent's API (needs trilith[registry])."""
 
     url: Text = key(
-        "Where it is; several servers of one registry are separated by commas.",
+        "URL of the schema registry. Separate several servers of one registry with commas.",
         "https://registry:8081",
         repr=False,
     )
     username: Text | None = key(
-        "Who logs in with a password, or an API key. null: nobody.", "trilith", default=None
+        "User name or API key for basic authentication.", "trilith", default=None
     )
     password: Text | None = key(
-        "The password or the key's secret, best kept in the environment. null: there is no username.",
+        "Password or API secret, preferably from an environment variable. Leave it null if there is no "
+        "username.",
         "${REGISTRY_PASSWORD}",
         default=None,
         repr=False,
     )
     token: Text | None = key(
-        "A bearer token instead, best kept in the environment. null: none.",
+        "Bearer token to use instead of a password, preferably from an environment variable. If null, "
+        "none is sent.",
         "${REGISTRY_TOKEN}",
         default=None,
         repr=False,
     )
     tls: KafkaTlsSection | None = key(
-        "Certificates for a URL with https. null: the authorities of the machine, and none of its own.",
+        "TLS settings for an https URL. If null, the system's certificate authorities are used, "
+        "without a client certificate.",
         {"ca": "tls/ca.crt"},
         default=None,
     )
     settings: dict[str, str] | None = key(
-        "Further settings of Confluent's client that are text, by its names, such as those for OAuth; they win "
-        "over Trilith's. null: none.",
+        "Additional string settings for Confluent's registry client, such as those for OAuth. They "
+        "override Trilith's own. If null, there are none.",
         {"bearer.auth.logical.cluster": "lsrc-123456"},
         default=None,
         repr=False,
     )
     max_record_bytes: int = key(
-        "Bytes of a message. A longer one is quarantined.",
+        "Maximum size of a message in bytes. Larger messages are quarantined.",
         4_194_304,
         ge=1,
         le=1 << 30,
@@ -132,46 +133,42 @@ class RegistrySection(Section):
 
 
 def registry_key() -> Any:
-    """Of type RegistrySection | None."""
     return key(
-        "Who has the schemas of payload avro or protobuf. null: there is another payload.",
+        "Schema registry for avro and protobuf payloads. Leave it null for other payloads.",
         {"url": "https://registry:8081"},
         default=None,
     )
 
 
 def servers_key() -> Any:
-    """Of type Text."""
     return key(
         "HOST:PORT of one or more brokers, separated by commas.", "broker-1:9092,broker-2:9092"
     )
 
 
 def kafka_tls_key() -> Any:
-    """Of type KafkaTlsSection | None."""
-    return key("Connect over TLS. null: in plain text.", {"ca": "tls/ca.crt"}, default=None)
+    return key("TLS settings; plaintext if null.", {"ca": "tls/ca.crt"}, default=None)
 
 
 def sasl_key() -> Any:
-    """Of type KafkaSaslSection | None."""
     return key(
-        "Log in. null: without a name.",
+        "SASL credentials for the broker. If null, SASL is not used.",
         {"username": "trilith", "password": "${KAFKA_PASSWORD}"},
         default=None,
     )
 
 
 class KafkaSource(EventSource):
-    """A topic of a Kafka broker (needs trilith[kafka]). Headers, the key and the time of a message are columns:
-    kafka.headers.NAME, kafka.key, kafka.timestamp_ms.
+    """A Kafka topic (needs trilith[kafka]). Each message's headers, key and timestamp are available as the
+    columns kafka.headers.NAME, kafka.key and kafka.timestamp_ms.
     """
 
     format: Literal["kafka"]
     servers: Text = servers_key()
-    topic: Text = key("The topic's name.", "clicks")
+    topic: Text = key("Name of the Kafka topic.", "clicks")
     payload: KafkaPayload = key(
-        "What a message holds: one object, a stream of Arrow IPC with up to 4,096 rows, or a record of Avro "
-        "or Protobuf whose schema is in `registry`.",
+        "Message encoding: one JSON or MessagePack object, an Arrow IPC stream of up to 4,096 rows, or "
+        "an Avro or Protobuf record whose schema is in `registry`.",
         "msgpack",
         default="json",
     )
@@ -182,7 +179,7 @@ class KafkaSource(EventSource):
     tls: KafkaTlsSection | None = kafka_tls_key()
     sasl: KafkaSaslSection | None = sasl_key()
     settings: dict[str, str] | None = key(
-        "Further settings of librdkafka, by its names; they win over Trilith's. null: none.",
+        "Additional librdkafka settings, which override Trilith's own. If null, there are none.",
         {"fetch.message.max.bytes": "10485760"},
         default=None,
         repr=False,

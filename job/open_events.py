@@ -1,4 +1,4 @@
-"""The events section of a job, checked as a whole, and opened."""
+"""Validate a job's events section, and create its events service."""
 
 from __future__ import annotations
 
@@ -26,10 +26,7 @@ if TYPE_CHECKING:
 
 
 def events_section(job: Job, errors: ErrorLocations) -> EventsServiceSection | None:
-    """Where events are taken, and how they are kept; None if the job has no such service.
-
-    Raises JobFileError.
-    """
+    """Return the resolved events section, or None if the job has none. Raises JobFileError."""
     section = job.settings.events
     if section is None:
         return None
@@ -38,8 +35,8 @@ def events_section(job: Job, errors: ErrorLocations) -> EventsServiceSection | N
     if not section.tokens and not is_loopback(host_of(section.listen)):
         errors.refuse(
             ("events", "listen"),
-            f"found {section.listen}, which other machines reach, and whoever reaches it can teach the model "
-            "anything: add events.tokens, or listen on 127.0.0.1",
+            f"found {section.listen}, which other machines reach, so anyone could send training data: "
+            "add events.tokens, or listen on 127.0.0.1",
         )
     if section.sync_every_s == 0:
         errors.refuse(("events", "sync_every"), "found 0; leave it out to sync every append")
@@ -49,9 +46,9 @@ def events_section(job: Job, errors: ErrorLocations) -> EventsServiceSection | N
 
 
 def events_address(section: EventsServiceSection, target: str) -> EventsAddress:
-    """The service as other processes of the job reach it at host:port.
+    """Return the address and credentials with which the job's own processes call the service.
 
-    Raises EventsStartError where a file of its tokens or TLS cannot be used.
+    Raises EventsStartError if a token or TLS file is unusable.
     """
     from trilith.ingest.events_service.connection import EventsAddress
 
@@ -60,7 +57,7 @@ def events_address(section: EventsServiceSection, target: str) -> EventsAddress:
 
 
 def open_events(section: EventsServiceSection, clock: Clock) -> EventsServer:
-    """The service, not started yet. Raises EventsStartError where a token file cannot be used."""
+    """Create the service without starting it. Raises EventsStartError if a token file is unusable."""
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.log.writer import LogSettings
 
@@ -79,8 +76,7 @@ def open_events(section: EventsServiceSection, clock: Clock) -> EventsServer:
 
 @contextmanager
 def _starting() -> Iterator[None]:
-    """Name the section whose files are at fault."""
     try:
         yield
     except SpecError as error:
-        raise EventsStartError(f"events: {error}; correct the section events of the job") from error
+        raise EventsStartError(f"events: {error}; correct the job's events section") from error

@@ -1,4 +1,4 @@
-"""A file beside the job's own source, opened by the rules of the source section where it is of its format."""
+"""Open a file other than the job's source, reusing the source's settings if the format is the same."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ _TEXT = frozenset({"csv", "tsv", "criteo", "avazu", "movielens", "movietweetings
 
 
 def reader_of_everything(file: DataFile, kind: str | None = None) -> Reader:
-    """What reads all columns of a file. kind: one of FORMATS; None: as its name tells.
+    """Return a reader for all columns of a file, in format `kind` or else by the file's extension.
 
-    Raises SourceSpecError if nobody tells the format.
+    Raises SourceSpecError if the format is unknown.
     """
     match kind or _told(file):
         case "csv":
@@ -72,29 +72,28 @@ def reader_of_everything(file: DataFile, kind: str | None = None) -> Reader:
 
 
 def _told(file: DataFile) -> str | None:
-    """The format that the name of a file tells."""
     suffixes = [suffix for suffix in file.suffixes if suffix in _BY_SUFFIX]
     return _BY_SUFFIX[suffixes[-1]] if suffixes else None
 
 
 def _untold(file: DataFile) -> SourceSpecError:
     return SourceSpecError(
-        f"nothing tells the format of {file}; let its name end in {', '.join(f'.{name}' for name in FORMATS)}, or give "
-        "--format where the command has it"
+        f"cannot infer the format of {file}; use one of the extensions "
+        f"{', '.join(f'.{name}' for name in FORMATS)}, or give --format if the command has it"
     )
 
 
 class FileOfJob:
-    """One file of records, in the format of the job's source, or in another that its name tells."""
+    """One file of records, in the format of the job's source or in the format of its extension."""
 
     def __init__(self, job: Job, path: str, kind: str | None = None) -> None:
-        """path: of one file, or its URL. kind: one of FORMATS; None: as its name and the job tell.
+        """Open a path or URL. `kind` is one of FORMATS, or None to infer it from the name and the job.
 
-        Raises SourceSpecError if nobody tells the format, or there are several files; SourceError.
+        Raises SourceSpecError if the format is unknown or the path matches several files, or SourceError.
         """
         files = find_files(path)
         if len(files) != 1:
-            raise SourceSpecError(f"{path} is {len(files)} files; name one of them")
+            raise SourceSpecError(f"{path} matches {len(files)} files; name one of them")
         self.file: DataFile = files[0]
         self._path = path
         self._job = job
@@ -104,12 +103,12 @@ class FileOfJob:
             and len(section.delimiter) == 1
             and section.quote
         ):
-            # Nobody goes on from a position in this file, so that a record may have as many lines as it has.
+            # Reading never resumes in the middle of this file, so records may span several lines.
             section = section.model_copy(update={"newlines_in_values": True})
         self._section = section
 
     def reader(self, columns: Sequence[str]) -> Reader:
-        """What reads these columns of the file, in the order of its records."""
+        """Return a reader for these columns that keeps the record order."""
         section = self._section
         if isinstance(section, MovieLensSource | MovieTweetingsSource):
             is_movielens = isinstance(section, MovieLensSource)
@@ -127,7 +126,6 @@ class FileOfJob:
         return ConstantColumnsReader(reader, list(columns))
 
     def columns(self) -> Sequence[str]:
-        """The names of the file's columns; none if it is empty. Raises SourceError."""
         return self.reader(()).columns(self.file)
 
     def has(self, column: str) -> bool:
@@ -135,7 +133,7 @@ class FileOfJob:
         return not missing_columns([self.file], self.reader([column]), [column])[0]
 
     def check(self, wanted: Sequence[str]) -> None:
-        """Raise SourceSpecError for a column that the file lacks: it would be read as never given."""
+        """Raise SourceSpecError if the file lacks a column, which would otherwise be read as missing values."""
         missing, known = missing_columns([self.file], self.reader(wanted), wanted)
         if missing:
             raise SourceSpecError(
@@ -144,10 +142,10 @@ class FileOfJob:
             )
 
     def _section_of(self, job: Job, kind: str | None) -> Any:
-        """The job's own source section, or one of another format with nothing but defaults."""
+        """Return the job's source section, or a default section if the file has another format."""
         own = job.settings.source
         told = kind or _told(self.file)
-        # Text of any kind may be called .csv: only the job knows its separator, header and encoding.
+        # Any delimited file may be named .csv, and only the job knows its delimiter, header and encoding.
         is_own = told == own.format or (kind is None and told in _TEXT and own.format in _TEXT)
         if is_own or (told is None and not isinstance(own, ClickStreamSpec | WideStreamSpec)):
             return own

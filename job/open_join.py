@@ -1,4 +1,4 @@
-"""The join section of a job: checked as a whole, and opened, with its streams, its state, and a joiner that runs until told to stop."""
+"""Validate a job's join section, and open the joiner's streams and state."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Hidden, so that no stream has this name.
+# A hidden name, which no stream can have.
 JOINER_STATE = ".joined"
 
 
 def join_spec(job: Job, errors: ErrorLocations) -> JoinSpec | None:
-    """How examples are made; None: the job joins nothing. Raises JobFileError."""
+    """Return the job's join specification, or None if it has no join. Raises JobFileError."""
     section = job.settings.join
     if section is None:
         return None
@@ -67,10 +67,10 @@ def join_spec(job: Job, errors: ErrorLocations) -> JoinSpec | None:
 
 
 def tallied_columns(job: Job) -> frozenset[str] | None:
-    """What records have that are only counted (ingest.joiner.spec.JoinSpec); None: examples are counted as they come.
+    """Return the columns of count-only records (see JoinSpec), or None to count the examples instead.
 
-    They can be where what is shown is written with what the stream knew, as the model saw it. What means are made of comes with the
-    examples alone.
+    Count-only records need impressions that are logged with the feature values the model saw. Means are
+    computed from examples only, so they rule such records out.
     """
     settings = job.settings
     if settings.join is None or settings.serve.impressions is None:
@@ -83,24 +83,23 @@ def tallied_columns(job: Job) -> frozenset[str] | None:
     checked = () if settings.guard is None else settings.guard.columns
     page = settings.train.metrics.impression_column
     names = {*named_columns(job), *checked, REQUEST, ITEM, SCORE, *([page] if page else [])}
-    # A member lies in the column whose name comes first.
+    # A nested field such as a.b also needs its parent column a.
     return frozenset(name[:i] for name in names for i, sign in enumerate(f"{name}.") if sign == ".")
 
 
 def _microseconds(seconds: float) -> int:
-    """Of a duration of the job file."""
     return int(seconds * 1_000_000)
 
 
 def streams_folder(job: Job) -> Path:
-    """Where the streams are that the job joins, or takes events for."""
+    """Return the folder of the streams that the job joins or receives events for."""
     events, join = job.settings.events, job.settings.join
     path = (None if join is None else join.path) or ("events" if events is None else events.folder)
     return job.document.path(str(path))
 
 
 def awaits_first_events(job: Job) -> bool:
-    """Whether the job learns from a stream that it makes itself, and has not begun to make."""
+    """Return whether the job trains on a stream that it writes itself and that does not exist yet."""
     source = job.settings.source
     if not isinstance(source, EmbeddedLogSource) or not (job.settings.events or job.settings.join):
         return False
@@ -110,9 +109,9 @@ def awaits_first_events(job: Job) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """One of several joiners, and how it reads and writes.
+    """One of several joiners.
 
-    partitions: how many partitions of examples all joiners together should write. saved: its state, if it ran before.
+    `partitions` is the number of output partitions of all joiners together. `saved` is its earlier state.
     """
 
     number: int
@@ -146,12 +145,11 @@ class _Streams(NamedTuple):
 def open_join(
     job: Job, part: int = 0, parts: int = 1, *, follow: bool = True, workers: int | None = None
 ) -> Iterator[JoinPlan]:
-    """Open the streams of a joiner for as long as it runs.
+    """Open a joiner's streams. Raises JobFileError, SourceError, SinkError, JoinSpecError or JoinStoreError.
 
-    part: which of several joiners it is, from 0.
-    follow: continue as the streams grow; otherwise all windows end with them.
-    workers: how many train on the examples; None: as in the job file.
-    Raises JobFileError, ingest.errors.SourceError, SinkError, JoinSpecError, JoinStoreError.
+    part: The 0-based index of this joiner among `parts`.
+    follow: Wait for new records. Otherwise all windows close at the end of the streams.
+    workers: The number of training workers, or None for the job file's number.
     """
     from trilith.ingest.joiner.process import JoinPlan, consumer_of
     from trilith.ingest.joiner.store import saved_state
@@ -159,17 +157,17 @@ def open_join(
     settings = job.settings
     errors, section = ErrorLocations(job.document), settings.join
     if not 0 <= part < parts:
-        raise JoinSpecError(f"part {part + 1} of {parts}: there is none; count from 1")
+        raise JoinSpecError(f"part {part + 1} of {parts} does not exist; count from 1")
     spec = join_spec(job, errors)
     if section is None or spec is None:
-        errors.refuse(("join",), "is missing; say what to join, as in join: {labels: {click: …}}")
+        errors.refuse(("join",), "is missing; add a section such as join: {labels: {click: …}}")
     folder, consumer = streams_folder(job), consumer_of(part, parts)
     state = folder / JOINER_STATE / section.examples
     others = [one.name for one in state.glob("*")]
     if any(name not in {consumer_of(n, parts) for n in range(parts)} for name in others):
         raise JoinStoreError(
-            f"{state} was written in another number of parts ({', '.join(sorted(others))}); keep that number, or "
-            "join into a new stream"
+            f"{state} was written with a different number of parts ({', '.join(sorted(others))}); keep "
+            "that number, or join into a new stream"
         )
     workers = workers or max(settings.train.workers, settings.cluster.workers)
     partitions = section.partitions or min(workers, MOST_PARTITIONS)
@@ -199,7 +197,6 @@ def open_join(
 def _log_streams(
     job: Job, section: JoinSection, errors: ErrorLocations, part: _Part
 ) -> Iterator[_Streams]:
-    """Open streams of the embedded log."""
     from trilith.ingest.joiner.process import consumer_of
     from trilith.ingest.log.streams import LogStreams
     from trilith.ingest.sources.log_source import LogSource
@@ -230,7 +227,6 @@ def _log_streams(
 def _topics(
     job: Job, section: JoinSection, errors: ErrorLocations, part: _Part
 ) -> Iterator[_Streams]:
-    """Open topics of a broker. No two joiners write the same partition of the examples."""
     from trilith.ingest.joiner.process import consumer_of
     from trilith.ingest.kafka.connection import KafkaTopic
     from trilith.ingest.kafka.shared_topic import Share, SharedTopic

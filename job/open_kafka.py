@@ -1,4 +1,4 @@
-"""The Kafka topics of a job, opened: that of its source, and that of what is shown."""
+"""Open a job's Kafka topics: its source, and the topic for impressions."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from trilith.job.live_sources import KafkaSource as KafkaSection
     from trilith.job.live_sources import KafkaTlsSection
 
-# Without a user and a query: errors of libraries repeat a URL.
+# Credentials and queries are not allowed, because library errors quote the URL.
 _URL = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(:[0-9]{1,5})?(/[^\s?#@]*)?")
-# What a header of HTTP can hold.
+# The characters allowed in an HTTP header.
 _TOKEN = re.compile(r"[!-~]+")
 
 
@@ -39,9 +39,9 @@ def open_kafka(
     *,
     follow: bool,
 ) -> KafkaSource:
-    """The topic as a source. folder: of the job file. columns: to read. follow: where the job leaves it open.
+    """Open the topic as a source of the given columns. `follow` applies unless the job file sets it.
 
-    Raises JobFileError, and SourceError where no broker or no registry answers, or there is no such topic.
+    Raises JobFileError, or SourceError if the broker or registry is unreachable or the topic does not exist.
     """
     return KafkaSource(
         KafkaTopic(
@@ -61,12 +61,12 @@ def open_kafka(
 def open_producer(
     section: JoinKafkaSection, topic: str, folder: Path, errors: ErrorLocations
 ) -> Callable[[pa.RecordBatch], None]:
-    """What appends records to a topic of the broker whose topics are joined. Raises JobFileError.
+    """Return a function that appends records to a topic of the joiner's broker. Raises JobFileError.
 
-    It raises ingest.errors.SinkError where the broker does not take them.
+    The function raises SinkError if the broker rejects the records.
     """
     settings = client_settings(section, folder, errors, "join", "kafka")
-    # Nothing here registers schemas, and who reads Avro or Protobuf takes JSON as well.
+    # Trilith registers no schemas, and its Avro and Protobuf readers also accept JSON.
     payload: PayloadFormat = "json"
     if section.payload == "msgpack" or section.payload == "arrow":
         payload = section.payload
@@ -78,12 +78,12 @@ def open_producer(
 def registry_of(
     section: KafkaSection | JoinKafkaSection, folder: Path, errors: ErrorLocations, *place: str
 ) -> Registry | None:
-    """Who has the schemas of the messages; None: they have none. place: of the section in the job file. Raises JobFileError."""
+    """Return the schema registry of the section at key path `place`, or None. Raises JobFileError."""
     check_registry(section, errors, *place)
     own, place = section.registry, (*place, "registry")
     if own is None:
         return None
-    # By itself the client trusts a list of its own.
+    # By default the client would use its own CA bundle instead of the system's.
     machine = ssl.get_default_verify_paths()
     authorities = machine.cafile or machine.capath
     settings = {"ssl.ca.location": authorities} if authorities else {}
@@ -94,7 +94,7 @@ def registry_of(
         settings |= {
             "bearer.auth.credentials.source": "STATIC_TOKEN",
             "bearer.auth.token": own.token.strip(),
-            # The client wants both; only Confluent Cloud reads them.
+            # The client requires both settings, although only Confluent Cloud uses them.
             "bearer.auth.logical.cluster": "",
             "bearer.auth.identity.pool.id": "",
         }
@@ -104,7 +104,7 @@ def registry_of(
 def check_registry(
     section: KafkaSection | JoinKafkaSection, errors: ErrorLocations, *place: str
 ) -> None:
-    """Raise JobFileError where payload and registry cannot work. place: of the section in the job file."""
+    """Raise JobFileError if the payload and registry settings at key path `place` are inconsistent."""
     own, at = section.registry, (*place, "registry")
     has_schemas = section.payload in ("avro", "protobuf")
     if own is None:
@@ -123,7 +123,8 @@ def check_registry(
     if not all(map(_URL.fullmatch, urls)):
         errors.refuse(
             (*at, "url"),
-            "should be like https://HOST:PORT, with a path or not; who logs in is said by username and password, or token",
+            "should be like https://HOST:PORT, with an optional path; give credentials as username and "
+            "password, or token",
         )
     if own.tls is not None and not all(one.startswith("https:") for one in urls):
         errors.refuse((*at, "tls"), "is for a url with https; change the url, or leave tls out")
@@ -131,17 +132,18 @@ def check_registry(
         errors.refuse(at, "has only one of username and password; give both, or neither")
     if own.username is not None and own.token is not None:
         errors.refuse(at, "has both a username and a token; leave one of them out")
-    # A file of secrets ends with a newline.
+    # Secret files usually end with a newline.
     if own.token is not None and not _TOKEN.fullmatch(own.token.strip()):
         errors.refuse(
-            (*at, "token"), "has blanks or signs beyond ASCII; give it alone, without `Bearer`"
+            (*at, "token"),
+            "contains spaces or non-ASCII characters; give only the token, without `Bearer`",
         )
 
 
 def client_settings(
     section: KafkaSection | JoinKafkaSection, folder: Path, errors: ErrorLocations, *place: str
 ) -> dict[str, str]:
-    """Of librdkafka, for the way to the broker. place: of the section in the job file. Raises JobFileError."""
+    """Return the librdkafka connection settings for the section at `place`. Raises JobFileError."""
     found = _tls_files(section.tls, folder, errors, place)
     if section.sasl is not None:
         found["sasl.mechanism"] = section.sasl.mechanism
@@ -158,7 +160,6 @@ def client_settings(
 def _tls_files(
     tls: KafkaTlsSection | None, folder: Path, errors: ErrorLocations, place: Sequence[str]
 ) -> dict[str, str]:
-    """As librdkafka and the client of a registry call them. Raises JobFileError."""
     if tls is None:
         return {}
     files = {

@@ -1,4 +1,4 @@
-"""The reader of a source section's files."""
+"""Create the file reader for a source section."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
 
 def reader_of_job(job: Job, columns: list[str]) -> Reader:
-    """What reads the files of a job's source. columns: those that the job reads."""
+    """Return a reader for the given columns of a job's source files."""
     section: Any = job.settings.source
-    # Only a store remembers how far a file was read, so that the next run goes on with its last line.
+    # With a store, a later run may resume the file, so an unterminated last line is not final.
     are_final = job.settings.store is None and not section.follow
     return reader_of(section, columns, numbers=number_columns(job), are_final=are_final)
 
@@ -56,10 +56,10 @@ def reader_of(
     known: Sequence[str] = (),
     are_final: bool = False,
 ) -> Reader:
-    """What reads the files of a section.
+    """Return a reader for the files of a source section. For `are_final`, see LastLines.
 
-    numbers: columns that are read as numbers. known: names by which a header is found, beside those of columns.
-    are_final: see LastLines.
+    numbers: The columns to parse as numbers.
+    known: Extra column names that help to recognize the header.
     """
     last_lines = LastLines(are_final=are_final)
     match section:

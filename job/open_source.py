@@ -1,4 +1,4 @@
-"""The source section of a job, opened; and a source without records, for plans that read none."""
+"""Open the source section of a job as a Source."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ if TYPE_CHECKING:
 
 
 class NoSource:
-    """A source without partitions, for a plan that is made without its data."""
+    """An empty source, for plans that do not read data."""
 
     def partitions(self) -> Sequence[str]:
         return ()
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """Raises SourceError: there is nothing to read."""
+        """Raise SourceError, because there is nothing to read."""
         raise SourceError(partition, begin, "this plan was made without its data")
 
 
@@ -73,11 +73,11 @@ def open_source(
     follow: bool = False,
     events_at: str | None = None,
 ) -> Source:
-    """The source of a job. columns: those that the job reads. also: others that it reads where there are any. follow: go on as
-    records are added, unless the job says otherwise. events_at: host:port of the job's events service, by which its streams are read; None:
-    from their folder.
+    """Open a job's source. Raises JobFileError, or SourceError if there is nothing to read.
 
-    Raises JobFileError, and ingest.errors.SourceError if there is nothing to read.
+    columns, also: The required columns, and optional columns to read if present.
+    follow: Wait for new records, unless the job file says otherwise.
+    events_at: Read the job's streams through the events service at this host:port, not from disk.
     """
     section = job.settings.source
     order_by = getattr(section, "order_by", None)
@@ -115,7 +115,7 @@ def open_source(
         if section.follow:
             _check_follow(job, errors)
         keys = _needed(job, wanted, errors)
-        # Of a source that is followed, those that have come by then.
+        # For a followed source, use the files known at the time of the call.
         reader: Reader = LogFilesReader(
             plain, wanted, keys, lambda: files if live is None else live.files
         )
@@ -133,7 +133,6 @@ def open_source(
 
 
 def _ordered(job: Job, reader: Reader, errors: ErrorLocations) -> Reader:
-    """The reader of a source that ends, with each file sorted if the job says so."""
     order_by = getattr(job.settings.source, "order_by", None)
     if order_by is None:
         return reader
@@ -157,7 +156,7 @@ def _open_table(
     errors: ErrorLocations,
     also: Sequence[str],
 ) -> Source:
-    """The files of a table that count, as its log says."""
+    """Open the live files of a Delta or Iceberg table, according to its log."""
     if section.follow:
         errors.refuse(
             ("source", "follow"),
@@ -179,16 +178,15 @@ def _open_table(
 
 
 def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:
-    """Those of the names that the first or the last file has: a log may have begun without them."""
+    """Return the names that the first or last file has, since a log may gain columns over time."""
     known: set[str] = set()
     for file in {id(one): one for one in (*files[:1], *files[-1:])}.values():
-        with suppress(SourceError):  # told when the file is read
+        with suppress(SourceError):
             known.update(reader.columns(file))
     return [name for name in names if name in known]
 
 
 def _needed(job: Job, wanted: Sequence[str], errors: ErrorLocations) -> Sequence[str]:
-    """The columns without which no record of a job can be used: its time and its labels."""
     time = event_time_of(job, errors)
     names = {
         *label_of(job, errors).columns,
@@ -198,34 +196,36 @@ def _needed(job: Job, wanted: Sequence[str], errors: ErrorLocations) -> Sequence
 
 
 def _check_own_files(job: Job, source: str, errors: ErrorLocations) -> None:
-    """Refuse to write where the source would read it: a job would take its own files for events."""
+    """Reject a quarantine file or store that the source would read as events."""
     settings, folder = job.settings, job.document.folder
     quarantine, store = settings.train.quarantine, settings.store
     if quarantine is not None and would_find(source, folder / quarantine):
         errors.refuse(
             ("train", "quarantine"),
-            "is among the files that source reads, so that the next run would learn from it; name a file elsewhere",
+            "is among the files that source reads, so the next run would train on it; name a file "
+            "elsewhere",
         )
     url = "" if store is None else url_or_path(store.url, folder)
     if url and "://" not in url and would_find(source, Path(url, "blocks", "block")):
         errors.refuse(
             ("store", "url"),
-            "is among the files that source reads, which would take it for events; name a folder elsewhere",
+            "is among the files that source reads, so checkpoints would be read as events; name a "
+            "folder elsewhere",
         )
 
 
 def _check_follow(job: Job, errors: ErrorLocations) -> None:
-    """Refuse what asks for a stream that ends."""
+    """Reject `order_by` and `passes > 1` if the source is followed."""
     if getattr(job.settings.source, "order_by", None) is not None:
         errors.refuse(
             ("source", "order_by"),
-            "lines that are still appended cannot be sorted; remove order_by, or set source.follow: false",
+            "a followed source cannot be sorted; remove order_by, or set source.follow: false",
         )
     if job.settings.train.passes > 1:
         errors.refuse(
             ("train", "passes"),
-            "a source that is followed has no end after which to read it again; set train.passes: 1, or "
-            "source.follow: false",
+            "a followed source has no end, so it cannot be read more than once; set train.passes: 1, "
+            "or source.follow: false",
         )
 
 
@@ -241,7 +241,7 @@ def _open_log(
 ) -> LogSource | ServedLogSource:
     path = source_path(job) or ""
     if "://" in path:
-        errors.refuse(("source", "path"), "must be a folder of this machine: a log is no URL")
+        errors.refuse(("source", "path"), "must be a local folder, not a URL")
     follow = follow if section.follow is None else section.follow
     if follow:
         _check_follow(job, errors)
@@ -272,10 +272,10 @@ def _open_log(
 def _check_columns(
     job: Job, columns: Sequence[str], known: Sequence[str], errors: ErrorLocations
 ) -> None:
-    """Refuse columns that no record of a stream has, where it has any.
+    """Reject columns that no record of a non-empty stream has.
 
-    What servers write down of their requests has the columns that clients happened to send. A feature that none of them
-    has sent lately must not keep the job from starting again; one that the model does not have is refused there.
+    Logged impressions contain only the columns that clients sent, so feature columns are exempt there: a
+    feature that was not sent recently must not prevent a restart. Servers already reject unknown features.
     """
     sent: set[str] = set()
     if job.settings.join is not None and job.settings.serve.impressions is not None:
@@ -291,11 +291,11 @@ def _check_columns(
 
 
 def _check_groups(job: Job, reader: Reader, file: DataFile, errors: ErrorLocations) -> None:
-    """Refuse to group metrics by a column of lists, as the first records of a file have it."""
+    """Reject a metrics group_by column that holds lists in the file's first records."""
     try:
         head = reader.head(file)
     except SourceError:
-        return  # the run itself will say what is wrong
+        return
     if head is None:
         return
     kinds = {field.name: field.type for field in head.columns.schema}
@@ -308,6 +308,5 @@ def _check_groups(job: Job, reader: Reader, file: DataFile, errors: ErrorLocatio
 
 
 def source_path(job: Job) -> str | None:
-    """The path or URL of the source's files; None for a synthetic source."""
     path: str | None = getattr(job.settings.source, "path", None)
     return None if path is None else url_or_path(path, job.document.folder)

@@ -1,4 +1,4 @@
-"""The source of a job with its history before it; combinations that could not take each event once are refused."""
+"""Open a job's history followed by its live source, so that each event is read exactly once."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _HISTORY = ("stages", "history")
 
 
 class _HistoryErrors(ErrorLocations):
-    """Errors of a job whose source is its history, at the keys that a person has written."""
+    """Reports errors about `source` at stages.history, for a job that reads its history as the source."""
 
     @contextmanager
     def located_at(self, *path: str | int) -> Iterator[None]:
@@ -50,7 +50,7 @@ def open_staged(
     follow: bool,
     events_at: str | None = None,
 ) -> Source:
-    """The source of a job, after its history where it has one; see open_with_negatives()."""
+    """Open a job's source, preceded by its history if it has one. See open_with_negatives()."""
     section = job.settings.stages
     source = open_with_negatives(
         job, columns, errors, also=also, follow=follow, events_at=events_at
@@ -82,7 +82,7 @@ def open_staged(
 
 
 def check_stages(job: Job, errors: ErrorLocations, *, on_cluster: bool = False) -> EventTimeSpec:
-    """The event time by which both stages go. Raises JobFileError for what could not take each event once."""
+    """Return the event time of both stages. Raises JobFileError if events could be lost or repeated."""
     settings, section = job.settings, job.settings.stages
     assert section is not None  # noqa: S101  # else there is nothing to check
     event_time = event_time_of(job, errors)
@@ -95,38 +95,41 @@ def check_stages(job: Job, errors: ErrorLocations, *, on_cluster: bool = False) 
     if event_time_of(past, errors) != event_time:
         errors.refuse(
             _HISTORY,
-            "has its event time in another column than source; add event_time: {column: ...}, which holds for both",
+            "has its event time in another column than source; add event_time: {column: ...}, which "
+            "applies to both",
         )
     feature_spec(past, feature_slots(settings.features, None), _HistoryErrors(job.document))
     if settings.train.passes > 1:
         errors.refuse(
             ("train", "passes"),
-            "is about the whole stream, and a live one has no end; set stages.passes for those over history",
+            "applies to the whole stream, but a live stream has no end; set stages.passes to repeat "
+            "the history",
         )
     if getattr(section.history, "follow", None):
-        errors.refuse((*_HISTORY, "follow"), "history ends; leave follow out")
+        errors.refuse((*_HISTORY, "follow"), "the history must be finite; leave follow out")
     for path, one in ((_HISTORY, section.history), (("source",), settings.source)):
         if getattr(one, "begin", "beginning") == "end":
             errors.refuse(
                 (*path, "from"),
-                "found end, which leaves out what came before the job starts; leave from out: what lies on the other "
-                "side of stages.until is passed over",
+                "found end, which would lose the events from before the job starts; leave from out, "
+                "since stages.until already selects each stage's events",
             )
     if _is_same_stream(section, job):
         errors.refuse(
             _HISTORY,
-            "is the stream that source reads, and what comes late to it would be in neither; leave stages out: source "
-            "begins with the oldest record that is left, and goes on with what comes",
+            "is the stream that source reads, so late events would be in neither stage; leave stages "
+            "out, since source already starts at the oldest retained record",
         )
     if section.until is None and isinstance(section.history, KafkaSource | EmbeddedLogSource):
         errors.refuse(
             ("stages", "until"),
-            "is missing; a stream has no newest event as long as somebody may write to it: say when history ends",
+            "is missing; the history is a stream that may still grow, so set the time at which it ends",
         )
     if section.until is None and on_cluster:
         errors.refuse(
             ("stages", "until"),
-            "is missing; on a cluster a process that takes over might see other files: say when history ends",
+            "is missing; on a cluster, a replacement process might see different files, so set the "
+            "time at which the history ends",
         )
     since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
     if since_us is not None and until_us is not None and since_us >= until_us:
@@ -135,7 +138,6 @@ def check_stages(job: Job, errors: ErrorLocations, *, on_cluster: bool = False) 
 
 
 def _as_source(job: Job, section: StagesSection) -> Job:
-    """The job as if history were all it reads."""
     return replace(job, settings=job.settings.model_copy(update={"source": section.history}))
 
 
@@ -148,7 +150,6 @@ def _is_same_stream(section: StagesSection, job: Job) -> bool:
 
 
 def _instant(job: Job, errors: ErrorLocations, name: str) -> int | None:
-    """An event time of the section, in microseconds; None: it is left out."""
     text = getattr(job.settings.stages, name)
     if text is None:
         return None
@@ -161,7 +162,7 @@ def _instant(job: Job, errors: ErrorLocations, name: str) -> int | None:
         )
     if found.tzinfo is None:
         found = found.replace(tzinfo=UTC)
-    # Whole numbers: a float has no room for microseconds.
+    # Use integers, because a float would lose microseconds.
     since = found - datetime(1970, 1, 1, tzinfo=UTC)
     return (since.days * 86_400 + since.seconds) * _US + since.microseconds
 

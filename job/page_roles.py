@@ -1,4 +1,4 @@
-"""What features are to a page: what is shown, and who looks at it."""
+"""Infer the role of each ID feature in a slate: item, shared context, or user."""
 
 from __future__ import annotations
 
@@ -27,17 +27,19 @@ if TYPE_CHECKING:
     from trilith.job.plan import Learned
     from trilith.model.features import FeatureSpec, FidFeature
 
-    # The first records of the stream with some columns; None: there are none yet.
+    # Returns the given columns of the stream's first records, or None if there are none yet.
     FirstRecords = Callable[[Sequence[Text]], pa.RecordBatch | None]
 
-# Of the ids next to each other in a page, how many differ where the feature is one of what is shown.
+# A feature describes items if more than this share of adjacent IDs within slates differ.
 _DIFFER = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class Roles:
-    """What features with ids are to a page. items: in which its examples differ. shared: in which they do not. who: of the latter, whose
-    ids say who looks at it; None: nobody knows.
+    """The roles of ID features in a slate.
+
+    `items` vary within a slate and `shared` do not. `who` is the shared feature that identifies the user, if
+    known.
     """
 
     items: tuple[str, ...]
@@ -48,7 +50,7 @@ class Roles:
 def shown_feature(
     job: Job, features: FeatureSpec, page: str | None, first_records: FirstRecords
 ) -> str | None:
-    """The feature with the ids of what is shown, where examples are pages; None: they are not, have no time, or nothing says so yet."""
+    """Return the item ID feature, or None if there are no slates or event times, or it is not known yet."""
     if (page is None and job.settings.explode is None) or not has_clock(job):
         return None
     known = [
@@ -61,7 +63,7 @@ def shown_feature(
 
 
 def stored_roles(learned: Learned, known: dict[str, FidFeature]) -> Roles | None:
-    """As they were when the store began: what came since does not change them. None: it has no statistics."""
+    """Return the roles fixed when the store was created, or None if the store has no statistics."""
     ids = [
         dict(one.settings).get("ids", "").split(", ")
         for one in learned.description.features or ()
@@ -72,7 +74,7 @@ def stored_roles(learned: Learned, known: dict[str, FidFeature]) -> Roles | None
     pairs = [one for one in ids if len(one) > 1]
     items = dict.fromkeys(one[1] for one in pairs if one[1] in known)
     shared = dict.fromkeys(one[0] for one in pairs if one[0] in known)
-    # Of those that are shared, only who looks is counted alone.
+    # The user is the only shared feature that is also counted on its own.
     who = next((one[0] for one in ids if len(one) == 1 and one[0] in shared), None)
     if not pairs:
         items = dict.fromkeys(one[0] for one in ids if one[0] in known)
@@ -86,7 +88,7 @@ def roles_of(
     page: str | None,
     first_records: FirstRecords,
 ) -> Roles:
-    """What features are to a page. Where nothing says so, all are what is shown."""
+    """Infer the features' roles. Without evidence, treat all of them as item features."""
     found = None
     if page is not None or job.settings.explode is not None:
         found = _seen_roles(job, features, known, page, first_records)
@@ -100,9 +102,9 @@ def _seen_roles(
     page: str | None,
     first_records: FirstRecords,
 ) -> Roles | None:
-    """By the lists of `explode`, or else by the first records: examples of a page differ in what is shown. None: there are none.
+    """Infer roles from the lists of `explode` or from the first records, or return None.
 
-    Of several that differ, the one with the most ids is first: it says what is shown, and the others are of what kind it is.
+    The item feature with the most distinct IDs comes first, as the item ID. The others are its categories.
     """
     explode = job.settings.explode
     if explode is not None:
@@ -135,7 +137,7 @@ def _seen_roles(
 
 
 def _told_roles(job: Job, known: Sequence[FidFeature]) -> Roles | None:
-    """Where nothing has been shown yet: by the column that identifies a candidate, if replicas write what they show. None: they do not."""
+    """Infer roles from serve.impressions.item when there are no records yet, or return None."""
     impressions = job.settings.serve.impressions
     item = None if impressions is None else impressions.item
     items = tuple(one.name for one in known if item in one.columns)
@@ -146,7 +148,6 @@ def _told_roles(job: Job, known: Sequence[FidFeature]) -> Roles | None:
 
 
 def _columns(feature: FidFeature, features: FeatureSpec) -> set[str]:
-    """What a feature reads, also by way of its members."""
     members = (one for one in features.with_fids if one.name in feature.members)
     return {*feature.columns, *(name for one in members for name in one.columns)}
 
@@ -154,7 +155,7 @@ def _columns(feature: FidFeature, features: FeatureSpec) -> set[str]:
 def first_records(
     open_source: Callable[[Sequence[str]], Source], columns: Sequence[str]
 ) -> pa.RecordBatch | None:
-    """The first records of a source, with these columns; None: there is none to see, or they lack one."""
+    """Return the first records of a source, or None if there are none or they lack a column."""
     with suppress(SourceError):
         source = open_source(columns)
         for partition in source.partitions():

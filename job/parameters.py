@@ -1,4 +1,4 @@
-"""The sections of a job file about the model: model, tables, dense, base, calibration."""
+"""The job file sections model, tables, dense, base and calibration."""
 
 import difflib
 import inspect
@@ -27,31 +27,31 @@ if TYPE_CHECKING:
 else:
     ModelSection = Annotated[reduce(or_, MODELS.values()), Discriminator("kind")]
 
-# What each setting of an optimizer means, whichever has it, and an example.
+# The description and an example of each optimizer setting.
 _OPTIMIZER_SETTINGS: dict[str, tuple[str, float | bool]] = {
     "variance": (
-        "How much log-odds vary before anything is known, over all features: the higher, the larger steps.",
+        "Prior variance of the logit, over all features. Higher values give larger steps.",
         1.0,
     ),
-    "interaction": ("The same for what pairs of features add.", 1.0),
-    "forgetting": ("How much an occurrence makes a weight unsure again; 0: nothing does.", 0.1),
-    "redundancy": ("How much faster weights become sure for each further feature.", 0.0),
-    "gain_rate": ("How fast the gain of each feature adapts, learning by example; 0: not.", 1e-3),
-    "learning_rate": ("Size of a step.", 0.1),
+    "interaction": ("Prior variance of the logit's pairwise interaction terms.", 1.0),
+    "forgetting": ("Variance added at each occurrence, so that weights keep adapting.", 0.1),
+    "redundancy": ("How much faster variances shrink with each additional feature.", 0.0),
+    "gain_rate": ("Adaptation rate of per-feature gains in per-example updates.", 1e-3),
+    "learning_rate": ("Step size of the optimizer.", 0.1),
     "initial_accumulator": (
-        "What the sum of squared gradients starts at; the higher, the smaller the first steps.",
+        "Initial sum of squared gradients. Higher values give smaller first steps.",
         1.0,
     ),
-    "epsilon": ("Added to what a step is divided by.", 1e-6),
-    "beta1": ("Share of the mean gradient that stays at each update.", 0.8),
-    "beta2": ("Share of the mean squared gradient that stays at each update.", 0.99),
-    "momentum": ("Share of the last step that is added to the next.", 0.5),
-    "nesterov": ("Whether the gradient is taken where momentum leads.", True),
-    "alpha": ("Size of a step: the learning rate.", 0.1),
-    "beta": ("The higher, the smaller the first steps.", 0.5),
-    "l1": ("L1 penalty; weights that matter little become 0.", 0.5),
-    "l2": ("L2 penalty; weights stay smaller.", 0.1),
-    "group_l21": ("Penalty on whole rows; those that matter little become 0.", 0.01),
+    "epsilon": ("Small constant added to the denominator for numerical stability.", 1e-6),
+    "beta1": ("Decay rate of the running mean of gradients.", 0.8),
+    "beta2": ("Decay rate of the running mean of squared gradients.", 0.99),
+    "momentum": ("Fraction of the previous step that is added to the next one.", 0.5),
+    "nesterov": ("Whether to use Nesterov momentum.", True),
+    "alpha": ("Learning rate of FTRL.", 0.1),
+    "beta": ("FTRL smoothing. Higher values give smaller first steps.", 0.5),
+    "l1": ("L1 penalty, which drives unimportant weights to 0.", 0.5),
+    "l2": ("L2 penalty, which keeps weights small.", 0.1),
+    "group_l21": ("Group lasso penalty, which drives entire unimportant embeddings to 0.", 0.01),
 }
 
 
@@ -88,7 +88,7 @@ def _optimizer_schema() -> dict[str, Any]:
 
 
 def _read_optimizer(value: Any) -> Optimizer:
-    """An optimizer from its mapping. The PydanticCustomError it raises names the wrong key."""
+    """Build an optimizer from a mapping. Raises PydanticCustomError with the offending key."""
     if not isinstance(value, dict):
         raise PydanticCustomError(
             "optimizer", "it should be a mapping such as {{kind: adagrad, learning_rate: 0.05}}"
@@ -116,11 +116,12 @@ OptimizerSetting = Annotated[
 
 @section
 class InitializerSection:
-    """The weights of a new row."""
+    """The initial weights of a new embedding."""
 
-    kind: Literal["normal", "uniform", "zeros"] = key("How they are drawn.", "uniform")
+    kind: Literal["normal", "uniform", "zeros"] = key("Initial distribution.", "uniform")
     scale: float | None = key(
-        "Standard deviation of normal, largest weight of uniform. null: only with zeros.",
+        "Standard deviation for normal, or maximum absolute value for uniform. It may be null only for "
+        "zeros.",
         0.05,
         gt=0,
         le=1_000,
@@ -130,7 +131,8 @@ class InitializerSection:
 
 def _optimizer_key() -> Any:
     return key(
-        "How weights move. null: ftrl with alpha 0.1 for logistic regression, else adagrad.",
+        "Optimizer and its settings. If null, embeddings of single-label logistic, fm and deepfm "
+        "models use kalman, and all other weights use adagrad.",
         {"kind": "adagrad", "learning_rate": 0.1},
         default=None,
     )
@@ -138,43 +140,47 @@ def _optimizer_key() -> Any:
 
 @section
 class TableSection:
-    """Rows with one optimizer and one initializer."""
+    """An embedding table, whose embeddings share one optimizer and one initializer."""
 
     optimizer: OptimizerSetting | None = _optimizer_key()
     initializer: InitializerSection | None = key(
-        "The weights of a new row. null: zeros for logistic regression, else normal with scale 0.01.",
+        "Initial weights of a new embedding. If null, they are zeros for logistic regression, and "
+        "otherwise normal with scale 0.01.",
         {"kind": "normal", "scale": 0.05},
         default=None,
     )
     capacity_rows: int | None = key(
-        "Rows of the whole table, over all shards. null: no limit but memory.",
+        "Maximum number of embeddings in the table, over all shards. If null, only memory limits it.",
         50_000_000,
         ge=1,
         le=1 << 38,
         default=None,
     )
     on_full: Literal["error", "evict"] = key(
-        "At capacity_rows: stop with an error, or free the rows that were not seen for longest.",
+        "What to do when the table reaches capacity_rows: stop with an error, or evict the least "
+        "recently seen embeddings.",
         "evict",
         default="error",
     )
     remembered_fids: int | None = key(
-        "Ids without a row that admission counts at once, at 32 bytes each. null: about a million.",
+        "Number of not yet admitted IDs whose occurrences can be counted at once, at 32 bytes each. If "
+        "null, it is about a million.",
         10_000_000,
         ge=1,
         le=1 << 30,
         default=None,
     )
     admission_window_s: Duration | None = key(
-        "Event time after which admission forgets an occurrence; at least 2s. null: never by time.",
+        "How long an occurrence counts toward an ID's admission, in event time. At least 2s. If null, "
+        "occurrences do not expire.",
         "7d",
         name="admission_window",
         default=None,
     )
     served_as: ServedAs = key(
-        "How replicas keep the weights of a row. int8 takes about a third of the memory, with a scale for each row; float16 "
-        "and q2.13 half. q2.13 rounds at random and holds weights between -4 and 4. Weights take 4 bytes at least. Training "
-        "keeps float32.",
+        "Precision of the embeddings in serving replicas; training always uses float32. int8 has one "
+        "scale per embedding and takes about a third of the memory. float16 and q2.13 take half. q2.13 "
+        "rounds stochastically and is limited to -4 to 4. An embedding takes at least 4 bytes.",
         "int8",
         default="float32",
     )
@@ -182,42 +188,48 @@ class TableSection:
 
 @section
 class DenseSection:
-    """The dense variables: biases, weights of numeric features, layers."""
+    """Settings for the dense weights: biases, weights of numeric features, and layers."""
 
     optimizer: OptimizerSetting | None = _optimizer_key()
 
 
 class BaseSection(Section):
-    """A model that another job learns, in batches say. The newest snapshot of its store is used as it is, and replaced when there is
-    a newer one; this job learns what is to be added to it.
+    """A frozen base model trained by another job, such as a batch job. This job uses the base model's newest
+    snapshot, switches to newer ones as they appear, and trains a correction on top.
     """
 
     job: Text = key(
-        "The other job's file, relative to this one. This job has all of its features, and may have more.",
+        "Job file of the base model, relative to this file. This job must have all of the base model's "
+        "features, and may add more.",
         "weekly.yaml",
     )
     store: Text | None = key(
-        "Its store, instead of the one in its file.", "s3://bucket/weekly", default=None, repr=False
+        "The base model's store, if not its default.",
+        "s3://bucket/weekly",
+        default=None,
+        repr=False,
     )
-    look_every: Duration = key("How often a newer snapshot is looked for.", "1m", default=10.0)
+    look_every: Duration = key("Interval between checks for a new snapshot.", "1m", default=10.0)
 
 
 class CalibrationSection(Section):
-    """Platt scaling, learned online: an offset and a slope for the log-odds of each segment."""
+    """Online Platt scaling, which fits an offset and a slope to the log-odds of each segment."""
 
     by: Text | None = key(
-        "Categorical feature whose values are the segments. null: all predictions are one segment.",
+        "Categorical feature whose values define the calibration segments. If null, there is a single "
+        "segment.",
         "device",
         default=None,
     )
     values: tuple[str | Annotated[int, bounded(ge=-(1 << 63), lt=1 << 64)], ...] = key(
-        "Its values that are calibrated by themselves; all others share a segment.",
+        "Values of `by` that each get their own segment. All other values share one segment.",
         ["phone", "tablet", "web"],
         max_length=10_000,
         default=(),
     )
     memory: float = key(
-        "Positives of a segment after which the past fades: fewer follow a shift faster, and are less exact.",
+        "Number of recent positives per segment that calibration is based on. Smaller values follow "
+        "shifts faster, but are noisier.",
         5_000,
         ge=100,
         le=1_000_000,

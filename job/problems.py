@@ -1,4 +1,4 @@
-"""Problems of a job file, from pydantic's errors: the key, the value found, what is allowed."""
+"""Convert pydantic errors to job file messages with the key, the value found and the allowed values."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ if TYPE_CHECKING:
     from trilith.job.errors import Problem
 
 _LONGEST_FOUND = 60
-# Types of pydantic's errors; the last is raised by job.parameters with a whole message.
+# Pydantic error types. The last one is a custom type that carries a complete message.
 _NOT_THERE = "missing"
 _UNKNOWN_KEY = ("extra_forbidden", "unexpected_keyword_argument")
 _NO_TAG = "union_tag_not_found"
 _WRONG_TAG = "union_tag_invalid"
 _WHOLE_MESSAGE = "whole_message"
-# Not worth a word where something within the value is wrong.
+# Errors about a whole container, which are dropped if there is an error inside it.
 _OF_WHOLE = ("too_short", "dict_type", "tuple_type", "list_type")
 
 
 def problems_of(
     document: Document, error: ValidationError, schema: Mapping[str, Any]
 ) -> list[Problem]:
-    """One problem for each error, in the order of the file. schema: JSON schema of the whole job.
+    """Return one Problem per error, in file order. `schema` is the JSON schema of job files.
 
-    A list that is too short only because its items are wrong is not reported as well, nor that it could have been a
-    mapping. An entry that stands for several features is reported once.
+    Errors about a container are omitted if one of its items is invalid. An entry that expands to several
+    features is reported once.
     """
     errors = error.errors()
     paths = [_path_in(document, each["loc"], keep_last=False) for each in errors]
@@ -56,7 +56,7 @@ def _is_within(outer: KeyPath, inner: KeyPath) -> bool:
 def _problem_of(document: Document, error: ErrorDetails, schema: _Schema) -> Problem:
     kind, context = error["type"], error.get("ctx", {})
     path = _path_in(document, error["loc"], keep_last=kind in (_NOT_THERE, *_UNKNOWN_KEY))
-    # Within what is named like a secret, also a name or a text elsewhere may be one by mistake.
+    # Below a secret key, any name or value may be a misplaced secret.
     secret = next((key for key in path[:-1] if isinstance(key, str) and is_secret(key)), None)
     found = found_text(document.shown(error["input"], secret or (path[-1] if path else "")))
     if kind == _NOT_THERE:
@@ -93,7 +93,7 @@ _WORDING = (
     ("String should", "it should"),
     ("Tuple should", "it should"),
     ("a valid string", f"text{_QUOTED}"),
-    ("a valid integer", "a whole number"),
+    ("a valid integer", "an integer"),
     ("a valid number", "a number"),
     ("a valid boolean", "true or false"),
     ("a valid array", "a list"),
@@ -103,22 +103,20 @@ _WORDING = (
 
 
 def _plainly(message: str) -> str:
-    """A message of pydantic's in the words of a person who writes YAML."""
     for theirs, ours in _WORDING:
         message = message.replace(theirs, ours)
     return message
 
 
 def found_text(value: object) -> str:
-    """A value as JSON, cut to _LONGEST_FOUND characters."""
     text = json.dumps(value, ensure_ascii=False, default=str)
     return text if len(text) <= _LONGEST_FOUND else text[: _LONGEST_FOUND - 1] + "…"
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """ ", did you mean WORD?" with the nearest known word, whatever its case; empty if none is near.
+    """Return ", did you mean WORD?" for the closest known word, ignoring case, or "" if none is close.
 
-    A word with spaces around it, as some write a CSV's header, is put in quotes, since nobody would see them.
+    A word with leading or trailing spaces, as in some CSV headers, is quoted to make the spaces visible.
     """
     by_letters = {known_word.strip().casefold(): known_word for known_word in reversed([*known])}
     nearest = difflib.get_close_matches(word.strip().casefold(), by_letters, 1)
@@ -133,7 +131,6 @@ def _allowed(words: Iterable[str]) -> str:
 
 
 def _first_sentence(text: str) -> str:
-    """Without its end, to go on after a semicolon."""
     sentence = text.partition("\n\n")[0].partition(". ")[0].rstrip(".")
     return sentence if sentence[1:2].isupper() else sentence[:1].lower() + sentence[1:]
 
@@ -143,7 +140,7 @@ def _with_note(message: str, note: str) -> str:
 
 
 def _path_in(document: Document, location: tuple[int | str, ...], *, keep_last: bool) -> KeyPath:
-    """The part of pydantic's location that the file has: without the names of union members."""
+    """Convert a pydantic error location to a key path, dropping the names of union members."""
     path: KeyPath = ()
     for place, key in enumerate(location):
         here = document.at(path)
@@ -154,25 +151,23 @@ def _path_in(document: Document, location: tuple[int | str, ...], *, keep_last: 
 
 
 class _Schema:
-    """The JSON schema of job files, looked up by a place in a document."""
+    """Looks up the JSON schema for a key path in a document."""
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
         self._whole = schema
 
     def keys(self, document: Document, path: KeyPath) -> list[str]:
-        """The keys that the mapping at this place may have."""
         for option in self._options(self._at(document, path)):
             if "properties" in option:
                 return [*option["properties"]]
         return []
 
     def tags(self, document: Document, path: KeyPath) -> list[str]:
-        """The names of the members of the union at this place."""
         mapping = self._at(document, path, choose=False).get("discriminator", {}).get("mapping", {})
         return [*mapping]
 
     def note(self, document: Document, path: KeyPath) -> str:
-        """What to write at a place: its possible values, or what it means and an example."""
+        """Return a hint for a missing key: its allowed values, or its description and an example."""
         schema = self._at(document, path, choose=False)
         for option in self._options(schema):
             if "enum" in option:
@@ -204,7 +199,6 @@ class _Schema:
         return {}
 
     def _chosen(self, schema: dict[str, Any], value: Any) -> dict[str, Any]:
-        """The member of a union that the value's tag names."""
         schema = self._resolved(schema)
         discriminator = schema.get("discriminator")
         if discriminator is None or not isinstance(value, dict):

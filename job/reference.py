@@ -1,4 +1,4 @@
-"""What can stand in a job file, key by key, as its schema tells it: for docs/reference/job-file.md and terminals."""
+"""Build the job file reference from the JSON schema, for the manual and for `trilith job reference`."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from trilith.base.units import DURATION_PATTERN, SIZE_PATTERN, format_duration, 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-# A bound beyond this keeps slips of the pen out; nobody needs to know it.
+# Bounds beyond these only guard against typos, and are not documented.
 _LARGEST_BOUND = 100_000
 _SMALLEST_BOUND = 1e-3
 _TYPES = {
     "string": "text",
-    "integer": "whole number",
+    "integer": "integer",
     "number": "number",
     "boolean": "true or false",
     "null": "null",
@@ -28,10 +28,10 @@ _PATTERNS = {DURATION_PATTERN: "duration", SIZE_PATTERN: "size"}
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """A key of a job file.
+    """The documentation of one job file key.
 
-    type: in words. default, example: as they are written there; default None: the key is required.
-    keys_at: the place of the part that holds the keys of its value; None: it has none.
+    `default` and `example` are in YAML syntax, and `default` is None for a required key. `keys_at` is the
+    path of the section that documents the key's nested keys, if any.
     """
 
     name: str
@@ -44,11 +44,11 @@ class Key:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Keys that stand together in a job file.
+    """The documentation of one job file section.
 
-    place: where, such as train.metrics, features[NAME] or tables.NAME; empty: at the top. tag: the key that
-    says which kind it is, if there are kinds; kinds: each with what it is. keys: by the kinds that have them
-    and mean the same by them; all under () if there are no kinds.
+    place: The section's path, such as train.metrics, features[NAME] or tables.NAME. Empty at the top level.
+    tag, kinds: The key that selects the section's variant, if any, and each variant's description.
+    keys: The keys, grouped by the variants that share them, or under () if there are no variants.
     """
 
     place: str
@@ -59,17 +59,14 @@ class Part:
 
 
 def reference(schema: Mapping[str, Any]) -> list[Part]:
-    """All parts of a job file, from the top. schema: that of job_schema().
-
-    A part that stands at several places is told at the first.
-    """
+    """Return all sections of job_schema(), top down. A reused section is listed at its first path only."""
     walk = _Walk(schema)
     walk.visit("", schema, "")
     return walk.parts
 
 
 class _Walk:
-    """One walk through a JSON schema, which remembers what it has told."""
+    """A traversal of the JSON schema that documents each section once."""
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
         self.parts: list[Part] = []
@@ -77,7 +74,7 @@ class _Walk:
         self._places: dict[str, str] = {}
 
     def visit(self, place: str, schema: Mapping[str, Any], description: str) -> None:
-        """Tell the part at a place, then those within it."""
+        """Document the section at a path, and then its nested sections."""
         options = self._sections(schema)
         tag = next((key for key, one in options[0]["properties"].items() if "const" in one), None)
         if tag is None:
@@ -114,7 +111,7 @@ class _Walk:
     ) -> Key:
         options = self._options(schema)
         required = name in section.get("required", ())
-        # Of a section that may be left out, or a list.
+        # The implicit default of an optional section or list.
         nothing: Any = [] if {one.get("type") for one in options} == {"array"} else {}
         return Key(
             name,
@@ -126,7 +123,7 @@ class _Walk:
         )
 
     def _place_of(self, place: str, schema: Mapping[str, Any]) -> str | None:
-        """Where the keys of a value are told: at its own place, or where the same ones were before."""
+        """Return the path that documents a value's keys: its own, or that of an identical earlier section."""
         sections = self._sections(schema)
         if not sections:
             return None
@@ -137,7 +134,7 @@ class _Walk:
         return self._places.setdefault(json.dumps(sections, sort_keys=True), place + end)
 
     def _default(self, value: Any, options: Sequence[Mapping[str, Any]]) -> str:
-        """A default as a person writes it: 1h, not 3600.0; of a section, what differs from its keys' own."""
+        """Format a default as users write it (1h, not 3600.0). A section shows only non-default keys."""
         types = {word for option in options for word in self._words(option)}
         if isinstance(value, dict):
             known: Mapping[str, Any] = next(
@@ -157,7 +154,6 @@ class _Walk:
         return written(value)
 
     def _words(self, schema: Mapping[str, Any]) -> list[str]:
-        """What a value may be: the values themselves, if they can be listed."""
         return [*map(str, schema["enum"])] if "enum" in schema else [self._type(schema)]
 
     def _type(self, schema: Mapping[str, Any]) -> str:
@@ -172,7 +168,6 @@ class _Walk:
         return f"list of {items.pop()}s" if len(items) == 1 and None not in items else "list"
 
     def _sections(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """The mappings with keys of their own that a value may be, hold or list."""
         found = []
         for option in self._options(schema):
             if "properties" in option:
@@ -182,7 +177,7 @@ class _Walk:
         return found
 
     def _options(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """What a value may be, without references; a duration, which is text or a number, is one."""
+        """Return a value's alternative schemas with references resolved. A duration counts as one."""
         reference = schema.get("$ref")
         if reference is not None:
             return self._options(self._definitions[reference.rpartition("/")[2]])
@@ -195,7 +190,6 @@ class _Walk:
 
 
 def written(value: Any) -> str:
-    """A value as a job file has it, on one line."""
     if isinstance(value, float):
         return f"{value:g}"
     text = yaml.safe_dump(
@@ -205,7 +199,7 @@ def written(value: Any) -> str:
 
 
 def _either(words: Iterable[str]) -> str:
-    """ "a", "a or b", "a, b or c"; each once."""
+    """Join distinct words as "a", "a or b" or "a, b or c"."""
     *others, last = dict.fromkeys(words)
     return f"{', '.join(others)} or {last}" if others else last
 
@@ -215,12 +209,10 @@ def _kind(option: Mapping[str, Any], tag: str) -> str:
 
 
 def _summary(option: Mapping[str, Any]) -> str:
-    """The first paragraph of a description, on one line."""
     return " ".join(option.get("description", "").partition("\n\n")[0].split())
 
 
 def _bounds(schema: Mapping[str, Any]) -> str:
-    """The bounds of a number that a person might meet."""
     least = schema.get("minimum", schema.get("exclusiveMinimum"))
     most = schema.get("maximum", schema.get("exclusiveMaximum"))
     if least is None or least < -_LARGEST_BOUND:

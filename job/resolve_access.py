@@ -1,4 +1,4 @@
-"""Who may call the services of a job: files and variables of its job file, as servers take them."""
+"""Resolve the addresses, tokens and TLS files of a job's services."""
 
 from __future__ import annotations
 
@@ -20,9 +20,7 @@ LAST_PORT = 65_535
 
 
 def access(job: Job, errors: ErrorLocations, service: str, section: Any) -> dict[str, Any]:
-    """What `tls` and `tokens` of a service's section stand for: files, and texts of the environment. service: the key
-    that has them. Raises JobFileError.
-    """
+    """Resolve `tls` and `tokens` of the section under the key `service`. Raises JobFileError."""
     return {
         "tls": None if section.tls is None else _tls(job, section.tls),
         "tokens": tuple(
@@ -33,7 +31,7 @@ def access(job: Job, errors: ErrorLocations, service: str, section: Any) -> dict
 
 
 def _tls(job: Job, section: TlsSection) -> Tls:
-    """Whoever opens the port reads the files."""
+    """Resolve the TLS paths. The files are read later, by the process that opens the port."""
     path = job.document.path
     ca = None if section.ca is None else path(section.ca)
     return Tls(path(section.cert), path(section.private_key), ca)
@@ -41,11 +39,11 @@ def _tls(job: Job, section: TlsSection) -> Tls:
 
 def _token(job: Job, errors: ErrorLocations, place: KeyPath, section: TokenSection) -> TokenSource:
     if (section.file is None) == (section.env is None):
-        errors.refuse(place, "names no token, or two; give either file or env")
+        errors.refuse(place, "needs exactly one source for the token; give either file or env")
     text = None if section.env is None else job.environment.get(section.env)
     if section.env is not None and not text:
         errors.refuse(
-            # Not named: somebody may have written the token itself there.
+            # Do not quote the name, which may be the token itself.
             (*place, "env"),
             "names an environment variable that is not set; set it, or correct the name",
         )
@@ -55,14 +53,12 @@ def _token(job: Job, errors: ErrorLocations, place: KeyPath, section: TokenSecti
 
 
 def token_variables(settings: JobSettings) -> list[str]:
-    """The environment variables that hold tokens of a job."""
     services = (settings.serve, settings.events, settings.admin, settings.status_page)
     tokens: list[Any] = [one for service in services if service for one in service.tokens]
     return [token.env for token in tokens if token.env is not None]
 
 
 def _address(errors: ErrorLocations, section: str, listen: str) -> tuple[str, int]:
-    """The host and the port of a section's `listen`. Raises JobFileError."""
     host, port = host_and_port(listen)
     if port > LAST_PORT:
         errors.refuse(
@@ -73,10 +69,7 @@ def _address(errors: ErrorLocations, section: str, listen: str) -> tuple[str, in
 
 
 def admin_section(job: Job, errors: ErrorLocations) -> AdminSection | None:
-    """Where the admin service listens and whom it answers; None if the job has none.
-
-    Raises JobFileError.
-    """
+    """Return the resolved admin section, or None if it is off. Raises JobFileError."""
     section = job.settings.admin
     if section is None:
         return None
@@ -85,18 +78,14 @@ def admin_section(job: Job, errors: ErrorLocations) -> AdminSection | None:
     if missing and not is_loopback(host):
         errors.refuse(
             ("admin", "listen"),
-            f"found {section.listen}, which other machines reach, and whoever reaches it can roll "
-            f"the model back: add admin.{' and admin.'.join(missing)}, or listen on "
-            f"127.0.0.1:{port}",
+            f"found {section.listen}, which other machines reach, so anyone could roll the model back: "
+            f"add admin.{' and admin.'.join(missing)}, or listen on 127.0.0.1:{port}",
         )
     return replace(section, host=host, port=port, **access(job, errors, "admin", section))
 
 
 def status_page_section(job: Job, errors: ErrorLocations) -> StatusPageSection | None:
-    """Where the status page listens and who may read it; None if the job has none.
-
-    Raises JobFileError.
-    """
+    """Return the resolved status_page section, or None if it is off. Raises JobFileError."""
     section = job.settings.status_page
     if section is None:
         return None

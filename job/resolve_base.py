@@ -1,4 +1,4 @@
-"""The base of a job: another job's file, and the snapshots of its store."""
+"""Resolve a job's base model from another job's file and the snapshots in its store."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from trilith.job.job_file import Job
     from trilith.job.plan import Plan
 
-# In place of the tokens of services that are not started.
+# A placeholder for the tokens of services that are never started.
 _NO_TOKEN = "no-token-is-needed"  # noqa: S105
 
 
 def base_source(job: Job, errors: ErrorLocations) -> ModelSource | None:
-    """The file of the job that learns the base; None: there is none. Raises JobFileError."""
+    """Read the base model's job file, or return None if there is no base. Raises JobFileError."""
     section = job.settings.base
     if section is None:
         return None
@@ -48,11 +48,10 @@ def bases_of(
     resolve: Callable[..., Plan],
     source: ModelSource | None = None,
 ) -> StoredBases | None:
-    """The bases that the job may have; None: it has none.
+    """Open the snapshots of the job's base model, or return None if there is no base.
 
-    resolve: of job.resolve, for the job of the base. source: instead of the file of this machine.
-
-    Raises JobFileError, also where there is no snapshot yet.
+    `resolve` builds the base job's plan, and `source` overrides its local file. Raises JobFileError, also if
+    there is no snapshot yet.
     """
     section = job.settings.base
     source = source or base_source(job, errors)
@@ -63,8 +62,8 @@ def bases_of(
         source.text, file=source.file, folder=Path(source.folder), environment=job.environment
     )
     if other.settings.base is not None:
-        errors.refuse(("base", "job"), f"job {other.name} has a base itself; a base stands alone")
-    # Nothing of it is started here.
+        errors.refuse(("base", "job"), f"job {other.name} has a base itself; bases cannot nest")
+    # None of the base job's services start here.
     tokens = dict.fromkeys(token_variables(other.settings), _NO_TOKEN)
     plan = resolve(
         replace(other, environment={**other.environment, **tokens}),
@@ -74,7 +73,7 @@ def bases_of(
     if plan.examples.label.loss.name != Defaults(job).loss.name or other.settings.labels:
         errors.refuse(
             ("base", "job"),
-            f"job {other.name} predicts something else: both need one label, with the same loss",
+            f"job {other.name} predicts something else: both jobs need a single label with the same loss",
         )
     bases = StoredBases(plan, SystemClock(), section.look_every)
     with errors.located_at("base"):
@@ -88,18 +87,17 @@ def _check_job(job: Job, errors: ErrorLocations) -> None:
         shallow = [name for name, one in MODELS.items() if one.by_example and not one.has_layers]
         errors.refuse(
             ("model", "kind"),
-            f"found {settings.model.kind}; what is learned over a base is {' or '.join(shallow)}: put layers into the base",
+            f"found {settings.model.kind}; a model on top of a base model must be "
+            f"{' or '.join(shallow)}: put layers into the base",
         )
     if settings.labels is not None:
-        errors.refuse(("labels",), "a model over a base has one label; leave out labels or base")
+        errors.refuse(("labels",), "base supports only one label; leave out labels or base")
     if settings.train.initial_bias is not None:
-        errors.refuse(
-            ("train", "initial_bias"), "predictions begin at those of the base; leave it out"
-        )
+        errors.refuse(("train", "initial_bias"), "cannot be combined with base; leave it out")
     for name in ("processes", "parts"):
         if getattr(settings.serve, name) > 1:
             errors.refuse(
                 ("serve", name),
-                f"found {getattr(settings.serve, name)}; servers of a model over a base have one process and all rows: leave "
-                "it out, and raise replicas",
+                f"found {getattr(settings.serve, name)}; with a base model, each server has one process "
+                "and all embeddings: leave it out, and raise replicas",
             )

@@ -1,4 +1,4 @@
-"""The calibration of a job, as what scales its model's predictions."""
+"""Validate a job's calibration section, and wrap its model with Platt scaling."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 def with_calibration(
     job: Job, features: FeatureSpec, make_model: Callable[[], Model], errors: ErrorLocations
 ) -> Callable[[], Model]:
-    """Makes the model with calibrated predictions, where the job wants that. Raises JobFileError."""
+    """Wrap a model factory with calibration, if the job configures it. Raises JobFileError."""
     section = job.settings.calibration
     if section is None:
         return make_model
     if job.settings.base is not None:
         errors.refuse(
-            ("calibration",), "does not go with a base, which learns nothing; leave one of them out"
+            ("calibration",), "cannot be combined with a base model; leave one of them out"
         )
     loss = Defaults(job).loss
     if loss.heads or loss.name != "logistic":
@@ -43,7 +43,7 @@ def with_calibration(
     if (section.by is None) != (not section.values):
         errors.refuse(
             ("calibration",),
-            "needs both by and values for segments of their own, or neither of them",
+            "needs both by and values to calibrate per segment; set both, or neither",
         )
     if section.by is None:
         return partial(scaled, make_model, PlattScaling(memory=section.memory))
@@ -52,7 +52,8 @@ def with_calibration(
     if feature is None:
         errors.refuse(
             ("calibration", "by"),
-            f"found {section.by}, which is no categorical feature{did_you_mean(section.by, sorted(plain))}",
+            f"found {section.by}, which is not a categorical "
+            f"feature{did_you_mean(section.by, sorted(plain))}",
         )
     fids: set[int] = set()
     for value in section.values:

@@ -1,4 +1,4 @@
-"""The guard section of a job, checked as a whole."""
+"""Validate a job's guard section."""
 
 from __future__ import annotations
 
@@ -17,10 +17,7 @@ _LEAST_WINDOW_S = 1.0
 
 
 def guard_of(job: Job, errors: ErrorLocations, *, timed: bool) -> GuardSection | None:
-    """What the guard goes by; None: there is none, or events have no time. timed: they have one.
-
-    Raises JobFileError.
-    """
+    """Return the guard's settings, or None if it is off or events have no time. Raises JobFileError."""
     section = job.settings.guard
     if section is None:
         return None
@@ -41,20 +38,20 @@ def guard_of(job: Job, errors: ErrorLocations, *, timed: bool) -> GuardSection |
     if section.webhook is not None:
         url = urlsplit(section.webhook)
         if url.scheme not in ("http", "https") or not url.hostname:
-            # What was found may be a secret.
-            errors.refuse(("guard", "webhook"), "is no URL that begins with https:// or http://")
+            # Do not quote the URL, which may be a secret.
+            errors.refuse(("guard", "webhook"), "must be a URL starting with https:// or http://")
     return section
 
 
 def column_checks(job: Job, errors: ErrorLocations) -> Mapping[str, ColumnCheckSection]:
-    """What columns may hold, by name. Raises JobFileError."""
+    """Return the guard's value checks by column. Raises JobFileError."""
     section = job.settings.guard
     checks = {} if section is None else section.columns
     for name, check in checks.items():
         if check.min is not None and check.max is not None and check.min > check.max:
             errors.refuse(
                 ("guard", "columns", name, "min"),
-                f"found {check.min:g}, above max ({check.max:g}); no number is both",
+                f"found {check.min:g}, above max ({check.max:g}); lower min or raise max",
             )
         if check.min is None and check.max is None and not check.required:
             errors.refuse(("guard", "columns", name), "checks nothing; set min, max or required")

@@ -1,4 +1,4 @@
-"""The negatives section of a job, checked as a whole, and the source with the negatives that it draws."""
+"""Validate a job's negatives section, and add generated negatives to its source."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def sampling_of(job: Job) -> NegativeSampling | None:
-    """How negatives are sampled; None: all are learned from."""
+    """Return the negative sampling settings, or None if all negatives are kept."""
     section = job.settings.negatives
     if section is None or section.keep == 1:
         return None
@@ -26,29 +26,30 @@ def sampling_of(job: Job) -> NegativeSampling | None:
 
 
 def check_negatives(job: Job, errors: ErrorLocations) -> None:
-    """Raise JobFileError where negatives cannot be sampled or drawn."""
+    """Raise JobFileError if the job cannot downsample or generate negatives as configured."""
     section, label = job.settings.negatives, job.settings.label
     if section is None:
         return
     if job.settings.labels is not None:
         errors.refuse(
             ("negatives",),
-            "is given beside labels, where a negative of one may be a positive of another: leave negatives out, or "
-            "learn from a single label",
+            "cannot be combined with labels, because a negative for one label may be a positive for "
+            "another; leave negatives out, or use a single label",
         )
     if section.keep < 1 and not job.settings.model.predicts:
         errors.refuse(("negatives", "keep"), "is for models that predict; leave it out")
     if section.keep < 1 and label is not None and label.loss != "logistic":
         errors.refuse(
             ("negatives", "keep"),
-            f"found {section.keep:g}, but the loss {label.loss} goes by how many negatives there are: leave "
-            "keep out, or set label.loss to logistic",
+            f"found {section.keep:g}, but the loss {label.loss} depends on the number of negatives: "
+            "leave keep out, or set label.loss to logistic",
         )
     if section.draw is None:
         return
     if job.settings.explode is not None:
         errors.refuse(
-            ("negatives", "draw"), "is given beside explode, which has negatives; keep one of them"
+            ("negatives", "draw"),
+            "cannot be combined with explode, which already yields negatives; keep one of them",
         )
     if label is not None and label.column != LABEL:
         errors.refuse(
@@ -66,7 +67,7 @@ def open_with_negatives(
     follow: bool,
     events_at: str | None = None,
 ) -> Source:
-    """The source of a job, with the negatives that it draws; see open_source()."""
+    """Open a job's source, adding generated negatives if configured. See open_source()."""
     draw = None if job.settings.negatives is None else job.settings.negatives.draw
     if draw is None:
         return open_source(job, columns, errors, also=also, follow=follow, events_at=events_at)

@@ -1,4 +1,4 @@
-"""The train, serve, store, init_from and cluster sections of a job, as parts of its plan."""
+"""Resolve a job's train, serve, store, init_from and cluster sections for its plan."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
 # A compactor with less memory would read and write a few rows at a time.
 _LEAST_COMPACTOR_BYTES = 1 << 20
 
-# Resources with a key of their own: Ray does not grant them as custom ones.
+# Resources that have their own key. Ray does not accept them as custom resources.
 _NAMED_RESOURCES = {"CPU": "num_cpus", "memory": "memory"}
 
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """Numbers of processes that replace those of the job file; None: as in the job file."""
+    """Process counts that override the job file. None keeps the job file's value."""
 
     shards: int | None = None
     standbys: int | None = None
@@ -51,7 +51,7 @@ class Spread:
 
 
 def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSection:
-    """How to learn. timed: events have a time of their own. Raises JobFileError."""
+    """Resolve the train section. `timed` means that events have timestamps. Raises JobFileError."""
     train, loss = job.settings.train, Defaults(job).loss
     heads = tuple((head.name, head.loss.of_numbers) for head in heads_of(job))
     heads = heads or (("", loss.of_numbers),)
@@ -62,7 +62,7 @@ def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSect
             impressions=train.metrics.impression_column is not None
             or job.settings.explode is not None
             or (negatives is not None and negatives.draw is not None),
-            # Where time is the order of records, an hour is no hour.
+            # Durations are meaningless if time is only the record order.
             frozen_s=train.metrics.frozen_s
             if timed and not all(numbers for _, numbers in heads)
             else None,
@@ -83,8 +83,9 @@ def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSect
     if train.replay is not None and "kafka" in (source.format, stages and stages.history.format):
         errors.refuse(
             ("train", "replay"),
-            "reads what was learned from again, for which a topic of a broker has no second reader here; write the "
-            "examples to a log (join, or `trilith events append`) and learn from that, or leave replay out",
+            "cannot be used with a Kafka source, because replay needs a second reader; write the "
+            "examples to a log (join, or `trilith events append`) and train on that, or leave replay "
+            "out",
         )
     share: Any = train.replay
     return replace(
@@ -95,7 +96,7 @@ def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSect
         grain=train.grain or "batch",
         passes=train.passes if stages is None else stages.passes,
         metrics=metrics,
-        # A clock made of record order cannot jump.
+        # Time derived from record order cannot jump.
         max_jump_s=train.max_jump_s if timed else None,
         quarantine=train.quarantine and job.document.folder / train.quarantine,
         lateness_s=getattr(source, "lateness", None) if timed else None,
@@ -105,17 +106,17 @@ def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSect
 
 
 def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None) -> ServingConfig:
-    """Where and how replicas are served. replicas: of all parts, instead of the job's.
+    """Resolve the serve section. Raises JobFileError.
 
-    Raises JobFileError.
+    replicas: Overrides the job's total number of replicas, over all parts.
     """
     serve = job.settings.serve
     replicas = serve.replicas * serve.parts if replicas is None else replicas
     if serve.parts > 1 and serve.processes > 1:
         errors.refuse(
             ("serve", "processes"),
-            f"found {serve.processes}; servers that hold a part of the rows have one process: leave it out, and raise "
-            "serve.replicas",
+            f"found {serve.processes}; with serve.parts, each server has one process: leave it out, and "
+            "raise serve.replicas",
         )
     if serve.sync_interval_s == 0:
         errors.refuse(("serve", "sync_interval"), "found 0; set it above 0, 1s is usual")
@@ -142,7 +143,7 @@ def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None)
             http_port=http_port,
             metrics_host=metrics_host,
             metrics_port=metrics_port,
-            # Threads that wait for rows leave the others room to compute.
+            # Threads that wait for embeddings leave the CPU free for other predictions.
             parallel_predictions=serve.threads if serve.parts > 1 else 1,
             tracing=job.settings.tracing,
             **reached,
@@ -152,7 +153,7 @@ def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None)
 
 
 def _check_impressions(job: Job, errors: ErrorLocations) -> None:
-    """Raise JobFileError where what is shown cannot be written."""
+    """Raise JobFileError if impressions cannot be logged as configured."""
     section = job.settings.serve.impressions
     if section is None:
         return
@@ -161,7 +162,7 @@ def _check_impressions(job: Job, errors: ErrorLocations) -> None:
     if job.settings.events is None and kafka is None:
         errors.refuse(
             ("serve", "impressions"),
-            "needs a service that keeps the stream: add events: {path: events}, or join.kafka for a topic",
+            "needs a place to write the stream: add events: {path: events}, or join.kafka for a topic",
         )
     columns = {getattr(one, "column", None) or one.name for one in job.settings.features}
     if section.item is not None and section.item not in columns:
@@ -173,7 +174,7 @@ def _check_impressions(job: Job, errors: ErrorLocations) -> None:
     if taken:
         errors.refuse(
             ("serve", "impressions"),
-            f"a feature reads a column {taken[0]}, which means something else in a stream of impressions; "
+            f"a feature reads a column {taken[0]}, which is a reserved name in a stream of impressions; "
             + ("set item: item, or rename it" if taken == [ITEM] else "rename it"),
         )
 
@@ -181,7 +182,7 @@ def _check_impressions(job: Job, errors: ErrorLocations) -> None:
 def impressions_topic(
     job: Job, errors: ErrorLocations
 ) -> Callable[[], Callable[[pa.RecordBatch], None]] | None:
-    """Makes what appends to the broker's topic for what is shown; None: there is none."""
+    """Return a factory for the Kafka producer of impressions, or None if they do not go to Kafka."""
     section, join = job.settings.serve.impressions, job.settings.join
     if section is None or join is None or join.kafka is None:
         return None
@@ -189,15 +190,15 @@ def impressions_topic(
 
 
 def store_section(job: Job, errors: ErrorLocations, url: str | None = None) -> StoreSection | None:
-    """Where checkpoints go, how often and how long they stay; None if the job has no store.
+    """Resolve the store section, or return None if the job has no store. Raises JobFileError.
 
-    url: instead of the job's; a path in it starts from the working directory. Raises JobFileError.
+    url: Overrides the job's store. A path is relative to the working directory.
     """
     section = job.settings.store
     if url is not None:
         if not url:
             errors.refuse(("store", "url"), "is empty; name a folder or a URL, or leave it out")
-        url_or_path(url, Path.cwd())  # what no path can be has no place in a section either
+        url_or_path(url, Path.cwd())  # rejects an invalid path before it enters the section
         section = StoreSection(url) if section is None else replace(section, url=url)
     if section is None:
         return None
@@ -208,16 +209,15 @@ def store_section(job: Job, errors: ErrorLocations, url: str | None = None) -> S
     if every_s < interval_s or every_s == 0:
         errors.refuse(
             ("store", "checkpoint_every"),
-            f"found {format_duration(every_s)}; a checkpoint is an epoch, and there is one every "
-            f"{format_duration(interval_s)}: set it to that or more, or lower "
-            "serve.sync_interval",
+            f"found {format_duration(every_s)}; a checkpoint saves a model version, and there is one "
+            f"every {format_duration(interval_s)}: set it to that or more, or lower serve.sync_interval",
         )
     for name, limit in as_written(section.keep).items():
         if limit == 0:
             errors.refuse(
                 ("store", "keep", name),
-                "found 0; the newest checkpoint stays in any case: set it above 0, or to null for "
-                "no limit",
+                "found 0, but the newest checkpoint is always kept: set it above 0, or to null for no "
+                "limit",
             )
     memory_bytes = section.compact_after.memory_bytes
     if memory_bytes < _LEAST_COMPACTOR_BYTES:
@@ -232,9 +232,9 @@ def store_section(job: Job, errors: ErrorLocations, url: str | None = None) -> S
 def init_section(
     job: Job, errors: ErrorLocations, store: StoreSection | None, url: str | None
 ) -> InitFromSection | None:
-    """What a new model begins with; None: nothing.
+    """Resolve the checkpoint that warm-starts a new model, or return None. Raises JobFileError.
 
-    store: the job's own. url: instead of the section's, from the working directory. Raises JobFileError.
+    store: The job's own store. url: Overrides the section, relative to the working directory.
     """
     section = job.settings.init_from
     if url is not None:
@@ -249,13 +249,13 @@ def init_section(
     if store is None:
         errors.refuse(
             ("init_from",),
-            "what a model begins with is copied to its own store; add store: {url: ...}",
+            "needs a store to copy the initial weights into; add store: {url: ...}",
         )
     if os.path.realpath(plan.url) == os.path.realpath(store.url):
         errors.refuse(
             ("init_from", "store"),
-            "is the job's own store, from which it goes on by itself; give the new model a store of its own, or "
-            "leave init_from out",
+            "is the job's own store, from which it resumes automatically; give the new model a store "
+            "of its own, or leave init_from out",
         )
     return plan
 
@@ -263,17 +263,13 @@ def init_section(
 def cluster_section(
     job: Job, errors: ErrorLocations, spread: Spread | None = None
 ) -> ClusterSection:
-    """How many processes, what they need, how far apart. Keys left out: as in one process.
-
-    Raises JobFileError.
-    """
+    """Resolve the cluster section, taking omitted counts from the train section. Raises JobFileError."""
     section, train = job.settings.cluster, job.settings.train
     if spread is not None and train.grain == "example":
         errors.refuse(
             ("train", "grain"),
-            "found example; learning by example needs its only shard in the same process, and on a "
-            "cluster each shard has a process of its own: set grain: batch, or run it without "
-            "--cluster",
+            "found example; per-example updates need a single shard in the same process, but on a "
+            "cluster each shard has its own process: set grain: batch, or run without --cluster",
         )
     wanted = spread or Spread()
     if section.start_timeout_s == 0:
@@ -294,7 +290,7 @@ def check_cluster(plan: Plan, errors: ErrorLocations) -> None:
     if plan.store is None:
         errors.refuse(
             ("store",),
-            "is missing; on a cluster, processes are replaced from the block store: add store: "
+            "is missing; on a cluster, failed processes recover from the checkpoint store: add store: "
             "{url: ...} that every machine reaches, or give --store URL",
         )
     if plan.store.url.startswith("memory:"):
@@ -306,19 +302,18 @@ def check_cluster(plan: Plan, errors: ErrorLocations) -> None:
     if plan.closes_loop and plan.events is not None and plan.events.listen.endswith(":0"):
         errors.refuse(
             ("events", "listen"),
-            f"found {plan.events.listen}; on a cluster the service may be started again, and is looked for where "
-            "it was: give it a port, 8600 is usual",
+            f"found {plan.events.listen}; on a cluster the service must keep its port across restarts: "
+            "give it a port, 8600 is usual",
         )
     if plan.events is not None and plan.streams != plan.events.folder:
         errors.refuse(
             ("join", "path"),
-            f"leads elsewhere than events.path, {plan.events.folder}, where the job's processes read on a cluster: "
-            "leave it out",
+            f"differs from events.path, {plan.events.folder}, which the job's processes read on a "
+            "cluster: leave it out",
         )
 
 
 def _store_url(folder: Path, text: str) -> str:
-    """One spelling for one folder, since messages name it."""
     found = url_or_path(text, folder)
     return found if found == text else os.path.normpath(found)
 
@@ -335,5 +330,4 @@ def _check_resources(section: ClusterSection, errors: ErrorLocations) -> None:
 
 
 def _first_given(*numbers: int | None) -> int:
-    """The first number that is not None; the last never is."""
     return next(number for number in numbers if number is not None)

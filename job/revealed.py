@@ -1,4 +1,4 @@
-"""Columns that decide the label in all samples: copies of it, and what is known only afterwards."""
+"""Detect label leakage: features that determine the label in all samples."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
 
-# So few examples, or so few of either label, prove nothing.
+# Fewer examples, in total or of either label, are inconclusive.
 _LEAST_EXAMPLES, _LEAST_OF_A_LABEL = 500, 25
-# A feature with more ids, such as a user's, decides the label of most by having each once.
+# A feature with more IDs, such as a user ID, may seem to determine the label because each ID is rare.
 _MOST_IDS = 50
 
 
 class Revealed:
-    """Looks in batches of examples for features of which each value has one label, 0 or 1."""
+    """Finds features whose value always implies the same binary label."""
 
     def __init__(self, layout: FeatureLayout) -> None:
         self._numbers = layout.numbers
-        # By feature and id, the labels seen. A feature goes once an id has had both, or there are too many.
+        # The label seen for each feature and ID. A feature is dropped on a conflict, or if it has too many
+        # IDs.
         self._ids: dict[str, dict[int, float]] = {field.name: {} for field in layout.fields}
-        # By feature and label, the least and the largest number.
+        # The range of values for each numeric feature and label.
         self._ranges: dict[str, dict[float, tuple[float, float]]] = {
             name: {} for name in layout.spans if name not in layout.vectors
         }
         self._counts = {0.0: 0, 1.0: 0}
 
     def add(self, batch: Batch) -> None:
-        """Take down a batch whose labels are 0 and 1."""
         if batch.labels is None:
             return
         usable = np.flatnonzero(np.isin(batch.labels, list(self._counts)))
@@ -49,7 +49,7 @@ class Revealed:
                 del self._ranges[name]
 
     def names(self) -> list[str]:
-        """The features that decide the label, as far as was seen."""
+        """Return the features that determine the label in all examples so far."""
         if (
             sum(self._counts.values()) < _LEAST_EXAMPLES
             or min(self._counts.values()) < _LEAST_OF_A_LABEL
@@ -58,7 +58,7 @@ class Revealed:
         return [*self._ids, *self._ranges]
 
     def _add_ids(self, name: str, fids: U64, labels: F32) -> bool:
-        """Whether each id still has one label."""
+        """Record IDs, and return whether each still has a single label."""
         known = self._ids[name]
         pairs = np.unique(np.stack([fids, labels.astype(np.uint64)]), axis=1)
         for fid, label in pairs.T.tolist() if pairs.shape[1] <= 2 * _MOST_IDS else ():
@@ -67,7 +67,7 @@ class Revealed:
         return pairs.shape[1] <= 2 * _MOST_IDS and len(known) <= _MOST_IDS
 
     def _add_numbers(self, name: str, numbers: F32, labels: F32) -> bool:
-        """Whether a threshold still parts the labels. A missing number is the least of all."""
+        """Return whether a threshold still separates the labels. Missing values count as the lowest."""
         known = self._ranges[name]
         values = np.nan_to_num(numbers, nan=-np.inf)
         for label in self._counts:

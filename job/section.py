@@ -1,15 +1,13 @@
-"""The base class of those sections of a job file that only job reads; all others are base.section's.
+"""The pydantic base class for job file sections that only this package reads. See also base.section.
 
-Their keys are declared as there: pydantic takes the fields of dataclasses for its own.
-
-Modules of sections do without `from __future__ import annotations`: pydantic reads the annotations
-when it makes a class.
+Keys are declared with the same key() function, since pydantic accepts dataclass fields. Modules that define
+sections omit `from __future__ import annotations`, because pydantic reads annotations at class creation.
 """
 
 from pydantic import BaseModel, ConfigDict
 
 
 class Section(BaseModel):
-    """A part of a job file: immutable once read; unknown keys are errors."""
+    """An immutable section of a job file. Unknown keys are errors."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, defer_build=True)

@@ -1,6 +1,6 @@
-"""The keys of a job file, each checked by itself; job.resolve checks them together.
+"""The top-level keys of a job file. Each is validated alone here, and resolve() checks combinations.
 
-Every key has a description and an example: `trilith job reference`, docs/reference/job-file.md and editors show them.
+Every key has a description and an example, which `trilith job reference`, the manual and editors show.
 """
 
 from typing import Annotated, Literal
@@ -37,152 +37,155 @@ def _no_off(value: object) -> object:
 
 
 class JobSettings(Section):
-    """A job: where events come from, what is learned from them, and where it is served."""
+    """A job file defines the input data, the model to train on it, and how to serve that model."""
 
     job: str = key(
-        "Name of the job, by which stores, clusters and clients know it.",
+        "Name of the job, which identifies it to stores, clusters and clients.",
         "clicks",
         pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$",
         max_length=100,
     )
     source: SourceSection = key(
-        "Where events come from.", {"format": "csv", "path": "data/clicks.csv"}
+        "Source of the training data.", {"format": "csv", "path": "data/clicks.csv"}
     )
     stages: StagesSection | None = key(
-        "History to learn before `source`. null: none.",
+        "Historical data to train on before switching to `source`. If null, only `source` is read.",
         {"history": {"format": "parquet", "path": "history/*.parquet"}, "until": "2026-12-01"},
         default=None,
     )
     event_time: EventTimeSection | None = key(
-        "When an event happened. null: events have no time, unless the format has one.",
+        "Timestamp of each event. If null, events have no time unless the source format defines one.",
         {"column": "shown_at", "unit": "iso"},
         default=None,
     )
     events: EventsServiceSection | None = key(
-        "A service that appends events to streams of this job. null: none; `trilith events serve` "
-        "is one by itself.",
+        "Service that receives events and appends them to the job's streams. If null, the job runs "
+        "none; `trilith events serve` runs one separately.",
         {"path": "events"},
         default=None,
     )
     join: JoinSection | None = key(
-        "Joins impressions and actions into examples, as `trilith join` does. null: nothing is "
-        "joined.",
+        "Joins impressions with user actions into labeled examples, as `trilith join` does. If null, "
+        "nothing is joined.",
         {"labels": {"click": {"window": "10m"}}},
         default=None,
     )
     explode: ExplodeSpec | None = key(
-        "Makes several examples of a record with lists. null: a record is an example.",
+        "Expands a record with lists, such as a slate, into one example per item. If null, each record "
+        "is one example.",
         {"columns": {"item": "shown"}, "positive_in": "clicked"},
         default=None,
     )
     label: LabelSection | None = key(
-        "What is predicted. null: what the format or `explode` says.",
+        "Target to predict. If null, the source format or `explode` defines it.",
         {"column": "clicked"},
         default=None,
     )
     negatives: NegativesSection | None = key(
-        "Which negatives are learned from. null: all that the stream has.",
+        "Downsamples or generates negative examples. If null, all of the stream's negatives are used.",
         {"keep": 0.1},
         default=None,
     )
     labels: tuple[HeadSection, ...] | None = key(
-        "Several labels, which one deepfm model predicts together; an example may lack some. The first is "
-        "that which the model is judged by. null: there is one, see `label`.",
+        "Several labels that one deepfm model predicts together (multi-task learning). An example may "
+        "lack some labels. The first label gives the headline metrics. If null, `label` is used.",
         [{"column": "click"}, {"column": "dwell_s", "loss": "weighted_logistic"}],
         min_length=2,
         max_length=64,
         default=None,
     )
     weight: WeightSpec | None = key(
-        "How many examples each example counts for. null: one.",
+        "Sample weight of each example. If null, every weight is 1.",
         {"column": "importance"},
         default=None,
     )
     features: tuple[AnyFeature, ...] = key(
-        "What the model sees of an example. `C{1..26}` in a name stands for C1 to C26.",
+        "Input features of the model. `C{1..26}` in a name expands to C1 through C26.",
         [{"name": "user_id", "kind": "categorical"}],
         min_length=1,
     )
     computed: dict[str, ComputedSection] | None = key(
-        "Columns that functions of your own compute, by name; features read them like others. "
-        "null: there are none.",
+        "Columns computed by your own Python functions, keyed by name. Features read them like any "
+        "other column. If null, there are none.",
         {"band": {"function": "shop_features:price_band", "of": {"price": "number"}}},
         default=None,
     )
     statistics: Literal["auto"] | StatisticsSection | None = key(
-        "What the stream counts of ids, as numbers for the model: `auto`, or a mapping. null: nothing.",
+        "Real-time counts and rates per ID, added to the model as numeric inputs. Give `auto` or a "
+        "mapping. If null, nothing is counted.",
         "auto",
         {"windows": ["1h", "1d"]},
         default=None,
     )
     missing: tuple[str, ...] | None = key(
-        "Texts that mean no value, in every column. null: the usual ones (null, NaN, …).",
+        "Strings that mean a missing value, in any column. If null, common ones such as null and NaN "
+        "are used.",
         ["", "-", "unknown"],
         max_length=200,
         default=None,
     )
-    model: ModelSection = key("What is learned.", {"kind": "deepfm", "dim": 16})
+    model: ModelSection = key("Model architecture and its settings.", {"kind": "deepfm", "dim": 16})
     base: BaseSection | None = key(
-        "A frozen model that this one is added to. null: none.",
+        "Frozen base model on top of which this job trains a correction. If null, there is none.",
         {"job": "weekly.yaml"},
         default=None,
     )
     calibration: CalibrationSection | None = key(
-        "Puts predictions right by what came of the latest ones, for each segment. null: they are as the "
-        "model makes them.",
+        "Calibrates predictions online against recent labels, optionally per segment. If null, "
+        "predictions are not adjusted.",
         {"by": "device", "values": ["phone", "tablet", "web"]},
         default=None,
     )
     tables: dict[str, TableSection] = key(
-        "Where the rows of ids are kept, by name. Features are in the table `default` unless "
-        "they name another.",
+        "Embedding tables, keyed by name. Features use the table `default` unless they name another.",
         {"default": {"optimizer": {"kind": "adagrad", "learning_rate": 0.1}}},
         default_factory=dict,
     )
     dense: DenseSection = key(
-        "How biases, weights of numeric features and layers are learned.",
+        "Training settings for the dense weights: biases, weights of numeric features, and layers.",
         {"optimizer": {"kind": "adam"}},
         default=DenseSection(),
     )
-    train: TrainSection = key("How the model learns.", {"batch_size": 256}, default=TrainSection())
+    train: TrainSection = key("Training settings.", {"batch_size": 256}, default=TrainSection())
     serve: ServingConfig = key(
-        "How predictions are served.", {"listen": "0.0.0.0:8500"}, default=ServingConfig()
+        "Settings for the prediction servers.", {"listen": "0.0.0.0:8500"}, default=ServingConfig()
     )
     store: StoreSection | None = key(
-        "Where checkpoints are kept. null: nowhere; what was learned ends with the process.",
+        "Checkpoint store. If null, the model is lost when the process exits.",
         {"url": "runs/clicks/store"},
         default=None,
     )
     init_from: InitFromSection | None = key(
-        "Another model to begin with, instead of from nothing. null: none.",
+        "Checkpoint of another model to warm-start from. If null, training starts from scratch.",
         {"store": "runs/clicks-monday/store"},
         default=None,
     )
     admin: Annotated[AdminSection | None, BeforeValidator(_no_off)] = key(
-        "The service that `ps-admin` calls. null or off: none.",
+        "Admin service that `ps-admin` connects to. null or off disables it.",
         "off",
         {"listen": "127.0.0.1:8600"},
         default=AdminSection(),
     )
     status_page: Annotated[StatusPageSection | None, BeforeValidator(_no_off)] = key(
-        "A live page for browsers, and metrics for Prometheus. null or off: none.",
+        "Live status page for browsers, with metrics for Prometheus. null or off disables it.",
         "off",
         {"listen": "127.0.0.1:8700"},
         default=StatusPageSection(),
     )
     tracing: TracingSection | None = key(
-        "Where traces of requests go. null: there are none, and they cost nothing.",
+        "Destination for request traces. If null, tracing is off and has no overhead.",
         {"endpoint": "http://127.0.0.1:4317"},
         default=None,
     )
     guard: Annotated[GuardSection | None, BeforeValidator(_no_off)] = key(
-        "Keeps what was learned from bad data from replicas of `trilith serve`. null or off: none.",
+        "Detects bad data, and stops updates trained on it from reaching the replicas of `trilith "
+        "serve`. null or off disables it.",
         "off",
         {"webhook": "${ALERTS_URL}"},
         default=GuardSection(),
     )
     cluster: ClusterSection = key(
-        "How the job runs on a Ray cluster.",
+        "Settings for running the job on a Ray cluster.",
         {"workers": 4, "replicas": 2},
         default=ClusterSection(),
     )

@@ -1,4 +1,4 @@
-"""The source and stages sections of a job file: where events come from, with keys for each format."""
+"""The job file's source and stages sections, with the keys of each data format."""
 
 from typing import Annotated, Any, Literal
 
@@ -14,7 +14,7 @@ from trilith.job.section import Section
 
 def _record_bytes_key() -> Any:
     return key(
-        "Bytes of a record. A longer one is quarantined.",
+        "Maximum size of a record in bytes. Larger records are quarantined.",
         4_194_304,
         ge=1,
         le=1 << 30,
@@ -23,44 +23,44 @@ def _record_bytes_key() -> Any:
 
 
 def _delimiter_key(default: str) -> Any:
-    return key("What separates the values: one sign or several.", ";", "::", default=default)
+    return key("Field delimiter, of one or more characters.", ";", "::", default=default)
 
 
 class _Delimited(FilesSource):
     columns: tuple[Text, ...] | None = key(
-        "Names of the columns, in order. null: those in the header.",
+        "Column names, in order. If null, they are read from the header.",
         ["shown_at", "user_id", "clicked"],
         min_length=1,
         default=None,
     )
     header: bool = key("Whether files begin with a header.", False, default=True)
     quote: str | None = key(
-        "Sign around values that hold a delimiter. null: quotes are signs like any other, as "
-        "they are with a delimiter of several signs.",
+        "Quote character around values that contain the delimiter. If null, or if the delimiter has "
+        "several characters, quotes are ordinary characters.",
         None,
         default='"',
     )
     newlines_in_values: bool = key(
-        "Whether a value in quotes may span several lines. Reading is slower then.",
+        "Whether quoted values may span several lines. This makes reading slower.",
         True,
         default=False,
     )
     typed_header: bool = key(
-        "Whether names in the header carry a type (user_id:token), which is cut off.",
+        "Whether header names have a type suffix (user_id:token), which is removed.",
         True,
         default=False,
     )
     encoding: Text = key(
-        "Encoding of files that do not begin with a mark of theirs.", "latin-1", default="utf-8"
+        "Text encoding of files that have no byte order mark.", "latin-1", default="utf-8"
     )
     decimal: Literal[".", ","] | None = key(
-        "Decimal sign of columns that are read as numbers. null: a dot, or a comma if dots stand "
-        "between thousands; a file whose numbers look otherwise is refused.",
+        "Decimal separator in numeric columns. If null, it is a dot, or a comma if `thousands` is a "
+        "dot; files whose numbers look different are rejected.",
         ",",
         default=None,
     )
     thousands: str | None = key(
-        "Sign between thousands in columns that are read as numbers. null: none.",
+        "Thousands separator in numeric columns. If null, numbers have none.",
         ".",
         min_length=1,
         max_length=1,
@@ -71,26 +71,26 @@ class _Delimited(FilesSource):
 
 
 class CsvSource(_Delimited):
-    """Comma-separated text, or with any other delimiter; plain, gzip or zstd."""
+    """CSV files with any delimiter, uncompressed or compressed with gzip or zstd."""
 
     format: Literal["csv"]
     delimiter: Text = _delimiter_key(",")
 
 
 class TsvSource(_Delimited):
-    """Tab-separated text; plain, gzip or zstd."""
+    """Tab-separated files, uncompressed or compressed with gzip or zstd."""
 
     format: Literal["tsv"]
     delimiter: Text = _delimiter_key("\t")
 
 
 class JsonlSource(FilesSource):
-    """One JSON object a line; plain, gzip or zstd. Nested members are columns "outer.inner"."""
+    """JSON Lines files, optionally compressed with gzip or zstd. Nested fields are columns "outer.inner"."""
 
     format: Literal["jsonl"]
     columns: dict[str, JsonType] | None = key(
-        "What members must hold, by name; a record with anything else is quarantined. null: "
-        "they may hold anything.",
+        "Required JSON type of each field. Records with other types are quarantined. If null, any type "
+        "is accepted.",
         {"user_id": "string", "price": "number"},
         default=None,
     )
@@ -102,15 +102,15 @@ class ParquetSource(FilesSource):
 
     format: Literal["parquet"]
     catalog: Text | dict[str, str | bool | Annotated[int, Field(le=2**63 - 1)]] | None = key(
-        "Iceberg catalog: its name in PyIceberg's configuration, or its properties. `path` is then the "
-        "table's identifier, such as shop.clicks. null: `path` is a location.",
+        "Iceberg catalog, given by its name in PyIceberg's configuration or by its properties. `path` "
+        "is then a table identifier, such as shop.clicks. If null, `path` is a file location.",
         "production",
         {"type": "rest", "uri": "https://catalog:8181"},
         default=None,
         repr=False,
     )
     read_with: Literal["pyarrow", "ray_data"] = key(
-        "Who decodes them. ray_data: other machines of a cluster (needs trilith[data]).",
+        "Library that decodes the files. ray_data spreads decoding over a cluster (needs trilith[data]).",
         "ray_data",
         default="pyarrow",
     )
@@ -145,7 +145,7 @@ class CriteoSource(FilesSource):
 
 
 class AvazuSource(FilesSource):
-    """The Avazu click log as published; event_ts_us is made from its hour."""
+    """The Avazu click log as published. event_ts_us is derived from its hour column."""
 
     format: Literal["avazu"]
 
@@ -169,29 +169,28 @@ SourceSection = Annotated[
 
 
 class StagesSection(Section):
-    """History is learned first, as fast as it can be read and in the order of event time; then `source`, from exactly
-    where history ends. Each event is learned from one of them.
+    """Trains on historical data first, at full speed and in event time order, and then switches to `source`
+    exactly where the history ends. Each event is taken from only one of the two.
     """
 
     history: SourceSection = key(
-        "Where the past is, with the same columns as `source`.",
+        "Source of the historical data, with the same columns as `source`.",
         {"format": "parquet", "path": "history/*.parquet"},
     )
     since: Text | None = key(
-        "Event time at which history begins: a date or a time, in UTC unless it has a zone. null: with "
+        "Date or time at which the history starts, in UTC unless it has a zone. If null, it starts at "
         "its first event.",
         "2026-09-01",
         default=None,
     )
     until: Text | None = key(
-        "Event time at which history ends and `source` begins: events before it are learned from "
-        "history, those from then on from `source`. It is settled when a model begins. null: the newest event of "
-        "history.",
+        "Date or time of the switch: earlier events come from the history, and the rest from `source`. "
+        "It is fixed when a model is created. If null, the history's newest event sets it.",
         "2026-12-01T00:00:00Z",
         default=None,
     )
     passes: int = key(
-        "How often history is learned. Only the first pass counts in metrics.",
+        "Number of passes over the history. Only the first pass counts toward metrics.",
         2,
         ge=1,
         le=10_000,

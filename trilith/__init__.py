@@ -40,7 +40,7 @@ __all__ = [
     "Ucb",
 ]
 
-# Where each name is defined. Imported when it is asked for: the packages below it load without the others.
+# The module that defines each name. Names are imported lazily, so that subpackages load independently.
 _HOMES = {
     "Between": "trilith.serving.recommend.messages",
     "Client": "trilith.api.client",
@@ -62,7 +62,6 @@ sys.meta_path.insert(0, MovedModules())
 
 
 def __getattr__(name: str) -> object:
-    """One of the names in __all__."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module

@@ -1,4 +1,4 @@
-"""python -m trilith: the trilith command."""
+"""Run the `trilith` command with `python -m trilith`."""
 
 from trilith.cli import main
 

@@ -1,6 +1,6 @@
-"""The version of a build, from its commit: a later one is higher, with or without tags and history (ADR 0065).
+"""Derive a build's version from its commit, so that later builds sort higher even without tags (ADR 0065).
 
-The build loads this file before anything is installed, so it imports the standard library alone.
+The build loads this file before anything is installed, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -16,39 +16,39 @@ from typing import NamedTuple
 
 logger = logging.getLogger(__name__)
 
-# What the commits lead up to. CONTRIBUTING.md says when to raise it.
+# The upcoming release. CONTRIBUTING.md explains when to raise it.
 RELEASE = "0.2.0"
 
 _VARIABLE = "TRILITH_COMMIT"
 _FORMAT = "%H %ct %(describe:tags=true,match=v[0-9]*)"
-# git archive writes the same in its place (.gitattributes).
+# `git archive` substitutes the commit's details here (see .gitattributes).
 _ARCHIVED = "$Format:%H %ct %(describe:tags=true,match=v[0-9]*)$"
-# A commit, its time, and perhaps the last tag before it with the number of commits since. A git before 2.35 leaves that unfilled.
+# A commit hash, its time, and optionally the last tag and the distance to it (needs git 2.35 or later).
 _COMMIT = re.compile(
     r"(?P<hash>[0-9a-f]{8,}) (?P<time_s>\d{1,10})(?: v(?P<tag>[\d.]+)(?P<since>-\d+-g\w+)?| \S*)?"
 )
 _ROOT = Path(__file__).parents[1]
 _STAMP = Path(__file__).with_name("built.json")
-# What a wheel is made of.
+# The paths that go into a wheel.
 _PACKED = (
     "pyproject.toml",
     "trilith",
     *(p.name for p in _STAMP.parent.iterdir() if p.is_symlink()),
 )
-# More than a rebase makes in a second.
+# More commits than a rebase creates in one second.
 _RECENT_COMMITS = 1_000
 _GIT_S = 60.0
 
 
 class Build(NamedTuple):
-    """commit: its first digits; None: it is not known."""
+    """A version and its abbreviated commit hash, or None if the commit is unknown."""
 
     version: str
     commit: str | None
 
 
 def stamp() -> str:
-    """The version for setuptools; the commit is left in a file that is packed. Raises ValueError: see build_of()."""
+    """Return the version for setuptools, and record it in a packaged file. Raises as build_of() does."""
     is_sdist = (_ROOT / "PKG-INFO").exists() and _STAMP.exists()
     if is_sdist:
         return _stamped().version
@@ -58,13 +58,13 @@ def stamp() -> str:
 
 
 def running() -> Build:
-    """What this process runs: a wheel as it was built, a checkout as it is now."""
+    """Return the running build: as stamped for a wheel, or from the current state of a checkout."""
     is_checkout = (_ROOT / ".git").exists() and (_ROOT / "pyproject.toml").exists()
     return build_of(_ROOT) if is_checkout or not _STAMP.exists() else _stamped()
 
 
 def build_of(root: Path) -> Build:
-    """Of a tree of sources. Raises ValueError for a tag that is not RELEASE, and a TRILITH_COMMIT that is no commit."""
+    """Return the build of a source tree. Raises ValueError for an invalid tag or TRILITH_COMMIT."""
     given = os.environ.get(_VARIABLE, "").strip()
     logged = None if given else _git(root, "log", "-1", f"--format={_FORMAT}")
     found = _COMMIT.fullmatch(given or logged or _ARCHIVED.strip())
@@ -76,7 +76,7 @@ def build_of(root: Path) -> Build:
         return Build(f"{RELEASE}.dev{_digits(_changed_s(root))}+unknown", None)
     commit, time_s, changes = found["hash"][:8], int(found["time_s"]), ""
     if logged:
-        # A rebase gives many commits one second, and clocks differ: each counts as later than its parent.
+        # Rebased commits share timestamps and clocks differ, so count each commit as later than its parent.
         times = _git(root, "log", "--first-parent", f"-{_RECENT_COMMITS}", "--format=%ct") or ""
         time_s = max([time_s, *(int(one) + since for since, one in enumerate(times.split()))])
         if _git(root, "status", "--porcelain", "--", *_PACKED):
@@ -96,7 +96,7 @@ def _stamped() -> Build:
 
 
 def _git(root: Path, *arguments: str) -> str | None:
-    """What it prints; None: the tree is no repository of its own, or git fails."""
+    """Return git's output, or None if the tree is not a repository or git fails."""
     if not (root / ".git").exists():
         return None
     command = ["git", "--no-optional-locks", "-c", "log.showSignature=false", *arguments]
@@ -106,13 +106,13 @@ def _git(root: Path, *arguments: str) -> str | None:
         )
     except (OSError, subprocess.SubprocessError) as error:
         why = getattr(error, "stderr", None) or error
-        logger.warning("git does not say which commit this is (%s); set %s", why, _VARIABLE)
+        logger.warning("git could not identify the current commit (%s); set %s", why, _VARIABLE)
         return None
     return done.stdout.strip()
 
 
 def _changed_s(root: Path) -> float:
-    """When a source was last written. Not the present: a build asks several times, and needs one answer."""
+    """Return the newest source file's mtime. Unlike the current time, it is stable during a build."""
     files = (file for name in _PACKED for file in (root / name).rglob("*.py"))
     return max(file.stat().st_mtime for file in (Path(__file__), *files))
 

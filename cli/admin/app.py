@@ -1,4 +1,4 @@
-"""The commands of ps-admin, put together."""
+"""Assemble the commands of ps-admin into one application."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from trilith.cli.admin.status import status, tables, top
 from trilith.cli.terminal.console_app import console_app, reflow
 from trilith.cli.terminal.standard_streams import run_command
 
-_HELP = """Operate a running job, or a store while no job runs on it.
+_HELP = """Inspect and operate a running job, or its checkpoint store while no job is running.
 
-Name the job or its store with --target, or once for all commands in TRILITH_TARGET. The store is enough: it
-says where its job listens.
+Select the job or store with --target, or set TRILITH_TARGET for all commands. If you give a store, ps-admin
+finds the job that is running on it.
 
 \b
 Examples:
-  ps-admin status -t runs/clicks/store     how the job stands
+  ps-admin status -t runs/clicks/store     show the job's status
   export TRILITH_TARGET=runs/clicks/store
-  ps-admin list                            the checkpoints it can go back to
+  ps-admin list                            list the checkpoints
   ps-admin pause training
 """
 
@@ -41,7 +41,7 @@ for command in (rollback, restore, reshard, failover, pause, resume, expire, can
     app.command(rich_help_panel=_OPERATIONS)(command)
 app.add_typer(snapshot_app, name="snapshot", rich_help_panel=_CHECKPOINTS)
 app.command(rich_help_panel=_CHECKPOINTS)(diff)
-# Shorter names of commands that are used often.
+# Shortcuts for frequently used snapshot commands.
 app.command("list", rich_help_panel=_CHECKPOINTS)(list_)
 app.command("verify", rich_help_panel=_CHECKPOINTS)(verify)
 app.command("prune", rich_help_panel=_CHECKPOINTS)(prune)

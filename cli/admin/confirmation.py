@@ -1,4 +1,4 @@
-"""Confirmation of changes that cannot simply be undone: a dry run, a question, then the change."""
+"""Confirm destructive changes: show a dry run, prompt the user, then apply the change."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ def run_confirmed(
     yes: bool,
     dry_run: bool,
 ) -> None:
-    """Make a change and show its report, once a person has seen its dry run and confirmed it.
+    """Show a dry run, prompt for confirmation, then apply the change and show its report.
 
-    change: given whether it is a dry run. yes: nobody is asked. dry_run: nothing but the dry run.
-    Raises NotConfirmedError, before the dry run if standard input is not a terminal.
+    `change` takes a dry-run flag. `yes` skips the prompt, and `dry_run` stops after the dry run. Raises
+    NotConfirmedError if the user declines, or at once if standard input is not a terminal.
     """
     if not dry_run and not yes and not is_attended():
         raise NotConfirmedError(
-            "nothing was done: standard input is not a terminal, so nobody can confirm it. Give "
-            "--dry-run to see what it would do, or --yes to do it"
+            "nothing was done: this command needs confirmation, but standard input is not a terminal. "
+            "Give --dry-run to preview the change, or --yes to apply it"
         )
     if dry_run or not yes:
         planned = change(True)
@@ -48,7 +48,7 @@ def run_confirmed(
 
 
 def is_attended() -> bool:
-    """Whether a person can be asked."""
+    """Return whether standard input is a terminal, so that the user can be prompted."""
     return sys.stdin.isatty()
 
 
@@ -58,4 +58,4 @@ def _ask(question: str) -> None:
     except typer.Abort:
         confirmed = False
     if not confirmed:
-        raise NotConfirmedError("nothing was done: it was not confirmed")
+        raise NotConfirmedError("nothing was done: the change was not confirmed")

@@ -1,4 +1,4 @@
-"""Exit codes of ps-admin, and which error ends with which."""
+"""The exit codes of ps-admin, and the mapping from errors to exit codes."""
 
 from __future__ import annotations
 
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
 
 class Exit(IntEnum):
-    """Exit codes of ps-admin."""
-
     OK = 0
     FAILED = 1
     USAGE = 2
@@ -28,32 +26,31 @@ class Exit(IntEnum):
 
 
 EXIT_CODES = (
-    "Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no job runs there, or it cannot be reached; 4 "
-    "refused: not confirmed, a wrong token, or another process holds the store's lease; 5 a file of "
-    "the store is damaged; 130 interrupted by Ctrl-C. With --json an error is a JSON object as well: "
-    '{"error": its class, "message": ..., "exit_code": ...}; the keys of answers are the fields of '
+    "Exit codes: 0 success; 1 failure; 2 usage error; 3 the job is not running or is unreachable; 4 "
+    "rejected (not confirmed, wrong token, or store locked by another process); 5 damaged file in the "
+    'store; 130 interrupted by Ctrl-C. With --json, errors are printed as {"error": CLASS, "message": '
+    '..., "exit_code": ...}, and results have the fields of the classes in '
     "trilith.cluster.coordinator.reports and trilith.cluster.admin.offline.reports."
 )
 
 
 class NoRunningJobError(PsError):
-    """The command needs a running job, and none runs."""
+    """The command needs a running job, but no job is running."""
 
 
 class NotConfirmedError(PsError):
-    """The command changes or deletes something, and nobody confirmed it. Nothing was done."""
+    """The user did not confirm a destructive command, so nothing was done."""
 
 
 class DamageFoundError(PsError):
-    """A verification found damaged files, and has reported them."""
+    """Verification found damaged files and has already reported them."""
 
 
 @contextmanager
 def exit_codes(*, as_json: bool) -> Iterator[None]:
-    """End the command with the exit code of a PsError.
+    """Catch a PsError, print its message to standard error, and exit with its code.
 
-    Its message goes to standard error and, with as_json, into an object on standard output. Any
-    other exception is a defect: it ends the command with 1 and a traceback.
+    With as_json, also print the error as JSON. Any other exception is a bug and exits with 1 and a traceback.
     """
     try:
         yield
@@ -68,7 +65,7 @@ def exit_codes(*, as_json: bool) -> Iterator[None]:
         raise typer.Exit(code) from error
     except KeyboardInterrupt:
         typer.echo(
-            "interrupted; an operation that has begun goes on in the job: see ps-admin status",
+            "interrupted; if the operation has started, it continues in the job: see ps-admin status",
             err=True,
         )
         raise typer.Exit(Exit.INTERRUPTED) from None

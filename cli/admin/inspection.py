@@ -1,4 +1,4 @@
-"""ps-admin inspect and diff: a row, a slot, or the difference between two checkpoints."""
+"""The `ps-admin inspect` and `ps-admin diff` commands."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ IDENTITY_BITS = 48
 _LAST_FID = (1 << 64) - 1
 _LAST_SLOT = (1 << 16) - 1
 _LAST_IDENTITY = (1 << IDENTITY_BITS) - 1
-# No number of more digits is a fid or a slot.
+# A fid or slot number has at most 20 digits.
 _FID = re.compile(r"[0-9]{1,20}")
 _NUMBER = re.compile(r"[+-]?[0-9]+")
 _PAIR = re.compile(r"([0-9]{1,5}):(.*)", re.DOTALL)
 _INTEGER = re.compile(r"0|[1-9][0-9]{0,14}")
 _WEIGHTS_SHOWN = 8
 
-_HELP = """One row or one slot: weights, metadata, admission count.
+_HELP = """Show the embedding of one ID, or summarize the embeddings of one feature.
 
 \b
 Examples:
@@ -47,11 +47,11 @@ AtCheckpoint = Annotated[
     typer.Option(
         "--at",
         metavar="EPOCH|NAME",
-        help="At this checkpoint of the store; by default now.",
+        help="Read this checkpoint (epoch number or snapshot name) instead of the current model.",
         show_default=False,
     ),
 ]
-First = Annotated[str, typer.Argument(metavar="A", help="A checkpoint: EPOCH or NAME.")]
+First = Annotated[str, typer.Argument(metavar="A", help="First checkpoint's epoch or name.")]
 Second = Annotated[str, typer.Argument(metavar="B", help="Another.")]
 
 
@@ -63,18 +63,18 @@ def inspect_fid(
         str,
         typer.Argument(
             metavar="FID|SLOT:VALUE|FEATURE:VALUE",
-            help="A fid, or its value and its slot or feature.",
+            help="A 64-bit feature ID (fid), or a slot number or feature name with a raw value, such as "
+            "genre:Drama.",
         ),
     ],
     table: TableName = None,
     at: AtCheckpoint = None,
 ) -> None:
-    """A fid's row: weights, optimizer state, last seen, expiry, how often it was counted, and its statistics.
+    """Show an ID's weights, optimizer state, last-seen and expiry times, count and statistics.
 
-    Without a row, the weights are those that a pull would read (from a store: none, if a pull would
-    draw them at random). SLOT:VALUE is a value as the stream has it, a number or a text, in a slot;
-    trilith job validate shows the slots. The name of a feature does as well. If no job runs on the store, or with --at, it is read from a
-    checkpoint.
+    Write VALUE as it appears in the data. Run trilith job validate to see each feature's slot number. If the
+    ID has no embedding yet, the initial weights are shown (random ones only for a running job). With --at, or
+    if no job is running, the command reads a checkpoint.
 
     \b
     Examples:
@@ -87,7 +87,7 @@ def inspect_fid(
     if not value or not feature or feature.isdigit():
         number, named = fid_of(fid), None
     else:
-        # A job that knows no names has nothing in that slot.
+        # Use a placeholder slot, in which an older job that ignores feature names finds nothing.
         number, named = fid_of(f"{_LAST_SLOT}:{value}"), feature
     job = session.running() if at is None else None
     with progress("reading"):
@@ -104,18 +104,19 @@ def inspect_fid(
 def inspect_slot(
     session: Session,
     slot: Annotated[
-        str, typer.Argument(metavar="SLOT|FEATURE", help="The slot's number, or a feature's name.")
+        str, typer.Argument(metavar="SLOT|FEATURE", help="A feature name or its slot number.")
     ],
     table: TableName = None,
-    rows: Annotated[int, typer.Option(min=0, max=10_000, help="How many rows to show.")] = 10,
+    rows: Annotated[int, typer.Option(min=0, max=10_000, help="Embeddings to show.")] = 10,
     heaviest: Annotated[
-        bool, typer.Option("--heaviest", help="Show the rows that weigh most, not those seen last.")
+        bool, typer.Option("--heaviest", help="Show the largest embeddings, not the most recent.")
     ] = False,
     at: AtCheckpoint = None,
 ) -> None:
-    """A slot's rows: how many, when they were last seen, and the rows seen last, or weighing most.
+    """Summarize a feature's embeddings: their number, last-seen times, and some examples.
 
-    A row weighs as much as its weights are long, as a vector: in logistic regression, its weight.
+    By default, the examples are the most recently seen IDs. --heaviest selects them by the norm of their
+    weights, which in logistic regression is the absolute weight.
 
     \b
     Examples:
@@ -138,9 +139,9 @@ def inspect_slot(
 
 @on_target
 def diff(session: Session, a: First, b: Second) -> None:
-    """The difference between two checkpoints: rows added, removed and changed, dense variables.
+    """Compare two checkpoints: added, removed and changed embeddings, and dense weights.
 
-    Reads the store in this process, also while a job runs on it.
+    This command reads the store directly, and is safe while a job is running.
 
     \b
     Examples:
@@ -153,26 +154,26 @@ def diff(session: Session, a: First, b: Second) -> None:
 
 
 def fid_of(text: str) -> int:
-    """The fid in a text: an integer, or SLOT:VALUE with a value as the stream has it. Raises SpecError."""
+    """Parse a feature ID given as an integer or as SLOT:VALUE. Raises SpecError."""
     if _FID.fullmatch(text) and int(text) <= _LAST_FID:
         return int(text)
     pair = _PAIR.fullmatch(text)
     if pair is None or int(pair[1]) > _LAST_SLOT:
         raise SpecError(
-            f"{text!r} is not a fid: give an integer of 64 bits, or SLOT:VALUE as 3:42 or 3:Drama, "
-            f"with a slot up to {_LAST_SLOT} or the name of a feature"
+            f"{text!r} is not a feature ID (fid): give a 64-bit integer, or SLOT:VALUE such as 3:42 or "
+            f"3:Drama, where SLOT is a number up to {_LAST_SLOT} or a feature name"
         )
     slot, value = int(pair[1]), pair[2]
     if _INTEGER.fullmatch(value) and int(value) <= _LAST_IDENTITY:
         return slot << IDENTITY_BITS | int(value)
-    # Takes longer to import than the rest of the command.
+    # Imported late because it takes longer to load than the rest of the command.
     from trilith.model.fids import fid
 
     return fid(slot, value)
 
 
 def slot_in(text: str) -> int | str:
-    """The slot in a text: its number, or the name of a feature. Raises SpecError for a number that is none."""
+    """Parse a slot number, or return a feature name as is. Raises SpecError if out of range."""
     if not _NUMBER.fullmatch(text):
         return text
     if _FID.fullmatch(text) and int(text) <= _LAST_SLOT:
@@ -181,12 +182,11 @@ def slot_in(text: str) -> int | str:
 
 
 def row_object(row: InspectedRow) -> dict[str, Any]:
-    """A row for JSON. identity: the fid without its slot; it fits into any JSON reader's integers."""
+    """Convert a row for JSON. `identity` is the fid without its slot, which fits any JSON integer."""
     return {**asdict(row), "identity": row.fid & _LAST_IDENTITY}
 
 
 def slots_object(slots: Sequence[InspectedSlot]) -> dict[str, Any]:
-    """Slots for JSON, with their rows as row_object() has them."""
     return {
         "slots": [
             {**asdict(found), "examples": [row_object(row) for row in found.examples]}
@@ -199,7 +199,7 @@ def _rows_rendered(rows: Sequence[InspectedRow]) -> Any:
     from trilith.cli.admin import screen
 
     if not rows:
-        return "no table has its slot"
+        return "no table has the slot of this feature ID"
     table = screen.table_of(
         "table", "fid", "present", "shard", "last seen", "expires", "counted", "weights", "state",
         text=("table", "weights", "state"), times=("last seen", "expires"),
@@ -212,7 +212,7 @@ def _rows_rendered(rows: Sequence[InspectedRow]) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    return Group(table, Text("counted by the stream", "bold"), *map(Text, counted.values()))
+    return Group(table, Text("statistics from the stream", "bold"), *map(Text, counted.values()))
 
 
 def _cells(row: InspectedRow) -> list[str]:

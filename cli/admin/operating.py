@@ -1,4 +1,4 @@
-"""Having a running job do what takes its time: what it waits for is shown, and Ctrl-C asks whether to cancel it."""
+"""Run a long operation on a job, showing its progress and offering to cancel it on Ctrl-C."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# What is over by then is not asked about.
+# The status polling interval. Operations that finish sooner cause no poll.
 _LOOK_S = 0.5
 _ANSWER_S = 1.0
 
 
 class _Call(Generic[T]):
-    """A call under way in a thread of its own, so that this one hears Ctrl-C."""
+    """A call that runs in a background thread, so that the main thread can receive Ctrl-C."""
 
     def __init__(self, call: Callable[[], T]) -> None:
         self._call = call
@@ -39,17 +39,14 @@ class _Call(Generic[T]):
         self._has_begun = False
 
     def begin(self) -> None:
-        """Again: no effect."""
         if not self._has_begun:
             self._has_begun = True
             self._thread.start()
 
     def wait(self, timeout_s: float) -> bool:
-        """Whether it has ended."""
         return self._ended.wait(timeout_s)
 
     def answer(self) -> T:
-        """What came of it, once it has ended."""
         if self._error is not None:
             raise self._error
         return self._answer[0]
@@ -64,10 +61,10 @@ class _Call(Generic[T]):
 
 
 def operate(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
-    """Run an operation of a job, and say what it waits for.
+    """Run an operation on a job and show what it is waiting for.
 
-    name: as the job's status has it. what: the command does, for people. Ctrl-C asks a person whether to cancel
-    it; where it is left going, the command ends with 130. Raises what the operation does.
+    Ctrl-C offers to cancel the operation. If the user leaves it running, the command exits with 130. `name`
+    is the operation's name in the job's status, and `what` is the progress text.
     """
     call = _Call(do)
     while True:
@@ -86,26 +83,29 @@ def _look(job: AdminClient, name: str, what: str, step: Step) -> None:
     try:
         found = [one for one in job.status(within_s=_ANSWER_S).operations if one.name == name]
     except AdminTimeoutError:
-        step(f"{what}: the job does not answer")
+        step(f"{what}: the job is not responding")
         return
     except PsError:
-        return  # the operation's own call tells
+        return
     waits_for = next((one.waits_for for one in found), None)
-    step(f"{what}: waits for {waits_for}" if waits_for else what)
+    step(f"{what}: waiting for {waits_for}" if waits_for else what)
 
 
 def _is_cancelled(job: AdminClient, name: str) -> bool:
-    """Whether to wait on, for an operation that was cancelled or that cannot be."""
-    left = f"{name} goes on in the job: see ps-admin status; to cancel it, run ps-admin cancel {shlex.quote(name)}"
+    """Offer to cancel. Return True to keep waiting: the operation was cancelled, or cannot be."""
+    left = (
+        f"{name} is still running: see ps-admin status; to cancel it, run ps-admin cancel "
+        f"{shlex.quote(name)}"
+    )
     try:
-        if is_attended() and typer.confirm(f"\nCancel {name}? (no: leave it going)", err=True):
+        if is_attended() and typer.confirm(f"\nCancel {name}? (no: leave it running)", err=True):
             with progress("cancelling"):
                 job.cancel(name)
             return True
     except (typer.Abort, KeyboardInterrupt):
         pass
     except PsError as error:
-        typer.echo(f"{error}; waiting for it (Ctrl-C again to leave)", err=True)
+        typer.echo(f"{error}; waiting for it to finish (press Ctrl-C again to exit)", err=True)
         return True
     typer.echo(left, err=True)
     return False

@@ -1,4 +1,4 @@
-"""ps-admin rollback, restore, reshard, failover, pause, resume, expire, cancel: operations on a job."""
+"""The ps-admin commands rollback, restore, reshard, failover, pause, resume, expire and cancel."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 
 Which = Annotated[
     str,
-    typer.Argument(metavar="EPOCH|NAME", help="The checkpoint: see ps-admin list."),
+    typer.Argument(
+        metavar="EPOCH|NAME", help="Checkpoint epoch or snapshot name (see ps-admin list)."
+    ),
 ]
 
 
@@ -37,14 +39,12 @@ _EPOCH = re.compile(r"[0-9]{1,18}")
 
 
 class What(Enum):
-    """What an operator can pause."""
-
     TRAINING = "training"
     PUBLISHING = "publishing"
 
 
 WhatArgument = Annotated[
-    What, typer.Argument(metavar="training|publishing", help="What to pause or resume.")
+    What, typer.Argument(metavar="training|publishing", help="The activity to pause or resume.")
 ]
 
 
@@ -57,21 +57,21 @@ def rollback(
         typer.Option(
             "--skip",
             metavar="PARTITION:BEGIN-END",
-            help="Skip these offsets of a stream partition, END not included; may be repeated.",
+            help="Skip this offset range of a stream partition (END is exclusive). Repeatable.",
             show_default=False,
         ),
     ],
     yes: Yes = False,
     dry_run: DryRun = False,
 ) -> None:
-    """Go back to a checkpoint of a running job, and skip bad ranges of the stream.
+    """Roll a running job back to a checkpoint, and skip ranges of bad data.
 
-    The shards go back to the checkpoint, the replicas get the difference as ordinary blocks, and the
-    stream is read again from there without the given ranges. Shows a dry run and asks first. A range
-    must begin at the checkpoint's positions or later: what the checkpoint has learned stays. A range
-    that an earlier rollback skipped stays skipped if it was at that checkpoint; otherwise it is
-    learned again unless it is given again. The state before the rollback is saved as a checkpoint:
-    to undo the rollback, restore that one. To skip nothing, see restore.
+    The job restores the checkpoint, updates the serving replicas, and replays the stream without the given
+    ranges. The command shows a dry run and asks for confirmation first.
+
+    Ranges must start at or after the checkpoint's stream positions. Ranges skipped by an earlier rollback
+    stay skipped only if the checkpoint records them or you give them again. The job saves a checkpoint first,
+    which you can restore to undo the rollback. To skip nothing, use restore.
 
     \b
     Examples:
@@ -84,10 +84,10 @@ def rollback(
 
 @on_target
 def restore(session: Session, which: Which, yes: Yes = False, dry_run: DryRun = False) -> None:
-    """Go back to a checkpoint of a running job, and read the stream again from there.
+    """Roll a running job back to a checkpoint, and replay the stream from there.
 
-    As rollback, but skips nothing. To start a job that does not run from a checkpoint, run
-    trilith train JOB.yaml --from EPOCH.
+    Unlike rollback, this command skips no data. To start a stopped job from a checkpoint, run trilith train
+    JOB.yaml --from EPOCH.
 
     \b
     Examples:
@@ -114,15 +114,14 @@ def _roll_back(session: Session, which: str, skips: Skips, *, yes: bool, dry_run
         return operate(
             job,
             operation_names.rollback(epoch, skips),
-            f"going back to epoch {epoch}",
+            f"rolling back to epoch {epoch}",
             lambda: job.rollback(epoch, skips, dry_run=False),
         )
 
-    run_confirmed(session, change, _rollback_text, "Go back?", yes=yes, dry_run=dry_run)
+    run_confirmed(session, change, _rollback_text, "Roll back?", yes=yes, dry_run=dry_run)
 
 
 def _epoch_of(job: AdminClient, which: str) -> int:
-    """The epoch of a checkpoint, by that or by the name of a snapshot. Raises SpecError."""
     if _EPOCH.fullmatch(which):
         return int(which)
     with progress("looking for the snapshot"):
@@ -148,11 +147,11 @@ def reshard(
     yes: Yes = False,
     dry_run: DryRun = False,
 ) -> None:
-    """Change the number of shards; every row and weight stays the same.
+    """Change the number of parameter server shards, keeping all weights.
 
-    A running job goes on with them after a short stop. Where the cluster has no room for new shards, that is said at
-    once; while machines may still come it waits, and everything else goes on: see ps-admin cancel. If no job runs on the store, a new checkpoint
-    with so many shards is written, from which the next start goes on.
+    A running job pauses training briefly. If the cluster lacks capacity, the command fails at once, unless
+    more machines may start: then it waits while the job keeps running (see ps-admin cancel). If no job is
+    running, the command writes a resharded checkpoint, from which the next run resumes.
 
     \b
     Examples:
@@ -171,7 +170,7 @@ def reshard(
                 return job.reshard(shards, dry_run=True)
             return session.store().reshard(shards, dry_run=is_dry_run, on_progress=step)
 
-    question = "Stop training for it?" if job is not None else "Write it?"
+    question = "Pause training to reshard?" if job is not None else "Reshard the store?"
     run_confirmed(session, change, _reshard_text, question, yes=yes, dry_run=dry_run)
 
 
@@ -182,10 +181,10 @@ def failover(
         int, typer.Argument(metavar="SHARD", min=0, help="The shard's number: see ps-admin status.")
     ],
 ) -> None:
-    """Replace a shard by its standby, or restore it from the store if it has none.
+    """Replace a shard with its standby, or restore it from the store if it has no standby.
 
-    Nothing is lost: the stream is read again from the positions of the new leader. The old leader is
-    fenced: whatever it still sends is refused.
+    No training data is lost, because the stream is replayed from the new leader's positions. Any later
+    messages from the old leader are rejected.
 
     \b
     Examples:
@@ -200,9 +199,10 @@ def failover(
 
 @on_target
 def pause(session: Session, what: WhatArgument) -> None:
-    """Stop training, or publishing to replicas; serving goes on with the epochs it has.
+    """Pause training, or pause publishing updates to replicas. Serving continues.
 
-    What the guard holds it would publish again once the data are as usual; what is paused stays so.
+    A pause lasts until you run ps-admin resume. In contrast, a hold by the data guard ends by itself when the
+    data returns to normal.
 
     \b
     Examples:
@@ -214,15 +214,15 @@ def pause(session: Session, what: WhatArgument) -> None:
     with progress(f"pausing {name}"):
         job.pause(name)
     session.show(
-        {"paused": name}, lambda: f"{name} is paused; to go on, run ps-admin resume {name}"
+        {"paused": name}, lambda: f"{name} is paused; to continue, run ps-admin resume {name}"
     )
 
 
 @on_target
 def resume(session: Session, what: WhatArgument) -> None:
-    """Go on with training, or publishing, after a pause.
+    """Resume training or publishing after a pause.
 
-    Publishing goes on also where the guard holds it, and the data of now count as usual from then on.
+    Resuming publishing also releases a hold by the data guard, which then treats the current data as normal.
 
     \b
     Examples:
@@ -233,15 +233,16 @@ def resume(session: Session, what: WhatArgument) -> None:
     job = session.job()
     with progress(f"resuming {name}"):
         job.resume(name)
-    session.show({"resumed": name}, lambda: f"{name} goes on")
+    session.show({"resumed": name}, lambda: f"{name} resumed")
 
 
 @on_target
 def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
-    """Free every expired row now, rather than bit by bit.
+    """Free the memory of all expired embeddings now instead of gradually.
 
-    Expired rows read as missing already: predictions do not change. So it asks only in a terminal. If no job runs on
-    the store, --dry-run counts them in its newest checkpoint.
+    Predictions do not change, because expired embeddings already count as missing. The command asks for
+    confirmation only in a terminal. If no job is running, --dry-run counts the expired embeddings in the
+    newest checkpoint.
 
     \b
     Examples:
@@ -257,7 +258,7 @@ def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
         if is_dry_run:
             with progress("counting expired rows"):
                 return {"dry_run": True, "rows_expired": dict(running.expire(dry_run=True))}
-        # The answer is as it was before there was a dry run.
+        # For compatibility, this result has no dry_run member.
         return {
             "rows_expired": dict(
                 operate(running, operation_names.EXPIRE, "expiring", running.expire)
@@ -274,14 +275,14 @@ def cancel(
     operation: Annotated[
         str | None,
         typer.Argument(
-            help="Its name, as ps-admin status has it; by default the only one under way.",
+            help="The operation's name from ps-admin status. Optional if only one is running.",
             show_default=False,
         ),
     ] = None,
 ) -> None:
-    """Cancel an operation that only waits: for room on the cluster, for workers to come to rest, for another one.
+    """Cancel an operation that is still waiting for cluster capacity, workers or another operation.
 
-    Nothing is changed then, and whoever began it is told. One that changes the job already goes on to its end.
+    The job is left unchanged. An operation that has begun to change the job cannot be cancelled.
 
     \b
     Examples:
@@ -311,10 +312,10 @@ def _rollback_text(report: RollbackReport) -> str:
     lines = [
         f"{would} back from epoch {report.from_epoch} to {report.to_epoch}",
         f"  replicas: {report.rows_changed:,} rows to change, {report.rows_removed:,} to remove",
-        f"  stream: read again from {screen.positions(report.positions)}",
+        f"  stream: replayed from {screen.positions(report.positions)}",
         f"  skipped: {skips or 'nothing'}",
         *([f"  no longer skipped: {again}"] if again else []),
-        f"  goes on as epoch {report.epoch}, generation {report.generation}",
+        f"  continues as epoch {report.epoch}, generation {report.generation}",
     ]
     if not report.dry_run:
         lines.append(f"  training was stopped for {figures.seconds(report.seconds)}")
@@ -328,7 +329,7 @@ def _reshard_text(report: ReshardReport) -> str:
     took = "" if report.dry_run else f", in {figures.seconds(report.seconds)}"
     return (
         f"{would} from {report.shards_before} to {report.shards_after} shards with {report.rows:,} "
-        f"rows{took}; goes on as epoch {report.epoch}, generation {report.generation}"
+        f"rows{took}; continues as epoch {report.epoch}, generation {report.generation}"
         + (f"\n  {report.room}" if report.room else "")
     )
 
@@ -340,6 +341,6 @@ def _failover_text(report: FailoverReport) -> str:
     source = "its standby" if report.source == "standby" else "its state in the store"
     return (
         f"shard {report.shard} was replaced by {source}, at epoch {report.epoch}, generation "
-        f"{report.generation}, in {figures.seconds(report.seconds)}; its stream is read again from "
+        f"{report.generation}, in {figures.seconds(report.seconds)}; the stream is replayed from "
         f"{screen.positions(report.positions)}"
     )

@@ -1,4 +1,4 @@
-"""Options of commands: the common ones (which job or store, token, JSON) and texts they parse."""
+"""The options shared by ps-admin commands, and parsers for option values."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ _COMMON: dict[str, Any] = {
             "-t",
             envvar="TRILITH_TARGET",
             metavar="HOST:PORT|STORE",
-            help="A running job, or the URL or path of a store. If a job holds the store's "
-            "lease, the job is asked.",
+            help="Admin address of a running job, or the path or URL of a checkpoint store. If a job is "
+            "running on the store, the command connects to that job.",
             show_default=False,
             rich_help_panel=_PANEL,
         ),
@@ -44,35 +44,36 @@ _COMMON: dict[str, Any] = {
             "--timeout",
             min=0.001,
             metavar="SECONDS",
-            help="How long to wait for an answer. Default: for a job, 20 s for its status, 600 s for a "
-            "change and an hour for resharding; for a store, 60 s and a second for every MiB.",
+            help="Seconds to wait for a response. Default for a job: 20 for status, 600 for changes, "
+            "3600 for resharding. Default for a store: 60, plus 1 per MiB.",
             show_default=False,
             rich_help_panel=_PANEL,
         ),
     ],
     "as_json": Annotated[
         bool,
-        typer.Option("--json", help="Print one JSON object.", rich_help_panel=_PANEL),
+        typer.Option("--json", help="Print the result as JSON.", rich_help_panel=_PANEL),
     ],
 }
 _ABSENT = {"target": "", "as_json": False}
 
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Say what it would do; do nothing.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Preview the change without applying it.")]
 TableName = Annotated[
-    str | None, typer.Option("--table", help="In this table only.", show_default=False)
+    str | None,
+    typer.Option("--table", help="Search only this embedding table.", show_default=False),
 ]
 
-# The partition may have colons and dashes itself: it ends at the last colon.
+# A partition name may contain colons and dashes, so it ends at the last colon.
 _SKIP = re.compile(r"(?P<partition>.+):(?P<begin>\d+)-(?P<end>\d+)")
 
 
 def on_target(
     function: Callable[..., None], codes: Callable[..., AbstractContextManager[None]] = exit_codes
 ) -> Callable[..., None]:
-    """Make a command from a function of a session: add the common options and the exit codes.
+    """Turn a function that takes a Session into a command with the common options and exit codes.
 
-    codes: of another program; given as_json, whether an error is an object on standard output as well.
+    codes: The context manager that maps errors to exit codes. It receives `as_json`.
     """
 
     @wraps(function)
@@ -87,7 +88,7 @@ def on_target(
 
 
 def size_of(text: str) -> int:
-    """Bytes of 20GiB, 500MB, or a number of bytes. Raises typer.BadParameter."""
+    """Parse a size such as 20GiB, 500MB or a plain number into bytes. Raises typer.BadParameter."""
     try:
         return int(text) if _is_number(text) else parse_size(text)
     except ValueError as error:
@@ -95,7 +96,7 @@ def size_of(text: str) -> int:
 
 
 def seconds_of(text: str) -> float:
-    """Seconds of 30s, 1h30m, 7d, or a number of seconds. Raises typer.BadParameter."""
+    """Parse a duration such as 1h30m or a plain number into seconds. Raises typer.BadParameter."""
     try:
         return float(text) if _is_number(text.replace(".", "", 1)) else parse_duration(text)
     except ValueError as error:
@@ -103,10 +104,7 @@ def seconds_of(text: str) -> float:
 
 
 def skips_of(texts: Sequence[str]) -> Skips:
-    """The ranges of PARTITION:BEGIN-END texts, sorted, with overlapping ones joined.
-
-    Raises SpecError for any other text, and for an empty range.
-    """
+    """Parse PARTITION:BEGIN-END strings into sorted, merged ranges. Raises SpecError if one is invalid."""
     found: dict[str, list[tuple[int, int]]] = {}
     for text in texts:
         match = _SKIP.fullmatch(text)

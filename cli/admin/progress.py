@@ -1,4 +1,4 @@
-"""Progress of a command on standard error, once it takes longer than two seconds."""
+"""Show a command's progress on standard error once it has run for two seconds."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ _LOG_INTERVAL_S = 10.0
 
 
 class Step:
-    """What the command is doing now. Call it with a text to change that."""
+    """The current progress text of a command. Call it with a string to update the text."""
 
     def __init__(self, what: str) -> None:
         self.what = what
 
     def __call__(self, what: str) -> None:
-        """Say that the command now does something else."""
         self.what = what
 
 
@@ -34,9 +33,9 @@ _current: list[Step] = []
 
 @contextmanager
 def progress(what: str) -> Iterator[Step]:
-    """Print what the command is doing and for how long: one line repainted, or lines of a log.
+    """Show a progress text and the elapsed time, on one updating line or as log lines.
 
-    Nested, it sets the text of the outermost progress() meanwhile.
+    A nested call temporarily replaces the text of the outermost call.
     """
     if _current:
         outer = _current[0]

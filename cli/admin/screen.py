@@ -1,4 +1,4 @@
-"""Tables, and values of a job on one line."""
+"""Format tables and one-line values for the output of ps-admin."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from trilith.ps.status import InspectedRow
     from trilith.ps.store.manifest import Skips
 
-# More of them tell nobody anything on one line.
+# Positions of more partitions than this are summarized.
 _PARTITIONS_SHOWN = 3
 
-# A time wraps between its date and its time of day.
+# A timestamp wraps between its date and its time of day.
 _DATE_COLUMNS = 10
 
 
 def table_of(*headings: str, text: Collection[str] = (), times: Collection[str] = ()) -> Table:
-    """A table. Texts and times wrap on a narrow terminal; the other columns are numbers and do not."""
+    """Create a table whose `text` and `times` columns may wrap. Other columns are numeric."""
     table = Table(box=SIMPLE_HEAD, padding=(0, 1, 0, 0), pad_edge=False)
     for heading in headings:
         is_text = heading in text or heading in times
@@ -40,24 +40,22 @@ def table_of(*headings: str, text: Collection[str] = (), times: Collection[str] 
 
 
 def fid(value: int) -> str:
-    """A fid as slot:identity."""
     return f"{value >> 48}:{value & ((1 << 48) - 1)}"
 
 
 def id_of(row: InspectedRow) -> str:
-    """The id of a row as a person reads it: its name if that is kept, else its fid."""
+    """Format a row's feature ID, followed by its original name if that is stored."""
     return fid(row.fid) if row.name is None else f"{fid(row.fid)} {row.name}"
 
 
 def positions(found: Mapping[str, int]) -> str:
-    """Offsets by partition, on one line; of many partitions what they come to."""
+    """Format the offset of each partition on one line, or their total if there are many."""
     if len(found) > _PARTITIONS_SHOWN:
         return f"{sum(found.values()):,} records of {len(found):,} partitions"
     return ", ".join(f"{title_of(name)} at {offset:,}" for name, offset in found.items()) or UNKNOWN
 
 
 def skips(found: Skips) -> str:
-    """Ranges by partition, on one line, as --skip takes them."""
     return ", ".join(
         f"{title_of(partition)}:{begin}-{end}"
         for partition, ranges in found.items()
@@ -66,12 +64,11 @@ def skips(found: Skips) -> str:
 
 
 def share_text(share: float) -> str:
-    """Of the requests."""
     return f"{share:.4g}" if 0 < share < 0.0001 else f"{100 * share:.4g} %"
 
 
 def trainer_text(trainer: Trainer | None) -> str:
-    """Which job, where, and whether it lives."""
+    """Describe the job that trains a model: its name, host and liveness."""
     if trainer is None:
         return UNKNOWN
     where = f"{trainer.job}, pid {trainer.pid} on {trainer.host}" if trainer.pid else trainer.job
@@ -81,10 +78,10 @@ def trainer_text(trainer: Trainer | None) -> str:
         ended = f": ended at {instant(trainer.ended_us)}"
     said = {
         "alive": "",
-        "silent": f": no sign of life{silent}",
+        "silent": f": no heartbeat{silent}",
         "replacing": ": its coordinator is being replaced",
         "ended": ended,
-        "vanished": f": has died, no sign of life{silent}",
+        "vanished": f": has died, no heartbeat{silent}",
         "unknown": ": its store cannot be read",
     }
     return where + said[trainer.state]

@@ -1,4 +1,4 @@
-"""The session of one command: the job or store that it is about, and its output."""
+"""The session of one ps-admin command: its target job or store, and its output."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
     from trilith.cluster.admin.offline import OfflineStore
 
 
-# A cluster may have to look for room first; whoever asks is told after that.
+# How long to wait for a replacement coordinator, for which the cluster may need to find capacity.
 _SUCCESSION_S = 30.0
 _AGAIN_S = 0.5
 
 
 @dataclass
 class Session:
-    """The common options, and what they lead to. Connects on first use; a context manager.
+    """A context manager that holds a command's common options and connects to its target on first use.
 
-    Raises SpecError for wrong options; the job and the store raise AdminError, StoreError.
+    Raises SpecError for invalid options, AdminError for a job, and StoreError for a store.
     """
 
     target: str
@@ -54,7 +54,7 @@ class Session:
     def __enter__(self) -> Self:
         if not self.target:
             raise SpecError(
-                "no job or store is named. Give --target HOST:PORT or --target STORE, or set "
+                "no job or store was given. Give --target HOST:PORT or --target STORE, or set "
                 "TRILITH_TARGET"
             )
         return self
@@ -63,9 +63,9 @@ class Session:
         self._stack.close()
 
     def running(self) -> AdminClient | None:
-        """The running job; None if the target is a store on which no job runs.
+        """Return a client for the running job, or None if the target is a store without a running job.
 
-        Waits while a cluster starts another coordinator of it, which takes some seconds.
+        If the cluster is replacing the job's coordinator, this waits for the replacement.
         """
         if not self._is_job_known:
             self._is_job_known = True
@@ -79,7 +79,7 @@ class Session:
         return self._client
 
     def _await_succession(self, tell: Callable[[str], None]) -> None:
-        """While a cluster starts another coordinator of the job, wait for it, for a while."""
+        """Wait for a limited time while the cluster replaces the job's coordinator."""
         clock, longest_s = SystemClock(), min(self.timeout_s or _SUCCESSION_S, _SUCCESSION_S)
         until_s = clock.monotonic_s() + longest_s
         while (change := self.store().succession()) is not None and clock.monotonic_s() < until_s:
@@ -87,7 +87,7 @@ class Session:
             threading.Event().wait(_AGAIN_S)
 
     def job(self) -> AdminClient:
-        """The running job. Raises NoRunningJobError."""
+        """Return a client for the running job. Raises NoRunningJobError."""
         client = self.running()
         if client is None:
             with progress(f"looking for the last job of {printable_url(self.target)}"):
@@ -96,7 +96,7 @@ class Session:
         return client
 
     def store(self) -> OfflineStore:
-        """The target store, or that of the target job, read by this process. Raises NoStoreError."""
+        """Open the target store, or the store of the target job. Raises NoStoreError."""
         if self._store is None:
             from trilith.cluster.admin.offline import OfflineStore
 
@@ -106,7 +106,7 @@ class Session:
         return self._store
 
     def show(self, answer: Any, render: Callable[[], RenderableType]) -> None:
-        """Print the answer as JSON (NaN and infinity as null), or rendered for a person."""
+        """Print a result as JSON (with NaN and infinity as null) or in human-readable form."""
         if self.as_json:
             typer.echo(json.dumps(_plain(answer), allow_nan=False))
             return
@@ -119,7 +119,6 @@ class Session:
         console().print(picture)
 
     def say(self, message: str) -> None:
-        """Print a message on standard error, beside the answer."""
         typer.echo(message, err=True)
 
     def _store_url(self) -> str:
@@ -131,12 +130,12 @@ class Session:
         url = status.store.url
         if HIDDEN in url:
             raise SpecError(
-                f"the URL of the job's store has credentials, which the job does not tell ({url}); give "
-                "--target the whole URL of the store"
+                f"the URL of the job's store contains credentials, which the job hides ({url}); give "
+                "--target the full URL of the store"
             )
         if "://" not in url and status.host != socket.gethostname() and not Path(url).exists():
             raise SpecError(
-                f"store {url} is a folder of {status.host}, where the job runs; run ps-admin there"
+                f"store {url} is a local folder on {status.host}, where the job runs; run ps-admin there"
             )
         return url
 
@@ -153,7 +152,6 @@ class Session:
 
 
 def _plain(answer: Any) -> Any:
-    """A value for JSON: dataclasses as objects keyed by their fields; NaN and infinity as null."""
     if is_dataclass(answer) and not isinstance(answer, type):
         return _plain(asdict(answer))
     if isinstance(answer, dict):

@@ -1,4 +1,4 @@
-"""ps-admin snapshot create, list, verify, prune, export, delete: checkpoints of a job or a store."""
+"""The `ps-admin snapshot` commands: create, list, verify, prune, export and delete."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion, VerifyReport
     from trilith.cluster.coordinator.reports import Checkpoint, PruneReport
 
-_HELP = """Checkpoints: make, list, verify, prune, export, delete.
+_HELP = """Manage checkpoints and snapshots (named checkpoints that are never pruned).
 
 \b
 Examples:
@@ -37,13 +37,11 @@ Examples:
 
 snapshot_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
-# Of damaged files, and of the positions of a checkpoint; --json has all.
+# The number of damaged files to list. --json lists all of them.
 _FILES_SHOWN = 20
 
 
 class ExportFormat(StrEnum):
-    """What a checkpoint becomes elsewhere."""
-
     STORE = "store"
     PARQUET = "parquet"
     ONNX = "onnx"
@@ -56,7 +54,7 @@ def create(
     name: Annotated[
         str | None,
         typer.Argument(
-            help="Letters, digits, dots, dashes; by default the time.",
+            help="Snapshot name: letters, digits, dots and dashes. Default: the current time.",
             show_default=False,
         ),
     ] = None,
@@ -65,15 +63,15 @@ def create(
         typer.Option(
             "--epoch",
             metavar="EPOCH|NAME",
-            help="Pin this checkpoint, and make none.",
+            help="Name this existing checkpoint instead of writing a new one.",
             show_default=False,
         ),
     ] = None,
 ) -> None:
-    """Make a checkpoint of a running job now, with all shards at the same positions, and pin it.
+    """Create a snapshot: a named checkpoint that is never pruned.
 
-    Training waits for at most one batch. Retention does not delete it. If no job runs on the store, its newest checkpoint is
-    pinned.
+    A running job writes a new checkpoint with all shards at the same stream positions, and training waits for
+    at most one batch. If no job is running, the newest checkpoint becomes the snapshot.
 
     \b
     Examples:
@@ -94,7 +92,7 @@ def create(
 @snapshot_app.command("list")
 @on_target
 def list_(session: Session) -> None:
-    """The checkpoints, oldest first: epoch, times, rows, bytes to read, positions, snapshots.
+    """List the checkpoints, oldest first, with their times, sizes and snapshot names.
 
     \b
     Examples:
@@ -117,15 +115,15 @@ def verify(
         str | None,
         typer.Argument(
             metavar="[EPOCH|NAME]",
-            help="One checkpoint; by default all of them.",
+            help="The checkpoint to verify (epoch number or snapshot name). Default: all.",
             show_default=False,
         ),
     ] = None,
 ) -> None:
-    """Read every file that a checkpoint needs, and check every byte of it.
+    """Check the integrity of every file that the checkpoints need.
 
-    Reads the store in this process, also while a job runs on it. Ends with exit code 5 if a file is
-    missing, cut short, altered, or replaced by another; lists them.
+    If files are missing, truncated, altered or replaced, the command lists them and exits with code 5. It
+    reads the store directly, and is safe while a job is running.
 
     \b
     Examples:
@@ -137,7 +135,7 @@ def verify(
         report = session.store().verify(which, on_progress=step)
     session.show(report, lambda: _verify_text(report))
     if report.damaged or not all(found.restorable for found in report.checkpoints):
-        raise DamageFoundError("damage was found")
+        raise DamageFoundError("the store has damaged files")
 
 
 @snapshot_app.command("prune")
@@ -147,7 +145,11 @@ def prune(
     keep_checkpoints: Annotated[
         int | None,
         typer.Option(
-            "--keep-checkpoints", min=1, metavar="N", help="Keep the newest N.", show_default=False
+            "--keep-checkpoints",
+            min=1,
+            metavar="N",
+            help="Checkpoints to keep.",
+            show_default=False,
         ),
     ] = None,
     keep_age_s: Annotated[
@@ -156,7 +158,7 @@ def prune(
             "--keep-age",
             parser=seconds_of,
             metavar="TIME",
-            help="Keep those not older than this: 90s, 1h, 7d.",
+            help="Keep checkpoints up to this age, such as 90s, 1h or 7d.",
             show_default=False,
         ),
     ] = None,
@@ -166,18 +168,17 @@ def prune(
             "--keep-bytes",
             parser=size_of,
             metavar="SIZE",
-            help="Keep the newest within this size: 20GiB, 500MB.",
+            help="Keep the newest checkpoints up to this total size, such as 20GiB or 500MB.",
             show_default=False,
         ),
     ] = None,
     yes: Yes = False,
     dry_run: DryRun = False,
 ) -> None:
-    """Delete checkpoints beyond the limits, and files that no checkpoint needs.
+    """Delete checkpoints that exceed the retention limits, and files that no checkpoint needs.
 
-    A running job uses the limits of its job file (store.keep). If no job runs on the store, give the
-    limits here; without any, only files that no checkpoint needs are deleted. The newest checkpoint
-    and snapshots always stay.
+    A running job uses store.keep from its job file. If no job is running, set limits with the --keep options;
+    without them, only unneeded files are deleted. Snapshots and the newest checkpoint are always kept.
 
     \b
     Examples:
@@ -191,7 +192,7 @@ def prune(
         job = session.running()
         if job is not None and any(limit is not None for limit in limits):
             raise SpecError(
-                "a running job keeps what its job file says (store.keep); leave out "
+                "a running job uses the retention limits in its job file (store.keep); omit "
                 "--keep-checkpoints, --keep-age and --keep-bytes, or stop the job first"
             )
         if job is not None and not is_dry_run:
@@ -210,7 +211,7 @@ def prune(
 @on_target
 def export(
     session: Session,
-    which: Annotated[str, typer.Argument(metavar="EPOCH|NAME", help="The checkpoint.")],
+    which: Annotated[str, typer.Argument(metavar="EPOCH|NAME", help="The checkpoint to export.")],
     destination: Annotated[
         str, typer.Argument(metavar="FOLDER", help="The destination: an empty folder or URL.")
     ],
@@ -218,21 +219,20 @@ def export(
         ExportFormat,
         typer.Option(
             "--format",
-            help="store: to train from; parquet: for any program; onnx: to predict elsewhere.",
+            help="Output format: store to resume training, parquet for analysis, onnx for inference "
+            "elsewhere.",
         ),
     ] = ExportFormat.STORE,
     job: Annotated[
         Path | None,
-        typer.Option(
-            metavar="JOB.yaml", help="For onnx: the job that learned it.", show_default=False
-        ),
+        typer.Option(metavar="JOB.yaml", help="Job file, for --format onnx.", show_default=False),
     ] = None,
 ) -> None:
-    """Take a checkpoint elsewhere: as a store of its own, as Parquet files that anybody reads, or as ONNX.
+    """Export a checkpoint as a new checkpoint store, as Parquet files, or as an ONNX model.
 
-    A store is verified there, and a job can go on from it. As Parquet there are the rows of every table with
-    their ids and weights, the dense variables, and model.json, which says what they are. As ONNX there are these,
-    model.onnx, and score.py, which feeds it.
+    An exported store is verified, and a job can resume from it. A Parquet export contains the IDs and weights
+    of every table, the dense weights, and a description in model.json. An ONNX export adds model.onnx and the
+    script score.py, which runs it.
 
     \b
     Examples:
@@ -243,7 +243,8 @@ def export(
     """
     if (kind is ExportFormat.ONNX) != (job is not None):
         raise SpecError(
-            "--format onnx and --job go together: a store has the weights, its job file says what they compute"
+            "--format onnx and --job must be given together: the store has the weights, and the job "
+            "file defines the model"
         )
     with progress("copying") as step:
         store = session.store()
@@ -258,11 +259,11 @@ def export(
 @on_target
 def delete(
     session: Session,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Of the snapshot.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the snapshot.")],
     yes: Yes = False,
     dry_run: DryRun = False,
 ) -> None:
-    """Delete a snapshot: from then on, pruning may delete its checkpoint.
+    """Delete a snapshot, so that its checkpoint can be pruned.
 
     \b
     Examples:
@@ -271,7 +272,7 @@ def delete(
     """
 
     def change(is_dry_run: bool) -> SnapshotDeletion:
-        with progress("looking for it" if is_dry_run else "deleting"):
+        with progress("looking for the snapshot" if is_dry_run else "deleting"):
             return session.store().delete_snapshot(name, dry_run=is_dry_run)
 
     run_confirmed(session, change, _deletion_text, "Delete it?", yes=yes, dry_run=dry_run)
@@ -354,8 +355,8 @@ def _prune_text(report: PruneReport) -> str:
     )
     if report.doubtful:
         text += (
-            f"\nkept {figures.count(report.doubtful, 'checkpoint')} of uncertain age: the clock was set, "
-            "or the job stood still; limits on number and bytes hold all the same"
+            f"\nkept {figures.count(report.doubtful, 'checkpoint')} of uncertain age, because the clock "
+            "changed or the job was paused; the limits on count and size still apply"
         )
     return text
 

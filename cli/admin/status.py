@@ -1,4 +1,4 @@
-"""ps-admin status, top, tables: what a running job is doing."""
+"""The ps-admin commands status, top and tables."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
 @on_target
 def status(session: Session) -> None:
-    """Status of a job: progress, metrics, shards, replicas, store.
+    """Show a job's progress, metrics, shards, replicas and checkpoint store.
 
-    If no job runs on the store, says which one held its lease last (exit code 3).
+    If no job is running on the store, the command reports the last job that used it and exits with code 3.
 
     \b
     Examples:
@@ -31,7 +31,7 @@ def status(session: Session) -> None:
       TRILITH_TARGET=s3://models/clicks ps-admin status --json | jq .epoch
     """
     job = session.job()
-    with progress("asking the job"):
+    with progress("fetching the status"):
         found = job.status()
 
     def render() -> Any:
@@ -45,12 +45,13 @@ def status(session: Session) -> None:
 @on_target
 def top(
     session: Session,
-    interval: Annotated[float, typer.Option(min=0.1, help="Seconds between two calls.")] = 1.0,
-    once: Annotated[bool, typer.Option("--once", help="Print it once, as status does.")] = False,
+    interval: Annotated[float, typer.Option(min=0.1, help="Seconds between refreshes.")] = 1.0,
+    once: Annotated[bool, typer.Option("--once", help="Print the status once and exit.")] = False,
 ) -> None:
-    """The same, live; q or Ctrl-C ends it. Goes on if the job does not answer for a while.
+    """Show a job's status and refresh it continuously. Press q or Ctrl-C to quit.
 
-    If standard output is not a terminal, or with --json, prints it once.
+    The display keeps retrying if the job stops responding. With --json, or if standard output is not a
+    terminal, the status is printed once.
 
     \b
     Examples:
@@ -60,7 +61,7 @@ def top(
     from trilith.cli.admin.status_screen import status_panel, watch
 
     job = session.job()
-    with progress("asking the job"):
+    with progress("fetching the status"):
         found = job.status()
     if once or session.as_json or not sys.stdout.isatty():
         session.show(found, lambda: status_panel(found))
@@ -70,7 +71,7 @@ def top(
 
 @on_target
 def tables(session: Session) -> None:
-    """Every table: shape, rows by shard, rows admitted, expired and evicted, memory, slots.
+    """Show each embedding table's width, memory use, slots and row counts.
 
     \b
     Examples:
@@ -78,7 +79,7 @@ def tables(session: Session) -> None:
       ps-admin tables -t 127.0.0.1:8600 --json | jq '.tables[] | {name, rows}'
     """
     job = session.job()
-    with progress("asking the job"):
+    with progress("fetching the tables"):
         found = job.tables()
     session.show({"tables": [asdict(table) for table in found]}, lambda: _rendered(found))
 
@@ -96,7 +97,7 @@ def _rendered(tables: Sequence[TableStatus]) -> Any:
         capacity = "" if table.capacity_rows is None else f" of at most {table.capacity_rows:,}"
         heading = Text(table.name, "bold").append(
             f"  {table.width} weights + {table.state_width} floats of state, {table.row_bytes} bytes "
-            f"a row; {table.optimizer}; starts {table.initializer}",
+            f"per row; {table.optimizer}; initializer {table.initializer}",
             "not bold",
         )
         counts = (
@@ -104,7 +105,7 @@ def _rendered(tables: Sequence[TableStatus]) -> Any:
             f"{', '.join(f'{rows:,}' for rows in table.rows_by_shard)}) in "
             f"{figures.size(table.allocated_bytes)}; {table.rows_admitted:,} admitted, "
             f"{table.rows_expired:,} expired, {table.rows_evicted:,} evicted, "
-            f"{table.occurrences_refused:,} occurrences refused"
+            f"{table.occurrences_refused:,} occurrences not admitted"
         )
         slots = screen.table_of("slot", "settings", text=("settings",))
         for slot, settings in table.slots.items():

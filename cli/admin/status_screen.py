@@ -1,4 +1,4 @@
-"""The status of a job on a screen: painted once by status, repainted by top."""
+"""Render a job's status in the terminal, for `ps-admin status` and `ps-admin top`."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ if TYPE_CHECKING:
 
 _REASONS_SHOWN = 5
 _FIGURES_COLUMNS = 80
-_KEYS = "q ends"
+_KEYS = "q to quit"
 
 
 def watch(job: AdminTarget, first: JobStatus, interval_s: float) -> None:
-    """Repaint the status every interval_s, until q or Ctrl-C.
+    """Refresh the status every interval_s seconds until the user presses q or Ctrl-C.
 
-    While the job does not answer, its last status stays on the screen; other errors are raised.
+    If the job does not respond, its last status stays on the screen. Other errors are raised.
     """
     status = first
     with (
@@ -76,9 +76,8 @@ def status_panel(status: JobStatus) -> RenderableType:
 
 
 def store_note(store: StoreStatus | None, now_us: int) -> Text:
-    """The state of the store: its newest checkpoint, its size, what is not saved yet."""
     if store is None:
-        return Text("store: none, so the job cannot go back to a checkpoint", "yellow")
+        return Text("store: none, so the job cannot roll back to a checkpoint", "yellow")
     note = Text(f"store {store.url}: ")
     note.append(store.state, "green" if store.state == "ok" else "yellow")
     if store.committed_epoch is None or store.committed_us is None:
@@ -98,7 +97,7 @@ def store_note(store: StoreStatus | None, now_us: int) -> Text:
 
 
 def _frame(status: JobStatus, error: str | None) -> RenderableType:
-    """One picture of top. error: why the status is not of now."""
+    """Render one frame of `top`. `error` explains why the status is out of date."""
     foot = Text(_KEYS, "dim")
     if error is not None:
         foot = Text(f"this is the last status known: {error}", "bold red").append(
@@ -128,7 +127,6 @@ def _title(status: JobStatus) -> Text:
 
 
 def _problems(problems: Sequence[Problem]) -> list[Text]:
-    """What is wrong, with what comes of it below."""
     lines = []
     for one in problems:
         color = "red" if one.level == "bad" else "yellow"
@@ -138,7 +136,7 @@ def _problems(problems: Sequence[Problem]) -> list[Text]:
 
 
 def _figures(status: JobStatus) -> RenderableType:
-    """In as many columns as a small terminal has room for."""
+    """Render the job's metrics in columns that fit a small terminal."""
     cells = [
         ("examples", figures.number(status.examples)),
         ("rate", f"{figures.number(status.examples_per_s)}/s"),
@@ -195,9 +193,9 @@ def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
 
 
 def _models_table(models: Sequence[ServedModel]) -> Table:
-    """The live model first. age: of its weights."""
+    """Render the served models, live model first. `age` is the age of a model's weights."""
     table = screen.table_of(
-        "answers", "share", "ready", "behind", "age", "learned by", text=("answers", "learned by")
+        "answers", "share", "ready", "behind", "age", "trained by", text=("answers", "trained by")
     )
     for model in models:
         table.add_row(
@@ -212,7 +210,6 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
 
 
 def _notes(status: JobStatus) -> list[RenderableType]:
-    """Lines below the tables: the guard, the store, skipped ranges, rejected records."""
     notes = [_operation_note(one, status.now_us) for one in status.operations]
     notes += [] if status.guard is None else [_guard_note(status.guard, status.now_us)]
     notes.append(store_note(status.store, status.now_us))
@@ -227,22 +224,20 @@ def _notes(status: JobStatus) -> list[RenderableType]:
 
 
 def _operation_note(operation: Operation, now_us: int) -> Text:
-    """What is under way, what it waits for, and how to end that."""
-    note = Text("under way: ").append(operation.name, "bold")
+    note = Text("in progress: ").append(operation.name, "bold")
     note.append(f", for {figures.span(max((now_us - operation.since_us) / 1e6, 0.0))}")
     if operation.waits_for is not None:
-        note.append(f"\n  waits for {operation.waits_for}", "yellow")
+        note.append(f"\n  waiting for {operation.waits_for}", "yellow")
         if operation.cancellable:
             note.append(f"\n  to cancel it, run ps-admin cancel {shlex.quote(operation.name)}")
     return note
 
 
 def _guard_note(guard: GuardStatus, now_us: int) -> Text:
-    """Whether data are as usual; if not, why, and what to do."""
     note = Text("guard: ")
     if guard.state != "holding":
         what = (
-            "what is usual is not known yet" if guard.state == "learning" else "data are as usual"
+            "still collecting a baseline" if guard.state == "learning" else "the data looks normal"
         )
         return note.append(what, "green" if guard.state == "watching" else "")
     since_s = max((now_us - guard.since_us) / 1e6, 0.0)
@@ -251,7 +246,7 @@ def _guard_note(guard: GuardStatus, now_us: int) -> Text:
         note.append(f"; replicas serve the checkpoint of epoch {guard.epoch:,}")
     for reason in guard.reasons:
         note.append(f"\n  {reason}", "yellow")
-    return note.append("\n  to publish all the same, run ps-admin resume publishing")
+    return note.append("\n  to publish anyway, run ps-admin resume publishing")
 
 
 @dataclass

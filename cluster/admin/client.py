@@ -1,4 +1,4 @@
-"""The client of a job's admin service: an AdminTarget over gRPC, and replicas for PredictClient."""
+"""The gRPC client of a job's admin service, and replica discovery for PredictClient."""
 
 from __future__ import annotations
 
@@ -47,18 +47,18 @@ if TYPE_CHECKING:
 _Request = TypeVar("_Request")
 _Response = TypeVar("_Response")
 
-# Deadlines of calls that only read status, and of calls that wait for the store or between batches.
+# Deadlines for status calls, and for calls that wait for the store or for a batch boundary.
 QUICK_S = 20.0
 LONG_S = 600.0
-# It may wait for machines that have to be started first.
+# Resharding may have to wait for new machines to start.
 RESHARD_S = 3_600.0
-# With the name of a feature: a job that knows no names refuses it.
+# An invalid slot, sent with a feature name so that older jobs that ignore the name reject the call.
 _NO_SLOT = 1 << 16
 
-# For a client that looks for replicas; it keeps to those it knows if the job does not answer.
+# For replica discovery. On a timeout, the client keeps using the replicas it knows.
 _REPLICAS_TIMEOUT_S = 5.0
 
-# What gRPC says if nothing listens at all, with TLS or without.
+# Fragments of gRPC errors that mean nothing is listening, with or without TLS.
 _NOBODY_THERE = (
     "connection refused",
     "dns resolution failed",
@@ -67,15 +67,15 @@ _NOBODY_THERE = (
     "settings frame",
 )
 
-# As many rows as the service returns at once, of the widest tables.
+# Fits the service's maximum number of rows from the widest tables.
 _LONGEST_ANSWER_BYTES = 256 << 20
 
 
 class AdminClient:
-    """A running job as an AdminTarget, from another process. Safe to use from any thread.
+    """An AdminTarget that operates a running job from another process. Thread-safe; close it after use.
 
-    Every method raises what the job raises, and AdminUnreachableError, AdminRefusedError,
-    AdminTimeoutError, AdminFaultError, or AdminError for anything else. Close it after use.
+    Methods re-raise the job's errors. They also raise AdminUnreachableError, AdminRefusedError,
+    AdminTimeoutError, AdminFaultError or, for any other failure, AdminError.
     """
 
     def __init__(
@@ -86,22 +86,21 @@ class AdminClient:
         tls: Tls | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """target: host:port. token: itself, or a file with it.
+        """Create a client for the admin service at `target` (host:port).
 
-        tls: None: beyond loopback TLS is used all the same, with the authorities of this machine, so that a
-        token never travels in the clear. timeout_s: for every call; None: 20 s for calls that read the
-        status, 10 minutes for calls that change something.
+        token: The token, or a file that contains it.
+        tls: If None, non-loopback targets still use TLS with the system's CAs, to protect the token.
+        timeout_s: The deadline of every call. Default: 20 s for status calls, 10 minutes for changes.
         """
         self.target = target
         self._timeout_s = timeout_s
         self._token = OwnToken(token)
         options: list[tuple[str, Any]] = [
             ("grpc.max_receive_message_length", _LONGEST_ANSWER_BYTES),
-            # Find a job that was started again, or its next coordinator, within a second; gRPC's
-            # default backs off to two minutes.
+            # Reconnect to a restarted job within a second. By default gRPC backs off for two minutes.
             ("grpc.initial_reconnect_backoff_ms", 100),
             ("grpc.max_reconnect_backoff_ms", 1_000),
-            # A job is a process of ours: no proxy of the environment leads to it.
+            # Connect to the job directly, ignoring proxies set in the environment.
             ("grpc.enable_http_proxy", 0),
         ]
         self._tls_ca_given = tls is not None and tls.ca is not None
@@ -116,7 +115,6 @@ class AdminClient:
         self.close()
 
     def close(self) -> None:
-        """Close the connection; calls under way fail."""
         self._channel.close()
 
     def status(self, *, within_s: float = QUICK_S) -> JobStatus:
@@ -195,7 +193,8 @@ class AdminClient:
         if answer.dry_run != dry_run:
             raise AdminError(
                 self.target,
-                "the job is of an older release, has no dry run of this, and freed them",
+                "the job runs an older release that ignores --dry-run here, so the expired rows were "
+                "freed",
             )
         return dict(sorted(answer.rows.items()))
 
@@ -232,7 +231,7 @@ class AdminClient:
 
     def _serve_models(self, request: pb.ServeModelsRequest) -> list[ServedModel]:
         changes = request.WhichOneof("change") is not None
-        # The stores of other jobs are read for it.
+        # Uses the long deadline because the job reads the stores of other jobs.
         answer = self._call(self._stub.ServeModels, request, LONG_S, changes=changes)
         return [report_of(ServedModel, one) for one in answer.models]
 
@@ -252,9 +251,8 @@ class AdminClient:
         raise failure
 
     def _error_of(self, error: grpc.RpcError, timeout_s: float, *, changes: bool) -> PsError:
-        """The error of base.errors or cluster.admin.errors that a gRPC error means."""
         target = self.target
-        # Every error of a call is a grpc.Call as well; its type does not say so.
+        # Every RpcError is also a grpc.Call, although its declared type is not.
         call: Any = error
         code: grpc.StatusCode = call.code()
         details: str = call.details() or ""
@@ -264,26 +262,27 @@ class AdminClient:
         if code is grpc.StatusCode.UNAVAILABLE:
             return AdminUnreachableError(
                 target,
-                f"no job answers ({why_unreached(details) or details}){self._tls_hint(details)}",
+                f"cannot reach the job ({why_unreached(details) or details}){self._tls_hint(details)}",
             )
         if code is grpc.StatusCode.UNAUTHENTICATED:
             return AdminRefusedError(target, f"{details}; give the job's token with --token-file")
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             what = "nothing was changed: check that the job is not stuck, or raise --timeout"
             if changes:
-                what = "an operation that has begun goes on in the job: see ps-admin status"
-            return AdminTimeoutError(target, f"no answer within {timeout_s:g} s; {what}")
+                what = "if the operation has started, it continues in the job: see ps-admin status"
+            return AdminTimeoutError(target, f"no response within {timeout_s:g} s; {what}")
         if code is grpc.StatusCode.UNIMPLEMENTED:
             return AdminUnreachableError(
                 target,
-                f"the server is not a job, or of an older release ({details}); check host and port",
+                f"the server is not a Trilith job, or runs an older release ({details}); check host and "
+                "port",
             )
         if code is grpc.StatusCode.INTERNAL:
             return AdminFaultError(target, details)
         return AdminError(target, f"{code.name}: {details}")
 
     def _tls_hint(self, details: str) -> str:
-        """What to try if the job may speak TLS and the client does not, or the other way round."""
+        """Return a hint for a likely TLS mismatch between client and job, or ""."""
         if self._tls_ca_given or any(sign in details.lower() for sign in _NOBODY_THERE):
             return ""
         if self._plain:
@@ -292,8 +291,8 @@ class AdminClient:
                 "give --tls-ca"
             )
         return (
-            "; the client used TLS with the system's authorities: if another one signed the job's "
-            "certificate, give --tls-ca"
+            "; the client used TLS with the system's certificate authorities: if a private CA signed "
+            "the job's certificate, give --tls-ca"
         )
 
 
@@ -304,13 +303,15 @@ def from_admin(
     tls: Tls | None = None,
     timeout_s: float = _REPLICAS_TIMEOUT_S,
 ) -> Callable[[], tuple[str, ...]]:
-    """A function that asks a job for host:port of every ready replica, for PredictClient.
+    """Return a function that fetches host:port of a job's ready replicas, for use with PredictClient.
 
-    address: host:port of the job's admin service. On a cluster that service moves if its machine is lost, so several addresses
-    may be given, separated by commas. token, tls: as for AdminClient. The function raises what AdminClient.status() raises.
+    The function raises the same errors as AdminClient.status(). See AdminClient for `token` and `tls`.
+
+    address: host:port of the job's admin service. Give several, separated by commas, on a cluster: the
+        service moves if its machine is lost.
     """
     addresses = [one.strip() for one in address.split(",")]
-    first = 0  # the address that answered last
+    first = 0  # index of the address that responded last
 
     def ask(number: int) -> tuple[str, ...]:
         nonlocal first

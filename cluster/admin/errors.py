@@ -1,4 +1,4 @@
-"""Errors between an operator and a job; the job's own refusals are base.errors."""
+"""Errors in reaching or starting a job's admin service. Errors of the job itself are in base.errors."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from trilith.base.errors import PsError
 
 
 class AdminError(PsError):
-    """A call to a job's admin service without an answer. target: host:port of the job."""
+    """A failed call to a job's admin service. `target` is the job's host:port."""
 
     def __init__(self, target: str, reason: str) -> None:
         self.target = target
@@ -15,20 +15,20 @@ class AdminError(PsError):
 
 
 class AdminUnreachableError(AdminError):
-    """No job answers there. Check that it runs, and that host, port and TLS are right."""
+    """The job cannot be reached. Check that it is running, and check host, port and TLS settings."""
 
 
 class AdminRefusedError(AdminError):
-    """The job asks for a token, or does not accept the one given."""
+    """The job requires a token, or rejected the given token."""
 
 
 class AdminTimeoutError(AdminError):
-    """No answer within the deadline. An operation that has begun goes on in the job: see its status."""
+    """The job did not respond in time. An operation that has started continues in the job."""
 
 
 class AdminFaultError(AdminError):
-    """The job failed at the call; its log has the details under the id in the message."""
+    """The call failed inside the job. The job's log has details under the ID in the message."""
 
 
 class AdminStartError(PsError):
-    """The admin service cannot use its address or certificate; it does not listen."""
+    """The admin service could not start because its address or certificate is unusable."""

@@ -1,4 +1,4 @@
-"""A running job as an operator sees it: the calls of the admin service, on either fleet."""
+"""The implementation of the admin operations on a running job, whether local or on Ray."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# Once there is room for new shards, other operations are waited for so long.
+# How long resharding waits for other operations once there is capacity for the new shards.
 _LONG_TURN_S = 600.0
 
 
 class JobTarget:
-    """See cluster.admin.target.AdminTarget. What is paused is paused until this coordinator ends."""
+    """The AdminTarget of a running coordinator. Pauses do not outlive the coordinator."""
 
     def __init__(self, coordinator: Coordinator, guard: PublishingGuard | None = None) -> None:
         self._coordinator = coordinator
@@ -66,7 +66,7 @@ class JobTarget:
         self._operations = coordinator.operations
         self._pausing = threading.Lock()
         self._paused: tuple[Pausable, ...] = ()
-        # What is wrong with a job that stands so.
+        # Finds the problems that a status indicates.
         self.diagnose: Callable[[JobStatus], Sequence[Problem]] = lambda _: ()
 
     def status(self) -> JobStatus:
@@ -81,7 +81,6 @@ class JobTarget:
         return replace(found, problems=tuple(self.diagnose(found)))
 
     def state(self) -> str:
-        """The state that the status tells: training, paused, rolling back."""
         return self._operations.state or state_of(self._coordinator, self._paused)
 
     def tables(self) -> list[TableStatus]:
@@ -108,9 +107,7 @@ class JobTarget:
         return snapshot.listed(self._store("listing checkpoints"))
 
     def create_snapshot(self, name: str) -> Checkpoint:
-        """Training stands still while what was learned since the last checkpoint
-        is saved.
-        """
+        """Create a snapshot. Training pauses while changes since the last checkpoint are saved."""
         return self._operate(
             operation_names.snapshot(name),
             lambda asked: snapshot.create_snapshot(self._coordinator, name, asked),
@@ -145,7 +142,7 @@ class JobTarget:
         )
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
-        """While it waits for room, everything else goes on."""
+        """Change the number of shards. The job keeps running while this waits for cluster capacity."""
         if dry_run:
             return plan_reshard(self._coordinator, shards)
 
@@ -170,7 +167,7 @@ class JobTarget:
         )
 
     def pause(self, what: Pausable) -> None:
-        """Never waits: workers stop once what they have under way is done."""
+        """Pause without blocking. Workers stop after finishing their batches in flight."""
 
         def pause() -> None:
             with self._pausing:
@@ -199,7 +196,7 @@ class JobTarget:
                     self._job.is_publishing_paused = False
             self._job.fleet.nudge()
 
-        self._journal.note(f"resume {what}", resume, lambda _: "goes on")
+        self._journal.note(f"resume {what}", resume, lambda _: "resumed")
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
         if dry_run:
@@ -228,7 +225,7 @@ class JobTarget:
                 models.add_model(
                     self._coordinator, source, share, new_columns=new_columns, asked=asked
                 )
-            except ClusterError as error:  # a job file that cannot work
+            except ClusterError as error:
                 raise SpecError(str(error)) from error
 
         return self._change_models(operation_names.add_model(source.file, share), add)
@@ -246,7 +243,7 @@ class JobTarget:
         )
 
     def promote(self, name: str, *, max_behind_s: float) -> list[ServedModel]:
-        """Never waits for another operation: it may be urgent."""
+        """Promote a challenger without waiting for other operations, since it may be urgent."""
 
         def promote(asked: Waiting) -> None:
             models.promote(self._coordinator, name, max_behind_s=max_behind_s, asked=asked)
@@ -261,13 +258,13 @@ class JobTarget:
         return models.list_models(self._coordinator, scored=False)
 
     def _store(self, asked: str) -> CheckpointStore:
-        """Raises NoStoreError."""
+        """Return the job's checkpoint store. Raises NoStoreError."""
         self._must_run(asked)
         return self._job.store.checkpoints(asked)
 
     def _must_run(self, asked: str) -> None:
         if self._job.stopped.is_set():
-            raise JobBusyError(f"{asked}: the job has ended; look at its status")
+            raise JobBusyError(f"{asked}: the job has ended; run ps-admin status for details")
 
     def _operate(
         self,
@@ -280,10 +277,11 @@ class JobTarget:
         state: str | None = None,
         first: Callable[[Undertaking], None] = lambda _: None,
     ) -> T:
-        """Have an operation under way, and note its end. is_alone: nothing else changes the job meanwhile.
+        """Run an operation and log its result.
 
-        state: what status tells of then. is_single: see Operations.begun(). first: refuses what cannot be, before it
-        waits for its turn.
+        is_alone: Exclude other operations that change the job, and report `state` in the status meanwhile.
+        is_single: See Operations.begun().
+        first: Validates the request before the operation waits for the lock.
         """
         self._must_run(name)
 

@@ -1,4 +1,4 @@
-"""The journal: one line in the job's log for every operation that an operator asks for."""
+"""Write one line to the job's log for every admin operation."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ T = TypeVar("T")
 
 
 class Journal:
-    """Logs each operation, its result and how long it took. Safe to use from any thread."""
+    """Logs each operation with its result and duration. Thread-safe."""
 
     def __init__(self, say: Callable[[str], None], clock: Clock) -> None:
         self._say = say
         self._clock = clock
 
     def note(self, what: str, do: Callable[[], T], line_of: Callable[[T], str]) -> T:
-        """Run an operation and log its end or its error. line_of: the result on one line."""
+        """Run an operation and log its result or error. `line_of` formats the result as one line."""
         began_s = self._clock.monotonic_s()
         try:
             result = do()
@@ -47,17 +47,17 @@ class Journal:
 def rollback_line(report: RollbackReport) -> str:
     again = _listed(report.learned_again)
     return (
-        f"went back from epoch {report.from_epoch} to {report.to_epoch}, goes on as epoch {report.epoch}, "
-        f"generation {report.generation}; {report.rows_changed:,} rows changed, "
+        f"went back from epoch {report.from_epoch} to {report.to_epoch}, continues as epoch "
+        f"{report.epoch}, generation {report.generation}; {report.rows_changed:,} rows changed, "
         f"{report.rows_removed:,} removed; skips {_listed(report.skips) or 'nothing'}"
-        + (f", learns again {again}" if again else "")
+        + (f", no longer skips {again}" if again else "")
     )
 
 
 def reshard_line(report: ReshardReport) -> str:
     return (
-        f"from {report.shards_before} to {report.shards_after} shards with {report.rows:,} rows, goes "
-        f"on as epoch {report.epoch}, generation {report.generation}"
+        f"from {report.shards_before} to {report.shards_after} shards with {report.rows:,} rows, "
+        f"continues as epoch {report.epoch}, generation {report.generation}"
     )
 
 
@@ -82,7 +82,6 @@ def expire_line(freed: Mapping[str, int]) -> str:
 
 
 def models_line(models: Iterable[ServedModel]) -> str:
-    """Who answers how many of the requests, on one line."""
     return ", ".join(f"{one.name} {one.share:.4g} ({one.label})" for one in models)
 
 

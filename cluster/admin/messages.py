@@ -1,7 +1,7 @@
-"""Reports of a job to and from the messages of its admin service, by what the messages say of their fields.
+"""Convert between report dataclasses and the admin service's protobuf messages.
 
-A report and its message have the same name, and so have their fields: whoever adds one to both is done. Kinds of value that
-a message spells otherwise have a rule (_RULES).
+A report and its message have the same class name and field names, so a new field only needs adding to both.
+Types that protobuf represents differently have converters in _RULES.
 """
 
 from __future__ import annotations
@@ -55,39 +55,37 @@ _PAUSABLE: dict[Pausable, pb.Pausable.ValueType] = {
 
 
 def message_of(kind: type[_Message], report: object) -> _Message:
-    """The message of that kind that says what the report does. None: the field is absent."""
+    """Convert a report to a protobuf message. Fields that are None stay unset."""
     message: _Message = kind(**PAIRS[kind.DESCRIPTOR.name].said(report))
     return message
 
 
 def report_of(kind: type[_Report], message: Message) -> _Report:
-    """The report that a message holds, sequences as tuples, mappings sorted. What an older program did not send is absent
-    or zero. Raises SpecError if a newer one paused what this one does not know.
+    """Convert a protobuf message to a report, with sequences as tuples and mappings sorted.
+
+    Fields that an older sender omits are None or zero. Raises SpecError for an unknown Pausable value.
     """
     report: _Report = PAIRS[kind.__name__].read(message)
     return report
 
 
 def pausable_message(what: Pausable) -> pb.Pausable.ValueType:
-    """What to pause, as its number."""
     return _PAUSABLE[what]
 
 
 def pausable_of(number: pb.Pausable.ValueType) -> Pausable:
-    """What to pause. Raises SpecError for an unknown number."""
+    """Convert a protobuf enum value to "training" or "publishing". Raises SpecError if it is unknown."""
     for name, known in _PAUSABLE.items():
         if known == number:
             return name
-    raise SpecError(f"{number} is neither training (1) nor publishing (2); set what to pause")
+    raise SpecError(f"cannot pause or resume {number}; give 1 (training) or 2 (publishing)")
 
 
 def ranges_message(ranges: Iterable[tuple[int, int]]) -> pb.Ranges:
-    """Offsets of a partition, as [begin, end)."""
     return pb.Ranges(ranges=[pb.Range(begin=begin, end=end) for begin, end in ranges])
 
 
 def ranges_of(message: pb.Ranges) -> tuple[tuple[int, int], ...]:
-    """Offsets of a partition, as [begin, end)."""
     return tuple((one.begin, one.end) for one in message.ranges)
 
 
@@ -96,7 +94,7 @@ def _metric_of(message: pb.Metric) -> float | None:
 
 
 class Pair:
-    """A class of reports and its message. Raises TypeError if one has a field that the other lacks."""
+    """Converts between a report class and its message. Raises TypeError if their fields differ."""
 
     def __init__(self, report: type[Any], message: type[Message]) -> None:
         self.report, self.message = report, message
@@ -105,7 +103,7 @@ class Pair:
         if unpaired := set(self._names) ^ set(described):
             raise TypeError(f"{report.__name__} and its message differ in {sorted(unpaired)}")
         self._values = attrgetter(*self._names)
-        # With their places: those that may be absent, and how those are said and read that are not plain values.
+        # Precompute which fields are optional and which need converting, with their positions.
         rules = [(place, name, *_rule(described[name])) for place, name in enumerate(self._names)]
         self._optional = [
             (place, name) for place, name, *_ in rules if described[name].has_presence
@@ -114,7 +112,7 @@ class Pair:
         self._to_read = [(place, read) for place, _, _, read in rules if read is not None]
 
     def said(self, report: object) -> dict[str, Any]:
-        """What the message is made of; inside another message it stands for it."""
+        """Return the message's fields as a dict, which protobuf also accepts for a nested message."""
         said = dict(zip(self._names, self._values(report), strict=True))
         for name, say in self._to_say:
             if said[name] is not None:
@@ -133,7 +131,7 @@ class Pair:
 
 
 def _rule(field: Any) -> tuple[_Change | None, _Change | None]:
-    """How values of a field (a FieldDescriptor) are said, and how they are read; None: as they are."""
+    """Return the (encode, decode) functions for a FieldDescriptor. None means no conversion."""
     kind = field.message_type or field.enum_type
     if kind is None:
         return None, tuple if field.is_repeated else None
@@ -157,7 +155,7 @@ _RULES: dict[str, tuple[_Change, _Change]] = {
     "Pausable": (pausable_message, pausable_of),
     "Ranges": (ranges_message, ranges_of),
 }
-# Those that others hold come first.
+# Nested reports must be listed before the reports that contain them.
 PAIRS: dict[str, Pair] = {}
 for _kind in (
     InspectedRow,

@@ -1,4 +1,4 @@
-"""What operations are called in a job's status and messages, and by whoever cancels one."""
+"""The names that identify admin operations in a job's status and in `ps-admin cancel`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The gRPC server of a job's admin service: on loopback, or with a token and TLS."""
+"""The gRPC server of a job's admin service. It requires a token and TLS unless it is on loopback."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ if TYPE_CHECKING:
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Admin"].full_name
 
-# For the operations under way, and as many for calls that read the status or cancel one.
+# Half for running operations, and half for status and cancel calls.
 _THREADS = 2 * MOST_OPERATIONS
 _MOST_CALLS = 64
 _LONGEST_REQUEST_BYTES = 1 << 20
 
 _NOT_STARTED = "the admin service is not started; call start() first"
 
-# How long a stop waits for calls under way.
+# How long stop() waits for calls in flight.
 _GRACE_S = 1.0
 
 
 class AdminServer:
-    """A job's admin service in this process. Start and stop it from one thread."""
+    """The server of a job's admin service. Start and stop it from the same thread."""
 
     def __init__(self, target: AdminTarget, settings: AdminSection | None = None) -> None:
-        """Raises SpecError for settings that would let anybody operate the job."""
+        """Create the server. Raises SpecError if the settings would expose the job without protection."""
         self.settings = settings or AdminSection()
         check_settings(self.settings)
         service = AdminService(target)
@@ -63,20 +63,20 @@ class AdminServer:
 
     @property
     def port(self) -> int:
-        """The port it listens on. Raises AdminStartError before start."""
+        """The listening port. Raises AdminStartError before start()."""
         if self._server.port is None:
             raise AdminStartError(_NOT_STARTED)
         return self._server.port
 
     @property
     def address(self) -> str:
-        """host:port for ps-admin; the machine's name if the service listens on all addresses."""
+        """The host:port for ps-admin. Uses the machine's name if listening on all addresses."""
         if self._server.port is None:
             raise AdminStartError(_NOT_STARTED)
         return self._server.address
 
     def start(self) -> None:
-        """Listen. Raises AdminStartError if the address or the certificate cannot be used."""
+        """Start listening. Raises AdminStartError if the address or certificate is unusable."""
         try:
             self._server.start()
         except PortUnavailableError as error:
@@ -86,19 +86,19 @@ class AdminServer:
         self._server.health.announce(serving=True)
 
     def stop(self, grace_s: float = _GRACE_S) -> None:
-        """Refuse new calls; let those under way finish within grace_s. Idempotent, also before start."""
+        """Reject new calls and wait up to grace_s for calls in flight. Safe to call at any time."""
         self._server.stop(grace_s)
 
 
 def check_settings(settings: AdminSection) -> None:
-    """Raise SpecError, with what to set, if settings would let a stranger operate the job."""
+    """Raise SpecError if the address is invalid, or is not loopback and lacks a token or TLS."""
     if not settings.host:
         raise SpecError(
-            "the admin service's host is empty; set 127.0.0.1 to be reached from this machine"
+            "the admin service's host is empty; set it to 127.0.0.1 for access from this machine only"
         )
     if not 0 <= settings.port <= 65_535:
         raise SpecError(
-            f"the admin service's port is {settings.port}; set 0 (any free one) to 65535"
+            f"the admin service's port is {settings.port}; use 1 to 65535, or 0 for any free port"
         )
     if is_loopback(settings.host):
         return
@@ -112,6 +112,6 @@ def check_settings(settings: AdminSection) -> None:
     ]
     if missing:
         raise SpecError(
-            f"the admin service can roll the job back, so on {settings.host}, which other machines "
-            f"reach, it needs a token and TLS; set {' and '.join(missing)}, or listen on 127.0.0.1"
+            f"the admin service needs a token and TLS on {settings.host}, because other machines could "
+            f"reach it and roll the job back; set {' and '.join(missing)}, or listen on 127.0.0.1"
         )

@@ -1,4 +1,4 @@
-"""The Admin service: every call of an operator gets an answer or a named error."""
+"""The Admin gRPC service, which validates requests and maps errors to gRPC status codes."""
 
 from __future__ import annotations
 
@@ -29,23 +29,23 @@ logger = logging.getLogger(__name__)
 
 _Answer = TypeVar("_Answer")
 
-# More rows than a person reads, and few enough for one answer.
+# The limit on inspected rows, so that they fit into one response.
 MOST_ROWS = 10_000
-# At a time, with their dry runs; see cluster.admin.server for the threads.
+# The limit on concurrent operations, including dry runs. It also sizes the server's thread pool.
 MOST_OPERATIONS = 6
 
 _LAST_SLOT = (1 << 16) - 1
 
 
 class _DeadlineError(Exception):
-    """The caller is gone, or its deadline has passed."""
+    """The caller disconnected, or its deadline has passed."""
 
 
 class AdminService(pb_grpc.AdminServicer):
-    """Passes calls on to a job; called by any number of threads.
+    """Forwards gRPC calls to a job. Thread-safe.
 
-    The job says which operations go together. So many are let in at a time that a status call always finds a free
-    thread. Once begun, an operation runs to its end, whether its caller still waits or not, unless it is cancelled.
+    The job decides which operations may overlap. Their number is limited so that a status call always finds a
+    free thread. An operation runs to completion unless it is cancelled, even if its caller leaves.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class AdminService(pb_grpc.AdminServicer):
         target: AdminTarget,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
-        """new_id: makes ids of logged faults."""
+        """Create the service. `new_id` generates the IDs under which unexpected errors are logged."""
         self._target = target
         self._new_id = new_id
         self._operating = threading.BoundedSemaphore(MOST_OPERATIONS)
@@ -98,9 +98,7 @@ class AdminService(pb_grpc.AdminServicer):
             elif request.slot > _LAST_SLOT:
                 raise SpecError(f"slot {request.slot} does not exist; slots are 0 to {_LAST_SLOT}")
             if request.rows > MOST_ROWS:
-                raise SpecError(
-                    f"{request.rows:,} rows are too many; ask for at most {MOST_ROWS:,}"
-                )
+                raise SpecError(f"cannot show {request.rows:,} rows; request at most {MOST_ROWS:,}")
             table = request.table if request.HasField("table") else None
             slots = self._target.inspect_slot(
                 slot, table, request.rows, "weight" if request.heaviest else "seen"
@@ -177,7 +175,7 @@ class AdminService(pb_grpc.AdminServicer):
     def Pause(  # noqa: N802
         self, request: pb.PauseRequest, context: grpc.ServicerContext
     ) -> pb.PauseResponse:
-        """Stop training or publishing. Never waits for an operation: an operator may want to stop it."""
+        """Pause training or publishing without waiting for running operations."""
 
         def work() -> pb.PauseResponse:
             self._target.pause(pausable_of(request.what))
@@ -215,7 +213,7 @@ class AdminService(pb_grpc.AdminServicer):
     def ServeModels(  # noqa: N802
         self, request: pb.ServeModelsRequest, context: grpc.ServicerContext
     ) -> pb.Models:
-        """The models that the servers answer with. Waits for no other operation: going back may be urgent."""
+        """List or change the served models. Does not wait for other operations, as it may be urgent."""
         change = request.WhichOneof("change")
 
         def work() -> pb.Models:
@@ -232,13 +230,13 @@ class AdminService(pb_grpc.AdminServicer):
         *,
         dry_run: bool = False,
     ) -> _Answer:
-        """Run an operation that takes its time, and log it where it changes the job."""
+        """Run a long operation, and log it unless it is a dry run."""
 
         def logged() -> _Answer:
             with self._let_in(name):
                 if dry_run:
                     return work()
-                logger.info("%s, asked for by %s", name, context.peer())
+                logger.info("%s, requested by %s", name, context.peer())
                 answer = work()
                 logger.info("%s: %s", name, " ".join(str(answer).split()) or "nothing to report")
                 return answer
@@ -249,7 +247,8 @@ class AdminService(pb_grpc.AdminServicer):
     def _let_in(self, name: str) -> Iterator[None]:
         if not self._operating.acquire(blocking=False):
             raise JobBusyError(
-                f"{MOST_OPERATIONS} operations are under way, so {name} was not started; try again once one has ended"
+                f"{MOST_OPERATIONS} operations are already running, so {name} was not started; try "
+                "again when one has ended"
             )
         try:
             yield
@@ -259,7 +258,7 @@ class AdminService(pb_grpc.AdminServicer):
     def _answer(
         self, name: str, context: grpc.ServicerContext, work: Callable[[], _Answer]
     ) -> _Answer:
-        """Run the work for an authorised caller; turn any error into a gRPC status."""
+        """Run the work for an authorized caller, and convert any error to a gRPC status."""
         try:
             if not context.is_active():
                 raise _DeadlineError  # noqa: TRY301  # all refusals are handled below
@@ -272,7 +271,7 @@ class AdminService(pb_grpc.AdminServicer):
         except PsError as error:
             code, message = code_of(error), str(error)
             context.set_trailing_metadata(metadata_of(error))
-            logger.info("%s refused: %s", name, message)
+            logger.info("%s rejected: %s", name, message)
         except Exception:
             incident = self._new_id()
             logger.exception("%s failed, incident %s", name, incident)
@@ -294,7 +293,7 @@ def _serve_models(job: AdminTarget, request: pb.ServeModelsRequest) -> list[Serv
         case "add":
             add = request.add
             store = add.store if add.HasField("store") else None
-            # The file says the name.
+            # The model's name comes from its job file.
             source = ModelSource("", add.text, add.file, add.folder, store)
             return job.add_model(source, add.share, new_columns=add.new_columns)
         case "share":

@@ -1,4 +1,4 @@
-"""AdminTarget: what an operator can see and do of a running job; and settings of its service."""
+"""AdminTarget, the interface for inspecting and operating a running job."""
 
 from __future__ import annotations
 
@@ -29,54 +29,51 @@ if TYPE_CHECKING:
 
 
 class AdminTarget(Protocol):
-    """A running job. Safe to call from any thread.
+    """The admin interface of a running job. Thread-safe.
 
-    A call that must run between two batches waits for that. Calls raise errors of base.errors:
-    JobBusyError if they waited too long, NoStoreError if the job has no store, NoCheckpointError,
-    SpecError for a request that cannot be met.
+    Calls that must run between two batches block until then. Calls raise JobBusyError if they wait too long,
+    NoStoreError if the job has no store, NoCheckpointError if a checkpoint is missing, and SpecError for an
+    invalid request.
     """
 
     def status(self) -> JobStatus:
-        """The job's status. Never waits for training."""
+        """Return the job's status without waiting for training."""
         ...
 
     def tables(self) -> list[TableStatus]:
-        """Every table."""
+        """Return the status of every embedding table."""
         ...
 
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
     ) -> list[InspectedRow]:
-        """A fid in every table that has its slot, or in one table. feature: whose slot is meant instead."""
+        """Look up a feature ID in one table or in all tables. `feature` overrides the ID's slot."""
         ...
 
     def inspect_slot(
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
-        """A slot in every table that has it, or in one table, with up to `rows` of its rows, in order.
-
-        slot: its number, or the name of a feature.
-        """
+        """Summarize a slot, given by number or feature name, with up to `rows` of its rows per table."""
         ...
 
     def checkpoints(self) -> list[Checkpoint]:
-        """The checkpoints of the store, oldest first."""
+        """Return the checkpoints in the store, oldest first."""
         ...
 
     def create_snapshot(self, name: str) -> Checkpoint:
-        """Seal all shards at the same positions, make a checkpoint, and pin it under a name."""
+        """Write a checkpoint with all shards at the same stream positions, and pin it under a name."""
         ...
 
     def prune(self, *, dry_run: bool) -> PruneReport:
-        """Delete what retention does not keep."""
+        """Delete the checkpoints and files that exceed the retention limits."""
         ...
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
-        """Go back to a checkpoint, and read the stream again from there without `skips`."""
+        """Restore a checkpoint and replay the stream from there, leaving out the ranges in `skips`."""
         ...
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
-        """Go on with another number of shards."""
+        """Change the number of shards."""
         ...
 
     def failover(self, shard: int) -> FailoverReport:
@@ -84,45 +81,45 @@ class AdminTarget(Protocol):
         ...
 
     def pause(self, what: Pausable) -> None:
-        """Stop training, or publishing to replicas; serving goes on. Idempotent."""
+        """Pause training, or publishing to replicas. Serving continues. Idempotent."""
         ...
 
     def resume(self, what: Pausable) -> None:
-        """Go on with it, whether an operator or the guard has stopped it. Idempotent."""
+        """Resume training or publishing, whether an operator or the guard paused it. Idempotent."""
         ...
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
-        """Free every expired row now; return how many, by table."""
+        """Free all expired rows now, and return their number per table."""
         ...
 
     def cancel(self, name: str | None = None) -> Operation:
-        """Cancel an operation that only waits, by its name in the status; None: the only one under way.
+        """Cancel a waiting operation by name, or the only running operation if `name` is None.
 
-        Returns once it has ended, with nothing changed. Raises JobBusyError where it changes the job already.
+        Returns once the operation has ended. Raises JobBusyError if it has already begun to change the job.
         """
         ...
 
     def models(self) -> list[ServedModel]:
-        """The models that the job's servers answer with, the live one first."""
+        """Return the served models, with the live model first."""
         ...
 
     def add_model(
         self, source: ModelSource, share: float, *, new_columns: bool
     ) -> list[ServedModel]:
-        """Have the servers follow another job's model, and give it a share of the requests.
+        """Serve another job's model as a challenger, with a share of the requests.
 
-        new_columns: it may read columns that requests do not carry yet.
+        new_columns: Allow the model to read columns that requests do not contain yet.
         """
         ...
 
     def share_model(self, name: str, share: float) -> list[ServedModel]:
-        """Give a candidate another share."""
+        """Change a challenger's share of the requests."""
         ...
 
     def remove_model(self, name: str) -> list[ServedModel]:
-        """Forget a candidate."""
+        """Stop serving a challenger."""
         ...
 
     def promote(self, name: str, *, max_behind_s: float) -> list[ServedModel]:
-        """Make a candidate the live model; returns once every server has switched."""
+        """Make a challenger the live model, and return once every server has switched."""
         ...

@@ -1,4 +1,4 @@
-"""A glance at the first records of some partitions."""
+"""A preview of a job's data: the first records of a few partitions."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Glance:
-    """A job and the first records of its first, middle and last partition: of those that have any.
+    """A job with the first records of its first, middle and last partition, skipping empty ones.
 
-    source: to look further; None: there are the heads alone.
+    source: Allows reading more records. If None, only `heads` is available.
     """
 
     job: Job
@@ -51,7 +51,7 @@ class Glance:
 
 
 def first_records(source: Source) -> Iterator[EventChunk]:
-    """Those of a Glance. What cannot be read is met again, and told, by whoever learns from it."""
+    """Yield the records for a preview. Read errors are ignored here, because training reports them."""
     if not isinstance(source, Previewed):
         return
     try:

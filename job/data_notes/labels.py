@@ -1,4 +1,4 @@
-"""Whether a feature reads what it is to predict."""
+"""Warn about features that read the label."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def check(glance: Glance) -> Iterator[str]:
-    """Features, and computed columns that features read, of which no request can know the value."""
+    """Yield a warning for each feature that reads a label, directly or through a computed column."""
     spec, told = glance.examples, _label_columns(glance.examples)
     computed = {one.name: tuple(one.of) for one in spec.features.computed}
     for feature in spec.features.features:
@@ -20,14 +20,14 @@ def check(glance: Glance) -> Iterator[str]:
             for raw in computed.get(column, (column,)):
                 label = next((name for name in told if _holds(raw, name)), None)
                 if label is not None:
-                    by_way = f"{column}, which is computed of {raw}" if column in computed else raw
+                    by_way = f"{column}, computed from {raw}" if column in computed else raw
                     yield (
-                        f"feature {feature.name} reads {by_way}, {told[label]}, which no request can know: leave it out"
+                        f"feature {feature.name} reads {by_way}, {told[label]}, which is unknown at "
+                        "request time: leave it out"
                     )
 
 
 def _label_columns(spec: ExampleSpec) -> Mapping[str, str]:
-    """The columns that tell what came of an example, and what each is."""
     found = dict.fromkeys(spec.label.columns, "the label")
     explode = spec.explode
     if explode is not None:
@@ -35,12 +35,11 @@ def _label_columns(spec: ExampleSpec) -> Mapping[str, str]:
         marks = [explode.positive_in, explode.positive_at, explode.label_after and items]
         marks += [explode.lists.get(name) for name in spec.label.columns]
         for name in marks:
-            # A list of that name hides it: examples have one value each, without what came of it.
+            # An exploded list of the same name hides the column, so examples see only the item's value.
             if name and name not in explode.lists:
-                found.setdefault(name, "of which the label is made")
+                found.setdefault(name, "the source of the label")
     return found
 
 
 def _holds(column: str, label: str) -> bool:
-    """Whether a column is that of the label, or an object in which it lies."""
     return label == column or label.startswith(f"{column}.")

@@ -1,4 +1,4 @@
-"""Every check of what a job's data begin with."""
+"""Run all checks on the first records of a job's data."""
 
 from __future__ import annotations
 
@@ -21,18 +21,17 @@ _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default
 
 
 def _renamed_columns(glance: Glance) -> Iterable[str]:
-    """Columns that a file seems to call otherwise than the others do."""
     return dict.fromkeys(filter(None, map(note_of, glance.heads)))
 
 
 def _short_pauses(glance: Glance) -> Iterator[str]:
-    """Settings that a pause of whoever sends events outlasts. Pauses of all others do not matter."""
+    """Warn if the join settings tolerate only short pauses of the event producers."""
     join = glance.job.settings.join
     if join is not None and max(join.idle, join.lateness) < _USUAL_PAUSE_S:
         yield (
-            f"join.idle is {join.idle:g} s: if all who send a stream stand still for longer, as machines may, while the other "
-            "stream goes on, windows end without their records, and clicks are learned as none; set it to the "
-            "longest such pause"
+            f"join.idle is {join.idle:g} s: if all producers of one stream stall for longer while the "
+            "other stream continues, windows close without their records and clicks become negatives; "
+            "set it to the longest such pause"
         )
 
 
@@ -41,9 +40,9 @@ def _missing_join(glance: Glance) -> Iterator[str]:
         yield f"feedback is rejected unless another job joins it: {reason}"
 
 
-# Each gives what is noteworthy, in words that name the setting that mends it.
+# Each check yields warnings that name the setting to fix.
 _CHECKS: Sequence[Callable[[Glance], Iterable[str]]] = (
-    _renamed_columns,  # first: what it says is not logged as well by whoever reads on
+    _renamed_columns,  # first, so that the reader does not log the same warning again
     order.check,
     times.check,
     labels.check,
@@ -58,6 +57,6 @@ _CHECKS: Sequence[Callable[[Glance], Iterable[str]]] = (
 
 
 def data_notes(job: Job, examples: ExampleSpec, source: Source) -> list[str]:
-    """What the first records tell, a line each."""
+    """Return one-line warnings about the first records."""
     glance = Glance(job, examples, list(first_records(source)), source)
     return [note for check in _CHECKS for note in check(glance)]

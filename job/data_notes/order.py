@@ -1,4 +1,4 @@
-"""Whether records are in the order of their times."""
+"""Warn about records that are not in time order."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
     from trilith.job.data_notes.glance import Glance
 
 _US = 1_000_000
-# Fewer times in a row that fall prove nothing.
+# Fewer timestamps are inconclusive.
 _LEAST_TIMES = 8
-# A log of several hosts is a little out of order; of one that is sorted by something else, much of it comes late.
+# Logs from several hosts are slightly unordered. Data sorted by another column has many more late records.
 _LATE_SHARE = 0.2
 
 
 def check(glance: Glance) -> Iterator[str]:
-    """Files whose records run backwards, as exports do, or in the order of something else."""
+    """Yield a warning if a file is in reverse time order, or is sorted by something else."""
     event_time, section = glance.examples.event_time, glance.job.settings.source
     if not isinstance(section, FilesSource) or not isinstance(event_time, EventTimeSpec):
-        return  # nothing else can be sorted
+        return  # only files with timestamps can be sorted
     if section.order_by is not None or section.follow or glance.source is None:
         return
     for head in glance.heads:
@@ -42,8 +42,8 @@ def check(glance: Glance) -> Iterator[str]:
         how = _disorder(times, section.lateness)
         if how is not None:
             yield (
-                f"{title_of(partition)} {how}: set source.order_by: {event_time.column} to learn in the order of "
-                "time"
+                f"{title_of(partition)} {how}: set source.order_by: {event_time.column} to train in "
+                "time order"
             )
             return
 
@@ -51,11 +51,10 @@ def check(glance: Glance) -> Iterator[str]:
 def _first_times(
     read: Callable[[int], Iterator[EventChunk]], spec: EventTimeSpec, max_jump_s: float | None
 ) -> I64:
-    """Those of the first records that a partition gives at once, but for absurd ones."""
     chunks = timed(read, 0, spec, None if max_jump_s is None else round(max_jump_s * _US))
     try:
         times = next((chunk.event_ts_us for chunk in chunks), np.empty(0, np.int64))
-    except SourceError:  # it is met again, and told, by whoever learns from it
+    except SourceError:
         return np.empty(0, np.int64)
     finally:
         close_stream(chunks)
@@ -64,7 +63,6 @@ def _first_times(
 
 
 def _disorder(times: I64, lateness_s: float | None) -> str | None:
-    """What is wrong with the order of some times; None: nothing."""
     if len(times) < _LEAST_TIMES:
         return None
     steps = np.diff(times)
@@ -74,4 +72,4 @@ def _disorder(times: I64, lateness_s: float | None) -> str | None:
     if lateness_s is None:
         return None
     is_late = np.maximum.accumulate(times) - times > lateness_s * _US
-    return "is not in the order of time" if is_late.mean() > _LATE_SHARE else None
+    return "is not in time order" if is_late.mean() > _LATE_SHARE else None

@@ -1,4 +1,4 @@
-"""Whether the first records hold an event twice, as streams deliver it that lose none."""
+"""Warn about duplicate events in the first records, as caused by at-least-once delivery."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
     from trilith.job.data_notes.glance import Glance
 
-# How pipelines call the column that names an event, without case and signs.
+# Common names of event ID columns, in lowercase and without punctuation.
 _NAMES = frozenset({"messageid", "eventid", "eventuuid", "insertid", "deliveryid", "recordid"})
-# These name an event only among others of the same time.
+# These names identify an event only together with its time.
 _GENERAL = frozenset({"id", "uuid"})
 _NO_SLOT = np.uint64(0)
 
 
 def check(glance: Glance) -> Iterator[str]:
-    """Records of a file that have the id of one before them, and all else that the job reads as well."""
+    """Yield a warning if records repeat an earlier event ID and all other columns that the job reads."""
     source = glance.job.settings.source
     if not isinstance(source, FilesSource) or unique_column(source) is not None:
         return
-    # Of a table, its log sees to it that no file counts twice.
+    # A table's transaction log already prevents duplicate files.
     if not isinstance(glance.source, FileSource) or not glance.source.files:
         return
     is_timed = not isinstance(glance.examples.event_time, OffsetClock)
@@ -43,15 +43,16 @@ def check(glance: Glance) -> Iterator[str]:
     try:
         head, found = _head(glance, source, glance.source.files[0], names)
     except SourceError:
-        return  # it is met again, and told, by whoever learns from it
+        return
     if head is None:
         return
     for name in found:
         repeated = _repeated(head, name)
         if repeated:
             yield (
-                f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of one before them, and are "
-                f"learned from again; where a stream may deliver an event twice, set source.unique: {name}"
+                f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of an "
+                "earlier record, and are trained on again; to skip duplicates, set source.unique: "
+                f"{name}"
             )
             return
 
@@ -59,7 +60,6 @@ def check(glance: Glance) -> Iterator[str]:
 def _head(
     glance: Glance, section: Any, file: DataFile, names: frozenset[str]
 ) -> tuple[EventChunk | None, Sequence[str]]:
-    """The first records of a file, and its columns that may name events."""
     known = reader_of(section, []).columns(file)
     found = [name for name in known if re.sub("[^a-z]", "", name.lower()) in names]
     if not found:
@@ -73,13 +73,13 @@ def _head(
 
 
 def _repeated(head: EventChunk, name: str) -> int:
-    """How many records are another one again by this column; 0 where any two that share a value differ."""
+    """Count duplicates by this column. Return 0 if any two records with the same value differ."""
     column, _ = identifiers(head.columns.column(name))
     fids = column_fids(_NO_SLOT, column)
     distinct, first, numbers = np.unique(fids, return_index=True, return_inverse=True)
     again = np.flatnonzero(first[numbers] != np.arange(len(fids)))
     again = again[fids[again] != missing_fid(_NO_SLOT)]
-    # Where most values are there many times, they name something else.
+    # If most values repeat, the column is not an event ID.
     if 2 * len(distinct) < len(fids):
         return 0
     before = first[numbers[again]]

@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
     from trilith.job.data_notes.glance import Glance
 
-# Fewer distinct values may be those of a device or a country, which neighbours share by chance.
+# Fewer distinct values may be those of a device or a country, which neighbors share by chance.
 _LEAST_IDS = 30
 
 
 def check_undeclared(glance: Glance) -> Iterator[str]:
-    """Report records that look like slates, if statistics or histories would see the labels of their neighbours."""
+    """Report undeclared slates, if statistics or histories would leak labels between their records."""
     examples, features = glance.examples, glance.examples.features
     is_declared = examples.explode is not None or features.slate_columns
     if is_declared or not features.is_live or not isinstance(examples.event_time, EventTimeSpec):

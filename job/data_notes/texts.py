@@ -14,27 +14,26 @@ if TYPE_CHECKING:
 
     from trilith.job.data_notes.glance import Glance
 
-# Fewer texts prove nothing.
+# Fewer strings are inconclusive.
 _LEAST_TEXTS = 8
 _SEPARATORS = "|;,"
-# Go and NumPy write lists of words so.
+# The list format of Go and NumPy.
 _BLANKS_WITHIN = re.compile(r"\[\s*[^\s,'\"\[\]]+(?:\s+[^\s,'\"\[\]]+)*\s*\]")
-# PostgreSQL and Java.
+# The list formats of PostgreSQL and Java.
 _WITHOUT_QUOTES = re.compile(r"\{[^{}:\"]*\}|\[[^\[\]'\"]*\]")
 
 
 def check_lists(glance: Glance) -> Iterator[str]:
-    """Features of several values whose texts hold others than are read."""
+    """Yield a warning for each multi-valued feature whose separator does not match its strings."""
     for feature in glance.examples.features.features:
         if isinstance(feature, ValueFeature) and feature.has_many:
             texts = _texts(glance, feature.column)
             advice = _advice(texts, feature.separator) if len(texts) >= _LEAST_TEXTS else None
             if advice is not None:
-                yield f"feature {feature.name} reads texts such as {texts[0]!r} {advice}"
+                yield f"feature {feature.name} reads strings such as {texts[0]!r} {advice}"
 
 
 def _texts(glance: Glance, column: str) -> list[str]:
-    """The texts of a column in the first records, the longest first."""
     found: set[str] = set()
     count = 0
     for head in glance.heads:
@@ -46,7 +45,6 @@ def _texts(glance: Glance, column: str) -> list[str]:
 
 
 def _advice(texts: Sequence[str], separator: str | None) -> str | None:
-    """What to set; None: nothing."""
     if all(map(_BLANKS_WITHIN.fullmatch, texts)) and any(
         " " in text.strip("[ ]") for text in texts
     ):

@@ -1,4 +1,4 @@
-"""Whether numbers are likely times, and which setting reads texts that are none."""
+"""Warn about implausible or unparsable timestamps, and suggest a unit or format."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from trilith.job.data_notes.glance import Glance
 
 _YEAR_US = 31_556_952_000_000
-# Few logs are older than the oldest ratings of MovieLens, and none is of the future.
+# Few logs predate the oldest MovieLens ratings, and none is from the future.
 _FIRST_LIKELY_US, _LAST_LIKELY_US = 25 * _YEAR_US, 62 * _YEAR_US
-# What numbers may be, the likeliest first. Those that count from 0 on prove nothing against a unit that a job names.
+# Candidate formats, most likely first. The _SMALL units never override a unit that the job sets.
 _WRITTEN = ("%Y%m%d%H%M", "%Y%m%d%H", "%y%m%d%H%M%S", "%y%m%d%H%M", "%y%m%d%H", "%y%m%d")
 _LARGE, _SMALL = ("s", "ms", "us", "ns"), (EXCEL, "d", "min")
 _DAYS = (
@@ -47,7 +47,7 @@ _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p
 
 
 def check(glance: Glance) -> Iterator[str]:
-    """Numbers that are hardly the times as which they are read, and texts that are not read."""
+    """Yield a warning if timestamps are implausible or cannot be parsed."""
     spec = glance.examples.event_time
     if glance.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
         return
@@ -64,7 +64,7 @@ def _note(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
     if not columns.num_rows:
         return None
     values, times = numbers.values[~numbers.missing], _times(spec, columns)
-    # A few wrong times are no sign of a wrong setting.
+    # A few bad timestamps do not indicate a wrong setting.
     if len(times) == len(values) and _are_likely(np.sort(times)[len(times) // 2 :][:1], 1):
         return None
     found = f"{spec.column} holds {shown(columns[spec.column][0])}"
@@ -72,7 +72,7 @@ def _note(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
         if len(times):
             return None
         fitting = _fitting(spec, columns, map("".join, product(_DAYS, _CLOCKS)))
-        way = " or ".join(f'"{one}"' for one in fitting[:2]) or "its pattern of strptime"
+        way = " or ".join(f'"{one}"' for one in fitting[:2]) or "a matching strptime pattern"
         return f"{found}, which is not read as a time: set event_time.format: {way}"
     written = [one for one in _WRITTEN if values.min() >= 10 ** (_digits(one) - 1)]
     others = (*written, *_LARGE, *(_SMALL if spec.format == AUTO else ()))
@@ -85,13 +85,12 @@ def _note(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
     if spec.format != AUTO or not len(times):
         return None
     return (
-        f"{found}, {read}: set event_time.unit to what it counts since 1970, or to s where it counts seconds from "
-        "a beginning of its own"
+        f"{found}, {read}: set event_time.unit to the unit that it counts since 1970, or to s if it "
+        "counts seconds from another starting point"
     )
 
 
 def _fitting(spec: EventTimeSpec, columns: pa.RecordBatch, formats: Iterable[str]) -> Sequence[str]:
-    """Those that read all values as likely times."""
     return [
         one
         for one in formats
@@ -100,14 +99,13 @@ def _fitting(spec: EventTimeSpec, columns: pa.RecordBatch, formats: Iterable[str
 
 
 def _are_likely(times: I64, count: int) -> bool:
-    """Whether so many values are times, and none is of long ago or of the future."""
+    """Return whether there are `count` times and all of them are plausible."""
     return len(times) == count and bool(
         ((times >= _FIRST_LIKELY_US) & (times < _LAST_LIKELY_US)).all()
     )
 
 
 def _times(spec: EventTimeSpec, columns: pa.RecordBatch) -> I64:
-    """Those that are read."""
     rows = _rows(columns)
     times = spec.extract(rows)
     return np.delete(times, list(rows.rejections))
@@ -118,7 +116,7 @@ def _rows(columns: pa.RecordBatch) -> Rows:
 
 
 def _digits(pattern: str) -> int:
-    """How many digits a number has that is written so: two for each directive, four for a whole year."""
+    """Return the number of digits in a pattern: two per directive, and four for %Y."""
     return len(pattern) + 2 * pattern.count("%Y")
 
 

@@ -1,4 +1,4 @@
-"""The choices in a log: a stream of examples that a job has joined, or a file with a row for each item that was shown."""
+"""Read logged choices from a stream of joined examples, or from a file with one row per shown item."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ _ROWS = 65_536
 
 @dataclass(frozen=True, slots=True)
 class ChoiceColumns:
-    """Where a log has what. target: a column, or a probability that all choices have by the policy that is evaluated.
+    """The names of a log's columns. See LoggedChoices for their meaning.
 
-    request: None: each row is a request. place: None: rows of a request are in the order of its places. predicted, expected:
-    None: there is no model. See LoggedChoices for what they mean.
+    `target` may also be a constant probability. If `request` is None, each row is a request. If `place` is
+    None, row order gives the positions. `predicted` and `expected` are None if there is no reward model.
     """
 
     reward: str
@@ -42,7 +42,6 @@ class ChoiceColumns:
     expected: str | None = None
 
     def by_option(self) -> list[tuple[str, str]]:
-        """Every column, after the option of `trilith evaluate` that names it."""
         named = {
             "--reward": self.reward,
             "--propensity": self.propensity,
@@ -57,7 +56,6 @@ class ChoiceColumns:
 
     @property
     def numbers(self) -> tuple[str, ...]:
-        """Columns that are read as numbers, each once."""
         named = (
             self.reward,
             self.propensity,
@@ -70,15 +68,15 @@ class ChoiceColumns:
 
 
 def column_names(path: str) -> frozenset[str]:
-    """All columns of a log. Raises as read_choices() does."""
+    """Return the names of all columns in a log. Raises the same errors as read_choices()."""
     return frozenset(name for records in _records(path) for name in records.schema.names)
 
 
 def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, int]:
-    """The choices of a log, and how many rows are of requests that say nothing of the policy: a number is missing in them, a
-    propensity is not in (0, 1], a target is no probability, or a place is missing.
+    """Read a log's choices, and return them with the number of rows dropped as unusable.
 
-    Raises SourceSpecError for a column that is nowhere, and if nothing is left; SourceError, CorruptSegmentError.
+    A request is dropped if it lacks a number or a position, or has an invalid probability. Raises
+    SourceSpecError if a column is missing or too few requests remain, SourceError, or CorruptSegmentError.
     """
     wanted = columns.numbers
     numbers: dict[str, list[F64]] = {name: [] for name in wanted}
@@ -95,7 +93,7 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, int]
             ids: Any = records.column(columns.request) if is_there else pa.nulls(records.num_rows)
             requests.append(ids.cast(pa.string()))
     if not known:
-        raise SourceSpecError("there are no records in it")
+        raise SourceSpecError("the log has no records")
     for option, name in columns.by_option():
         if name not in known:
             raise SourceSpecError(
@@ -129,13 +127,13 @@ def _choices(
     number = np.cumsum(np.diff(request, prepend=-2) != 0) - 1
     if columns.place is not None and columns.request is not None and usable.any():
         usable &= place - place[usable].min() == np.arange(n) - starts[number]
-    # Of a request, all places or none: a weight is a product.
+    # Keep all positions of a request or none, because a weight is a product over positions.
     whole = np.bincount(number, ~usable, len(starts)) == 0
     kept = whole[number]
     if whole.sum() < 2:
         raise SourceSpecError(
-            "no two requests have all that an estimate needs: a reward that is a number, a propensity above 0 and up to 1, and "
-            f"what the other policy would have done; {_lacking(columns, values)}"
+            "fewer than two requests have all that an estimate needs: a numeric reward, a propensity "
+            f"in (0, 1] and a target probability; {_lacking(columns, values)}"
         )
 
     def column(name: str | None) -> F64 | None:
@@ -156,7 +154,6 @@ def _choices(
 
 
 def _lacking(columns: ChoiceColumns, values: Mapping[str, F64]) -> str:
-    """Which column to look at, in words."""
     for name, each in values.items():
         if not np.isfinite(each).any():
             return f"column {name} has no number"
@@ -166,7 +163,7 @@ def _lacking(columns: ChoiceColumns, values: Mapping[str, F64]) -> str:
         return (
             f"column {columns.propensity} goes up to {most:g}: give probabilities, not percentages"
         )
-    return "was the log written by requests that explore?"
+    return "check that the logged requests used exploration"
 
 
 def _records(path: str) -> Iterator[pa.RecordBatch]:
@@ -186,7 +183,7 @@ def _records(path: str) -> Iterator[pa.RecordBatch]:
 
 
 def _logs(folder: Path) -> list[Path]:
-    """The log of a stream, or those of its partitions; none: it is no stream. Raises SourceSpecError for a folder of streams."""
+    """Return the log folders of a stream, or [] if it is not one. Rejects a folder of several streams."""
     if not folder.is_dir():
         return []
     if is_log(folder):
@@ -196,6 +193,7 @@ def _logs(folder: Path) -> list[Path]:
     if streams:
         likely = "examples" if "examples" in streams else streams[0]
         raise SourceSpecError(
-            f"these are several streams: {', '.join(streams)}; name one, as in {folder / likely}"
+            f"the folder contains several streams: {', '.join(streams)}; name one, as in "
+            f"{folder / likely}"
         )
     return inside

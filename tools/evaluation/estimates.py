@@ -1,8 +1,8 @@
-"""Off-policy estimates: what another policy would have brought, by the log of the one that chose.
+"""Off-policy estimators of a target policy's reward, from the logs of another policy.
 
-A choice that the other policy would have made more often than it was made counts more, by the ratio of both probabilities
-(importance weights). Places of one request count by the product of the ratios down to them, as each was chosen given those
-above: an estimate holds where what users do with an item depends on it and those above it alone (McInerney et al. 2020).
+Each logged choice is weighted by the ratio of its probabilities under the two policies (importance weights).
+Within a request, a position's weight is the product of the ratios up to that position. This assumes that a
+user's response to an item depends only on that item and the ones above it (McInerney et al. 2020).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Estimate(NamedTuple):
-    """Reward a request, and its confidence interval."""
+    """An estimated reward per request, with its confidence interval."""
 
     value: float
     low: float
@@ -27,12 +27,13 @@ class Estimate(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LoggedChoices:
-    """n choices, those of a request one after another from the first place on.
+    """The n logged choices, as arrays of length n, sorted by request and position.
 
-    requests: int64[n], which request each is of, ascending from 0 without gaps. rewards: float64[n]. propensities: float64[n],
-    above 0, how probable each choice was, given those above; targets: float64[n], the same by the policy that is evaluated.
-    predicted: float64[n], what a model expects of each choice; expected: float64[n], what it expects of the choices of that policy in
-    the same place. None: there is no model.
+    requests: The request number of each choice, ascending from 0 without gaps.
+    propensities, targets: The probability of each choice given those above it, under the logging policy
+        (always above 0) and under the target policy.
+    predicted, expected: A model's predicted reward for the logged choice and for the target policy's choice
+        at the same position, or None without a model.
     """
 
     requests: I64
@@ -45,12 +46,12 @@ class LoggedChoices:
 
 @dataclass(frozen=True, slots=True)
 class Estimates:
-    """logged: what the choices of the log brought. The others are estimates of the policy that is evaluated.
+    """The observed reward of the logging policy (`logged`), and estimates for the target policy.
 
-    ips: the mean of weighted rewards (Horvitz and Thompson 1952), unbiased, and wide where weights are large. snips: divided by
-    the mean weight (Swaminathan and Joachims 2015), a little biased and mostly narrower. doubly_robust: what the model expects, and the weighted
-    rewards beyond that (Dudík et al. 2011), unbiased even if the model is wrong; None without a model.
-    effective: how many requests without weights would say as much as these do with theirs (Kish 1965).
+    ips: Inverse propensity scoring (Horvitz and Thompson 1952). Unbiased, but noisy with large weights.
+    snips: Self-normalized IPS (Swaminathan and Joachims 2015). Slightly biased, but usually less noisy.
+    doubly_robust: Unbiased even if the reward model is wrong (Dudík et al. 2011). None without a model.
+    effective: The effective sample size, in requests (Kish 1965).
     """
 
     requests: int
@@ -62,7 +63,7 @@ class Estimates:
 
 
 def estimate(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
-    """Of a log with two requests or more. Intervals are normal approximations: they want some dozens of rewards."""
+    """Estimate rewards from at least two requests. The normal intervals need a few dozen rewards."""
     count = int(log.requests[-1]) + 1
     starts = np.searchsorted(log.requests, np.arange(count))
     ratios = log.targets / log.propensities
@@ -81,7 +82,7 @@ def estimate(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
     seen = np.bincount(places)
     mean_weights = np.maximum(np.bincount(places, weights) / seen, 1e-300)
     rewards = np.bincount(places, weights * log.rewards) / seen / mean_weights
-    # By the delta method, each place by itself.
+    # Linearize with the delta method, separately for each position.
     moved = rewards[places] + weights * (log.rewards - rewards[places]) / mean_weights[places]
     last = weights[np.append(starts[1:], len(weights)) - 1]
     robust = None
@@ -99,7 +100,7 @@ def estimate(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
 
 
 def _products(ratios: F64, requests: I64, starts: I64) -> tuple[F64, F64]:
-    """The product of the ratios of a request down to each place, and that of those above it."""
+    """Return the cumulative product of each request's ratios, including and excluding each position."""
     weights, above = ratios.copy(), np.ones(len(ratios))
     places = np.arange(len(ratios)) - starts[requests]
     for place in range(1, int(places.max()) + 1):

@@ -1,4 +1,4 @@
-"""Files of predictions: CSV, JSON lines or Parquet, by their name; there only once they are whole."""
+"""Write predictions atomically as CSV, JSON Lines or Parquet, depending on the file name."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from typing import TextIO
 
-    # The values of some rows, by column.
     Rows = Mapping[str, Sequence[Any]]
 
 STANDARD_OUTPUT = "-"
@@ -37,7 +36,7 @@ class PredictionWriter(Protocol):
         ...
 
     def close(self) -> None:
-        """End the file."""
+        """Finish the file."""
         ...
 
 
@@ -100,10 +99,9 @@ SUFFIXES = (*_TEXT, ".parquet")
 
 @contextmanager
 def prediction_file(name: str, columns: Mapping[str, pa.DataType]) -> Iterator[PredictionWriter]:
-    """A file to write predictions into; it appears, or replaces another, when all is written.
+    """Yield a writer whose file appears atomically once it is complete. Raises RunError on write errors.
 
-    name: ends with one of SUFFIXES, or is "-": CSV on standard output. Raises RunError if it cannot be
-    written.
+    `name` ends with one of SUFFIXES, or is "-" for CSV on standard output.
     """
     if name == STANDARD_OUTPUT:
         yield _CsvWriter(sys.stdout, [*columns])

@@ -1,4 +1,4 @@
-"""The records of a file to score, read and made into features as those of the job's own source are."""
+"""Turn the records of a file into features for scoring, in the same way as in training."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ _YEAR_1971_US, _YEAR_1990_US = 31_536_000_000_000, 631_152_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class Examples:
-    """The n examples of a chunk, in the order of the file.
+    """The n examples of a chunk in file order, of which m can be scored.
 
-    columns: raw, n rows. rows: int64[n], the row of the chunk that each is of, ascending; items: int64[n],
-    its place in that record's lists, from 0. event_ts_us: int64[n].
-    batch: the features of those m examples that can be predicted; usable: int64[m], their numbers.
-    unusable: why an example cannot be, by its number. without: why a row of the chunk has no example.
-    slates: where each slate begins in batch and usable, and the end of the last. None: predictions do not depend on slates.
+    rows, items: int64[n], each example's row in the chunk (ascending) and its 0-based index in that row's
+        lists.
+    batch, usable: The features and the int64[m] indices of the examples that can be scored.
+    unusable, without: The reasons for rejecting examples (by index) and rows that yield no example (by row).
+    slates: The slate boundaries in `batch`, or None if predictions do not depend on slates.
     """
 
     columns: pa.RecordBatch
@@ -53,16 +53,16 @@ class Examples:
 
 
 class ExampleReader:
-    """Makes examples of records that have no label, and need a time only where a feature reads it.
+    """Builds examples from unlabeled records, which need a timestamp only if a feature uses it.
 
-    answers: names of what is predicted of them. slate_columns: the file's columns that group records into slates, if
-    predictions depend on slates. lacks_slates: they do, but the file has neither such a column nor lists.
+    `answers` names the model's outputs. If predictions depend on slates, `slate_columns` lists the columns
+    that group records, and `lacks_slates` is true if the file has neither such a column nor lists.
     """
 
     def __init__(
         self, examples: ExampleSpec, file: FileOfJob, now_us: int, trained_until_us: int
     ) -> None:
-        """now_us: the time of examples if the file has none. trained_until_us: the time of the model's newest event."""
+        """`now_us` is used if the file has no times. `trained_until_us` is the model's newest event time."""
         available = file.columns()
         self._features = examples.features
         self.answers = examples.answers
@@ -92,7 +92,6 @@ class ExampleReader:
 
     @property
     def has_items(self) -> bool:
-        """Whether a record may be several examples."""
         return self._explode is not None
 
     def slate_keys(self, columns: pa.RecordBatch) -> U64:
@@ -145,7 +144,7 @@ class ExampleReader:
         )
 
     def _times(self, columns: pa.RecordBatch) -> tuple[I64, dict[int, str]]:
-        """The time of every row, int64[n], and why a row's cannot be read."""
+        """Return each row's time as int64[n], and the rejection reasons of rows with invalid times."""
         now = np.full(columns.num_rows, self._now_us, dtype=np.int64)
         if self._event_time is None:
             return now, {}
@@ -158,9 +157,9 @@ class ExampleReader:
 
 
 def _without_clicks(examples: ExampleSpec, available: Sequence[str]) -> ExplodeSpec | None:
-    """How records with lists become examples, whatever was clicked; None: a record is one example.
+    """Return the explode settings without click labels, or None if each record is one example.
 
-    So it is as well in a file that has the items in rows of their own, named as requests name them.
+    A file that already has one row per item, with the columns of a request, is not exploded.
     """
     spec = examples.explode
     if spec is None or next(iter(spec.lists.values())) not in available:

@@ -1,4 +1,4 @@
-"""Score a file: read its records, predict them, and write a row for each, in their order."""
+"""Score a file: read its records, predict them, and write the results in input order."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
     from trilith.tools.scoring.scorers import Scorer
 
 RECORD, ITEM, REJECTED = "record", "item", "rejected"
-# Records whose rows are put back in order at once.
+# The number of records whose output rows are sorted at once.
 _SORTED_AT_ONCE = 16 * DEFAULT_CHUNK_ROWS
 
 
 @dataclass(slots=True)
 class ScoreCounts:
-    """records: of the file. predictions: rows with one. rejected: rows without, by reason."""
+    """The numbers of input records, of output rows with a prediction, and of rejected rows by reason."""
 
     records: int = 0
     predictions: int = 0
@@ -41,7 +41,7 @@ class ScoreCounts:
 
 
 def columns_of(reader: ExampleReader, keep: Sequence[str]) -> dict[str, pa.DataType]:
-    """The columns of a file of predictions. keep: columns of the records, which are repeated as text."""
+    """Return the output columns and their types. `keep` lists input columns to copy as strings."""
     return {
         RECORD: pa.int64(),
         **({ITEM: pa.int32()} if reader.has_items else {}),
@@ -59,10 +59,10 @@ def score_records(
     keep: Sequence[str] = (),
     on_progress: Callable[[int], None] | None = None,
 ) -> ScoreCounts:
-    """Write the predictions of all records: a row each, or one for each item of a record with lists.
+    """Score all records, and write one row per record, or per item if records have lists.
 
-    Every record has a row: one that cannot be predicted has no prediction, and a reason. on_progress:
-    called with the records done. Raises what reading and scoring raise.
+    A record that cannot be scored gets a row with the reason. `on_progress` receives the number of records
+    done.
     """
     counts = ScoreCounts()
     types = columns_of(reader, keep)
@@ -115,7 +115,7 @@ def _rows(
         found += [(offsets[row], row, None, why) for row, why in examples.without.items()]
         if len(examples.usable):
             scores: F32 = scorer.score(examples).reshape(-1, len(answers))
-            # By way of text, which has no more digits than tell one float32 from the next.
+            # Convert via strings, which use the fewest digits that identify each float32.
             written = scores.astype(str).tolist()
             predicted = dict(zip(examples.usable.tolist(), written, strict=True))
     found += [(one.offset, None, None, one.reason) for one in chunk.rejected]
@@ -135,6 +135,5 @@ def _rows(
 
 
 def _texts(chunk: EventChunk, name: str) -> list[str | None]:
-    """A column as text; lists and objects as they are printed."""
     values = map(python_value, chunk.columns.column(name))
     return [str(one) if isinstance(one, list | dict) else text_of(one) for one in values]

@@ -1,4 +1,4 @@
-"""Who predicts the examples of a file: weights in this process, or servers that are asked."""
+"""Scorers for batch inference, which use either local weights or remote servers."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ if TYPE_CHECKING:
 
 
 class Scorer(Protocol):
-    """Predicts examples. last: the newest answer, which says how old the model is; None before any.
+    """The interface for scoring examples.
 
-    newest_event_ts_us: the time of the newest event that the model was trained on.
+    `last` is the latest prediction, if any. `newest_event_ts_us` is the time of the model's newest event.
     """
 
     last: Prediction | None
     newest_event_ts_us: int
 
     def score(self, examples: Examples) -> F32:
-        """What is predicted of each usable example: float32[m], or [m, labels]. Raises ServingError."""
+        """Score the usable examples as float32[m] or float32[m, labels]. Raises ServingError."""
         ...
 
 
 class StoredScorer:
-    """Predicts in this process, with weights out of a store."""
+    """Scores in this process, with weights loaded from a checkpoint store."""
 
     def __init__(self, predictor: Predictor) -> None:
         self.last: Prediction | None = None
@@ -51,7 +51,7 @@ class ServedScorer:
     """Sends examples to servers: one request for each slate if predictions depend on slates, and otherwise as few as possible."""
 
     def __init__(self, client: PredictClient, plan: Plan) -> None:
-        """Raises WrongModelError if the servers have a model of other columns, and PredictError."""
+        """Raises WrongModelError if the served model has different columns, or PredictError."""
         self.last: Prediction | None = None
         self._client = client
         features = plan.examples.features
@@ -80,7 +80,6 @@ class ServedScorer:
         return scores[np.argsort(np.concatenate(parts))]
 
     def _alike(self, examples: Examples) -> list[I64]:
-        """The usable examples, by number among these, in groups for which it is the same time."""
         everything = np.arange(len(examples.usable))
         if not self._clocks or not len(everything):
             return [everything]
@@ -123,7 +122,6 @@ def _too_large(size: int, limit: str) -> RunError:
 
 
 def _scores(answer: Prediction) -> F32:
-    """What is predicted: float32[m], or float32[m, labels] of a model of several."""
     if not answer.heads:
         return answer.probabilities
     return np.stack(list(answer.heads.values()), axis=1)

@@ -1,4 +1,4 @@
-"""A client of the whole loop: asks for predictions, and says what users did."""
+"""The client that requests predictions from a job and sends user feedback to it."""
 
 from __future__ import annotations
 
@@ -39,10 +39,14 @@ class Client:
         timeout_s: float = 2.0,
         clock: Clock | None = None,
     ) -> None:
-        """targets: host:port of one or more Predict servers. events: host:port of the events service; None: the
-        client only asks. token: for predictions, itself or a file with it; events_token: for events, by default
-        the same. tls: of both services; None: plain text. actions: the stream that join.actions of the job names.
-        timeout_s: for a prediction with all its retries.
+        """Connect to a serving job.
+
+        targets: host:port of one or more prediction servers.
+        events: host:port of the events service, which is required to send feedback.
+        token, events_token: A token or token file for each service. `events_token` defaults to `token`.
+        tls: TLS settings for both services, or None for plaintext.
+        actions: The stream that receives feedback (join.actions in the job file).
+        timeout_s: The deadline of a prediction, including retries.
         """
         self._predict = PredictClient(targets, timeout_s=timeout_s, token=token, tls=tls)
         self._events = (
@@ -67,7 +71,7 @@ class Client:
         explore: Explore | None = None,
         timeout_s: float | None = None,
     ) -> Prediction:
-        """What the model says of each candidate; see serving.client.predict_client.PredictClient.predict."""
+        """Score candidate items for a context, such as a user. See PredictClient.predict for details."""
         return self._predict.predict(
             context,
             candidates,
@@ -89,7 +93,7 @@ class Client:
         request_id: str = "",
         timeout_s: float | None = None,
     ) -> Recommendation:
-        """The k best of all items; see serving.client.predict_client.PredictClient.recommend."""
+        """Retrieve the top k of all known items for a context. See PredictClient.recommend for details."""
         return self._predict.recommend(
             context,
             k,
@@ -110,11 +114,13 @@ class Client:
         *,
         event_ts_us: int | None = None,
     ) -> None:
-        """Say what a user did with an item that he was shown. Returns at once; flush() waits.
+        """Report a user's action on a shown item. This does not block; call flush() to wait for delivery.
 
-        request: the answer that showed it, or its id. item: as serve.impressions.item of the job identifies it.
-        event_ts_us: when it was done; None: now. Raises SinkError where there is no events service, and what
-        EventsClient.append does.
+        Raises SinkError if the client has no events service. See also EventsClient.append.
+
+        request: The prediction that the item was shown from, or its request ID.
+        item: The item's value in the column named by serve.impressions.item.
+        event_ts_us: The time of the action in microseconds since the Unix epoch. Default: now.
         """
         self.append(
             self._actions,
@@ -138,20 +144,21 @@ class Client:
         self.feedback(request, item, UNUSED, event_ts_us=event_ts_us)
 
     def append(self, stream: str, records: Record | Iterable[Record]) -> None:
-        """Append to a stream of the events service; see ingest.events_service.client.EventsClient.append."""
+        """Append records to a stream of the events service. See EventsClient.append for details."""
         if self._events is None:
             raise SinkError(
-                "there is no events service: give the client `events`, or the job file a section `events`"
+                "there is no events service: pass `events` to the client, or add an `events` section "
+                "to the job file"
             )
         self._events.append(stream, records)
 
     def flush(self) -> None:
-        """Return once all that was appended is durable. Raises ingest.errors.AppendError."""
+        """Wait until all appended records are durable. Raises AppendError."""
         if self._events is not None:
             self._events.flush()
 
     def close(self) -> None:
-        """Flush, and close the connections. Idempotent."""
+        """Flush pending records and close the connections. Idempotent."""
         try:
             if self._events is not None:
                 self._events.close()

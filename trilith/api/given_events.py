@@ -1,4 +1,4 @@
-"""Events that a program gives: kept in a log of their own, so that a job reads them as it reads any stream."""
+"""Write events from a Python iterable to a temporary log, so that a job reads them like any stream."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
 
-# Records that are written together at most. A slow source is not waited for longer than it takes for one.
+# The maximum number of records per write. A live iterable is written one record at a time.
 _AT_ONCE = 1_000
-# What is given is not durable anyway before it is written.
+# Syncing can be lazy, because the iterable's records were not durable in the first place.
 _SYNC_EVERY_S = 1.0
 
 
 class GivenEvents:
-    """Writes an iterable of records into a log. Without event_ts_us they get the time at which they are taken."""
+    """Writes an iterable of records to a log, stamping those without event_ts_us with the current time."""
 
     def __init__(self, events: Iterable[Mapping[str, Any]], folder: Path, clock: Clock) -> None:
-        """Raises ingest.errors.LogInUseError, and SinkError where the folder cannot be written."""
+        """Open the log. Raises LogInUseError, or SinkError if the folder is not writable."""
         self._events = iter(events)
         self._clock = clock
         self._log = LogWriter(folder, clock, LogSettings(sync_every_s=_SYNC_EVERY_S))
@@ -36,18 +36,18 @@ class GivenEvents:
         self.error: Exception | None = None
 
     def write(self, at_once: int = _AT_ONCE) -> None:
-        """Take all there are. Raises ingest.errors.RecordsError, and what the iterable raises."""
+        """Write all remaining records. Raises RecordsError, or any error from the iterable."""
         while not self._stopping.is_set() and (records := list(islice(self._events, at_once))):
             batch = columns_of([plain_record(record) for record in records])
             self._log.append(with_times(batch, self._clock.now_us()))
 
     def write_beside(self) -> None:
-        """Take them one by one in a thread, as they come. `error` is what it ends with."""
+        """Write records in a background thread as they arrive. A failure is stored in `error`."""
         self._thread = threading.Thread(target=self._run, name="given-events", daemon=True)
         self._thread.start()
 
     def close(self, timeout_s: float = 1.0) -> None:
-        """Take no more. Whoever waits in the iterable for longer than timeout_s is left behind."""
+        """Stop writing. The thread is abandoned if the iterable blocks for longer than timeout_s."""
         self._stopping.set()
         if self._thread is not None:
             self._thread.join(timeout_s)

@@ -1,4 +1,4 @@
-"""A job as a program has it: a mapping or a file, and events from the program itself, if it likes."""
+"""The public Job class, which trains or serves a job from Python."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ class Job:
     def train(
         self, events: Events | None = None, *, max_examples: int | None = None
     ) -> RunProgress:
-        """Learn to the end of the stream; how it went, with metrics. What was learned stays in the job's store.
+        """Train to the end of the stream, save to the job's store (if any), and return the final metrics.
 
-        events: records in the order of time, instead of the job's source; they are all taken first. Raises
-        JobFileError, SourceError, and what else ends a run.
+        `events` replaces the job's source with records in time order, which are all read before training
+        starts. Raises JobFileError or SourceError.
         """
         with _log_of(events) as folder:
             if events is not None and folder is not None:
@@ -66,10 +66,10 @@ class Job:
 
     @contextmanager
     def serve(self, events: Events | None = None) -> Iterator[Loop]:
-        """Learn and serve in this process, for as long as the `with` lasts.
+        """Train and serve in this process for the duration of a `with` block, and yield a Loop.
 
-        events: records as they come, instead of the job's source; the iterable may go on for ever, and is read
-        in a thread of its own. Raises JobFileError, SourceError, and what else hinders a start.
+        `events` replaces the job's source, and may be endless because a background thread consumes it. Raises
+        JobFileError or SourceError if the job cannot start.
         """
         with _log_of(events) as folder:
             job = self._checked(folder)
@@ -81,7 +81,7 @@ class Job:
                 yield loop
 
     def _checked(self, log: Path | None) -> CheckedJob:
-        """The job with all keys checked. log: the stream that it reads instead of its source."""
+        """Load and validate the job. If given, `log` replaces the job's source."""
         if log is None and not isinstance(self._job, dict):
             return load_job(Path(str(self._job)))
         if isinstance(self._job, str | Path):
@@ -96,7 +96,6 @@ class Job:
 
 @contextmanager
 def _log_of(events: Events | None) -> Iterator[Path | None]:
-    """A folder for the log of given events; None: there are none."""
     if events is None:
         yield None
         return
@@ -105,12 +104,12 @@ def _log_of(events: Events | None) -> Iterator[Path | None]:
 
 
 def _with_names(value: Any) -> Any:
-    """A mapping with functions by their names, as a job file has them."""
     if callable(value):
         name = f"{value.__module__}:{value.__qualname__}"
         if "<" in name:
             raise SpecError(
-                f"{name} cannot be imported where the model is served; define the function at the top of a module"
+                f"{name} cannot be imported by the serving processes; define the function at the top of "
+                "a module"
             )
         return name
     if isinstance(value, dict):

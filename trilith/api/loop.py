@@ -1,4 +1,4 @@
-"""A job that learns and serves in this process, while the program goes on."""
+"""Loop, a job that trains and serves in background threads of the calling process."""
 
 from __future__ import annotations
 
@@ -40,9 +40,7 @@ class Loop(Client):
         on_batch: BatchObserver | None = None,
         say: Callable[[str], None] | None = None,
     ) -> None:
-        """given: events that the program gives; they are taken as they come. on_progress, on_batch, say: see
-        LocalRun, which raises what this raises.
-        """
+        """Start the job. `given` supplies its events. See LocalRun for the callbacks and errors."""
         clock = SystemClock()
         self._given = given
         self._stop = threading.Event()
@@ -82,46 +80,46 @@ class Loop(Client):
 
     @property
     def progress(self) -> RunProgress:
-        """How the job stands: examples learned, metrics, staleness. Raises what ended it, if anything did."""
+        """The job's example count, metrics and staleness. Raises the job's error if it has failed."""
         self._check()
         return self._run.progress()
 
     @property
     def admin_address(self) -> str | None:
-        """host:port at which ps-admin reaches the job; None: it has no admin service."""
+        """The host:port for ps-admin, or None if the job has no admin service."""
         return self._run.admin_address
 
     @property
     def page_url(self) -> str | None:
-        """Of the page that shows how the job stands; None: it has none."""
+        """The URL of the status page, or None if it is disabled."""
         return self._run.page_url
 
     @property
     def metrics(self) -> ProgressiveMetrics:
-        """Progressive validation: each example predicted before it was learned from."""
+        """The progressive validation metrics, from predicting each example before training on it."""
         self._check()
         return self._run.metrics
 
     @property
     def address(self) -> str:
-        """host:port at which other processes can ask for predictions."""
+        """The host:port where other processes can request predictions."""
         return self._run.addresses[0]
 
     def wait_for(self, examples: int, timeout_s: float = 60.0) -> RunProgress:
-        """Return once so many examples were learned, this time and before.
+        """Block until the job has trained on at least `examples` examples, including earlier runs.
 
-        Raises TimeoutError, and what ended the job, if anything did.
+        Raises TimeoutError, or the job's error if it has failed.
         """
         clock = SystemClock()
         until_s = clock.monotonic_s() + timeout_s
         while (progress := self.progress).examples < examples:
             if clock.monotonic_s() > until_s:
-                raise TimeoutError(f"{progress.examples:,} of {examples:,} examples were learned")
+                raise TimeoutError(f"timed out at {progress.examples:,} of {examples:,} examples")
             self._stop.wait(_LOOK_S)
         return progress
 
     def close(self) -> None:
-        """End the job in order: what was learned is saved where it has a store. Idempotent."""
+        """Stop the job gracefully, and save the model if the job has a store. Idempotent."""
         if self._stop.is_set():
             return
         if self._given is not None:
@@ -142,7 +140,7 @@ class Loop(Client):
     def _check(self) -> None:
         if self._given is not None and self._given.error is not None:
             raise RunError(
-                f"the given events ended with {self._given.error!r}"
+                f"the events iterable failed with {self._given.error!r}"
             ) from self._given.error
         if self._failure is not None:
             raise self._failure

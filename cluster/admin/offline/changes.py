@@ -1,4 +1,4 @@
-"""Changes of a store while no job runs on it: reshard, prune, export, each under its lease."""
+"""Reshard, prune and export a store without a running job. Each operation holds the store's lease."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.settings import KeepSection
 
-# Long enough to delete many files in one go. A command that was killed on another machine blocks the
-# store for so long; one that was killed on this machine does not.
+# Long enough to delete many files. A command killed on another machine blocks the store for this long; one
+# killed on this machine does not block it.
 _LEASE_S = 300.0
 
-# The default of a job's compaction.
+# The same as a job's default for compaction.
 _RESHARD_MEMORY_BYTES = 512 << 20
 
-# Copied at a time: large enough for an object store, small for a machine's memory.
+# The copy chunk size: large enough for an object store, and small enough for memory.
 _PIECE_BYTES = 8 << 20
 
-# What an interrupted copy leaves behind; it has no checkpoint.
+# The files that an interrupted copy leaves behind. They do not include a checkpoint.
 _PARTS_OF_A_COPY = (IDENTITY, LOCK, f"{LEASES}/", f"{BLOCKS}/", f"{BASES}/")
 
 
 @contextmanager
 def store_lease(location: Location, command: str, *, above: int = 0) -> Iterator[Lease]:
-    """Hold the lease of a store. above: the lease's generation exceeds this one.
+    """Hold a store's lease, with a generation greater than `above`.
 
-    Raises StoreInUseError if a job or another command holds it, StoreUnavailableError.
+    Raises StoreInUseError if another process holds the lease, or StoreUnavailableError.
     """
     holder = LeaseHolder.of_this_process(f"ps-admin {command}")
     with acquire_lease(
@@ -56,10 +56,7 @@ def store_lease(location: Location, command: str, *, above: int = 0) -> Iterator
 
 
 def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Clock) -> PruneReport:
-    """Delete what is not to be kept. A dry run takes no lease.
-
-    Raises StoreInUseError, StoreError.
-    """
+    """Delete checkpoints that exceed the limits. A dry run takes no lease. Raises StoreError."""
     catalog = Catalog(location)
     if dry_run:
         plan = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
@@ -84,16 +81,15 @@ def reshard(
     clock: Clock,
     on_progress: Callable[[int, int], None],
 ) -> ReshardReport:
-    """Make a checkpoint of the same rows with another number of shards:
+    """Write a copy of the checkpoint returned by `newest_whole` with a different number of shards.
 
-    1. take the store's lease
-    2. write the new bases, at an epoch that no file has yet
-    3. check that the lease was not lost meanwhile
-    4. write the manifest that names the bases; the next start goes on from it
+    1. Take the store's lease.
+    2. Write new base snapshots at an unused epoch.
+    3. Check that the lease is still held.
+    4. Write the manifest, from which the next run resumes.
 
-    newest_whole: reads the checkpoint to reshard. A crash before 4 leaves bases that no manifest
-    names; pruning removes them. Raises SpecError, StoreInUseError, FencedError,
-    StoreUnavailableError, and what reading the store raises.
+    A crash before step 4 leaves only unreferenced files, which pruning removes. Raises SpecError, FencedError
+    or StoreError.
     """
     began_s = clock.monotonic_s()
     newest = Catalog(location).newest_cursor()
@@ -131,14 +127,14 @@ def export(
     *,
     on_progress: Callable[[int, int], None],
 ) -> tuple[int, int]:
-    """Copy a checkpoint to a store of its own; return how many files, and their bytes.
+    """Copy a checkpoint to a new store, and return the number of files and bytes.
 
-    1. take the destination's lease
-    2. copy the files that the checkpoint needs
-    3. write the manifest that names them
+    1. Take the destination's lease.
+    2. Copy the checkpoint's files.
+    3. Write the manifest.
 
-    A copy interrupted before 3 has no checkpoint; repeating it is safe. Raises SpecError if the
-    destination is in a store or is not empty; StoreInUseError, FileMissingError, StoreUnavailableError.
+    A copy interrupted before step 3 has no checkpoint and can be repeated. Raises SpecError if the
+    destination is inside a store or is not empty, or StoreError.
     """
     _check_destination(source, destination)
     names = names_of(manifest)
@@ -160,7 +156,7 @@ def export(
 
 
 def _check_destination(source: Location, destination: Location) -> None:
-    """Refuse a destination whose files belong to somebody: to a store, or to anything else."""
+    """Reject a destination that is inside the source or contains anything but an interrupted copy."""
     if destination.is_within(source):
         raise SpecError(f"{destination.url} lies in a store; export to a new folder outside of it")
     names = [info.name for info in destination.list()]

@@ -1,8 +1,8 @@
-"""What a checkpoint needs beside its Parquet files to predict elsewhere.
+"""Build the files that an ONNX export adds to a Parquet export.
 
-model.onnx    from rows and numbers to predictions, with the dense variables within
-inputs.json   the features, and what an id without a row reads as
-score.py      feeds the model; features.py makes ids and numbers of values for it
+model.onnx    computes predictions from embeddings and numeric inputs; includes the dense weights
+inputs.json   describes the features and the default embedding of unknown IDs
+score.py      runs the model, using features.py to convert raw values to inputs
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ _ASSETS = Path(__file__).with_name("assets")
 
 
 def onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, bytes]:
-    """The files by name. Raises SpecError, and what reading a model does."""
+    """Return the contents of the ONNX export's files by name. Raises SpecError or StoreError."""
     try:
         plan = resolve(load_job(job), source=NoSource())
-        # Of damaged files, whoever reads the rows tells.
+        # Damaged files are reported later, when the rows are read.
         stored = read_model(
             plan, location, manifest, SystemClock(), lambda _: None, buckets=NO_BUCKETS
         )
@@ -63,7 +63,7 @@ def _inputs(plan: Plan, width: int, files: dict[str, str]) -> dict[str, Any]:
     spec, shard = plan.examples.features, plan.shards[0]
     for table in spec.tables.keys() - files.keys():
         raise SpecError(
-            f"the checkpoint has no table {table}; give --job the file by which it was learned"
+            f"the checkpoint has no table {table}; give --job the job file that trained this checkpoint"
         )
     return {
         "predictions": plan.examples.answers,

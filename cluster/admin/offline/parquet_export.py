@@ -1,11 +1,11 @@
-"""A checkpoint as Parquet files that anybody reads, with a description beside them.
+"""Export a checkpoint as Parquet files with a JSON description.
 
-    model.json            what the files are, the features, and what a row's weights are
-    rows-TABLE.parquet    a row for each id: fid, slot, feature, id, name, last_seen, weights
-    statistics.parquet    what the stream counted of each id, by window, where the job has statistics
+    model.json            describes the files, the features and the weights
+    rows-TABLE.parquet    one row per ID: fid, slot, feature, id, name, last_seen, weights
+    statistics.parquet    windowed counts per ID, if the job has statistics
     dense.parquet         the dense variables: name, shape, values
 
-Rows that have expired are left out, and so is the state of optimizers.
+Expired rows and optimizer state are not exported.
 """
 
 from __future__ import annotations
@@ -41,26 +41,25 @@ DESCRIPTION = "model.json"
 _FORMAT_VERSION = 1
 _DENSE = "dense.parquet"
 _COUNTED = "statistics.parquet"
-# Slots of the table that no feature has (model.features.statistics; a test compares them).
+# Reserved slots of the statistics table. A test checks them against model.features.statistics.
 _SHARED_SLOTS = {65_533: "(all)", 65_534: "(pair)", 65_535: "(after)"}
 _SLOT_BITS = 48
 _IDENTITY_MASK = (1 << _SLOT_BITS) - 1
 _MEMORY_BYTES = 256 << 20
 _STRANGE = re.compile(r"[^A-Za-z0-9_-]+")
 _ABOUT = (
-    "A model of Trilith at one checkpoint. An example's id in a feature has the row whose slot is the "
-    "feature's, and whose id is the value itself if that is a whole number below 2^48, else the low 48 bits "
-    "of xxh3_64 of its text in UTF-8. An id without a row counts as zeros, or as its table's initializer "
-    "says. Where rows have a linear weight (logistic, fm, deepfm) it comes first, and the vector follows. "
-    "The dense variable 'linear' is the bias and the weights of numbers. The logit starts at the log-odds of "
-    "the observed rate, the second value of 'base_rate', or at the job's initial_bias where it has one. Numbers "
-    "that have 'quantiles' are given to the model as their normal scores. With a variable 'labels.…' in place of "
-    "'base_rate', labels are numbers, or several: docs/guides/labels.md says what follows from it."
+    "One checkpoint of a Trilith model. To look up a feature value, find the row with the feature's slot and "
+    "the value's id. The id is the value itself for non-negative integers below 2^48, and otherwise the low 48 "
+    "bits of xxh3_64 of its UTF-8 text. An id without a row uses zeros or the table's initializer. If rows have "
+    "a linear weight (logistic, fm, deepfm), it precedes the embedding. The dense variable 'linear' holds the "
+    "bias and the weights of numeric features. The logit starts at the job's initial_bias if set, and otherwise "
+    "at the log-odds of the observed rate, the second value of 'base_rate'. Numeric features with 'quantiles' "
+    "enter the model as normal scores. A variable 'labels.…' instead of 'base_rate' means that the labels are "
+    "numeric or that there are several: see docs/guides/labels.md."
 )
 
 
 def _sink(out: FileWriter) -> IO[Any]:
-    """A file for Parquet to be written into."""
     return cast("IO[Any]", _Sink(out))
 
 
@@ -85,10 +84,10 @@ def export_parquet(
     memory_bytes: int = _MEMORY_BYTES,
     beside: Mapping[str, bytes] | None = None,
 ) -> tuple[int, int]:
-    """Write a checkpoint to an empty folder; how many files, and their bytes. beside: further files, by name.
+    """Write a checkpoint to an empty folder, and return the number of files and bytes.
 
-    The description is written last: a folder without it is not whole. Raises SpecError if there is anything
-    in the folder, and what reading and writing a store raise.
+    `beside` maps the names of extra files to their contents. model.json is written last, so a folder without
+    it is incomplete. Raises SpecError if the folder is not empty, or StoreError.
     """
     there = destination.list()
     if there:
@@ -133,7 +132,7 @@ def export_parquet(
 
 
 class _CountedFile:
-    """The file of statistics: a row for each id, with a column for each outcome and window. Without statistics there is none."""
+    """Writes statistics.parquet on demand, with one row per ID and one column per outcome and window."""
 
     def __init__(self, manifest: Manifest, destination: Location, stack: ExitStack) -> None:
         self._manifest = manifest
@@ -142,7 +141,6 @@ class _CountedFile:
         self._writer: pq.ParquetWriter | None = None
 
     def write(self, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]) -> None:
-        """Add the rows that are alive."""
         described, now_s = self._manifest.description, self._manifest.event_ts_us // 1_000_000
         fids = rows.fids[alive]
         optimizer = described.tables[STATISTICS].optimizer
@@ -174,12 +172,11 @@ class _CountedFile:
 
 
 def _instants(seconds: I64) -> Any:
-    """Event times, null where there was none."""
     return pa.array(seconds, pa.timestamp("s", "UTC"), mask=seconds < 0)
 
 
 def file_names(manifest: Manifest) -> dict[str, str]:
-    """A file for each table; a number tells apart those that would have one name."""
+    """Return a file name for each table, adding a number if two names would collide."""
     files: dict[str, str] = {}
     for table in sorted(manifest.description.tables.keys() - BESIDE_WEIGHTS):
         plain = _STRANGE.sub("-", table)[:100] or "table"

@@ -1,4 +1,4 @@
-"""Results of work on a store without its job; cluster.coordinator.reports has those of a job."""
+"""The results of operations on a store that need no running job."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DamagedFile:
-    """A file that is missing or damaged. fault: what is wrong with it."""
+    """A missing or damaged file. `fault` describes the damage."""
 
     name: str
     fault: str
@@ -21,9 +21,7 @@ class DamagedFile:
 
 @dataclass(frozen=True, slots=True)
 class VerifiedCheckpoint:
-    """A checkpoint. damaged_files: how many of its files are damaged. restorable: whether it can
-    be restored; other files may replace damaged ones.
-    """
+    """The verification result of one checkpoint. It may be restorable despite damaged files."""
 
     epoch: int
     generation: int
@@ -33,11 +31,10 @@ class VerifiedCheckpoint:
 
 @dataclass(frozen=True, slots=True)
 class VerifyReport:
-    """What was read of a store, and which files are damaged.
+    """The result of verifying a store.
 
-    files, bytes: that were read. checkpoints: oldest first. newest_restorable_epoch: None if no
-    checkpoint can be restored. damaged: sorted by name. unneeded: blocks and bases that no checkpoint
-    needs; pruning deletes them. foreign: files that do not belong to a store.
+    `files` and `bytes` count the data read. Checkpoints are listed oldest first, and damaged files by name.
+    `unneeded` lists files that pruning would delete, and `foreign` files that are not part of a store.
     """
 
     url: str
@@ -52,7 +49,7 @@ class VerifyReport:
 
 @dataclass(frozen=True, slots=True)
 class ExportReport:
-    """A checkpoint copied to a store of its own, and verified there."""
+    """The result of exporting a checkpoint."""
 
     source: str
     destination: str
@@ -64,7 +61,7 @@ class ExportReport:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotDeletion:
-    """A snapshot deleted, or (dry_run) to be deleted. epoch: of its checkpoint; None: it was damaged."""
+    """The result of deleting a snapshot. `epoch` is None if the snapshot was damaged."""
 
     dry_run: bool
     snapshot: str
@@ -72,11 +69,10 @@ class SnapshotDeletion:
 
 
 def verify_report(found: verify.VerifyReport) -> VerifyReport:
-    """What verifying a store found, as an operator reads it."""
     newest = found.newest_whole
     faults = {problem.name: problem.fault for problem in found.problems}
     for state in found.checkpoints:
-        # A file may be whole, and still not be the one that this checkpoint names.
+        # A file may be intact but differ from the file that this checkpoint references.
         faults.update((fault.name, fault.fault) for fault in state.faults)
     return VerifyReport(
         url=found.url,

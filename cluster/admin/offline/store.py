@@ -1,4 +1,4 @@
-"""A store as ps-admin opens it: which job writes to it, what is in it, and changes without a job."""
+"""Direct access to a checkpoint store for ps-admin: find its job, read it, and change it offline."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ if TYPE_CHECKING:
     from trilith.ps.store.lease_record import LeaseHolder, LeaseRecord
     from trilith.ps.store.manifest import Manifest
 
-    # Called with what is being done now.
+    # Called with the current progress text.
     OnProgress = Callable[[str], None]
 
 _US = 1_000_000
-# A new coordinator lets operators in once it has found the job's processes.
+# A new coordinator starts its admin service only after it has found the job's processes.
 _STARTS_S = 30.0
 _CONNECT_S = 2.0
 
 
 @dataclass(frozen=True)
 class OfflineStore:
-    """A store, read by this process. Every method raises StoreError and subclasses, and SpecError.
+    """A checkpoint store opened directly by this process. Methods raise StoreError or SpecError.
 
-    Whatever changes the store takes its lease first, so that nothing else writes meanwhile.
+    Pruning and resharding take the store's lease first, to exclude other writers.
     """
 
     location: Location
@@ -55,23 +55,23 @@ class OfflineStore:
 
     @classmethod
     def at(cls, url: str, *, deadline_s: float | None = None) -> Self:
-        """The store at a URL or path. deadline_s: for each answer; that of a folder has none."""
+        """Open the store at a URL or path. `deadline_s` limits each request, except to a local folder."""
         wanted_s = DEADLINE_S if deadline_s is None else deadline_s
         return cls(open_location(url, deadline_s=wanted_s), SystemClock(), wanted_s)
 
     def admin_address(self) -> str | None:
-        """The admin service of the job that holds the lease; None: no job runs, or none is reachable."""
+        """Return the admin address of the job that holds the lease, or None if no job is reachable."""
         lease = lease_in_force(self.location, self.clock.now_us())
         return None if lease is None or _is_out_of_reach(lease.holder) else lease.holder.admin
 
     def succession(self) -> str | None:
-        """What to say while a cluster starts another coordinator of the job; None: it does not."""
+        """Return a progress text if the job's coordinator is being replaced, else None."""
         _, newest = newest_lease(self.location)
         may_connect = newest is not None and not _is_out_of_reach(newest.holder)
         return _succession(newest, self.clock.now_us(), may_connect=may_connect)
 
     def why_nothing_answers(self) -> str:
-        """Why no job can be called, and what to do."""
+        """Return a message that explains why no job is reachable and what to do."""
         url = self.location.url
         change = self.succession()
         if change is not None:
@@ -79,13 +79,14 @@ class OfflineStore:
         lease = lease_in_force(self.location, self.clock.now_us())
         if lease is not None and lease.holder.admin is not None:
             return (
-                f"{lease.holder} holds the lease of store {url}; its admin service can be reached on "
-                "that machine only: run ps-admin there"
+                f"{lease.holder} is using store {url}, but its admin service is reachable on that "
+                "machine only; run ps-admin there"
             )
         if lease is not None:
             return (
-                f"{lease.holder} holds the lease of store {url}, and has no admin service; add admin: "
-                "... to its job file, or stop it and work on the store. If it is still starting, try again"
+                f"{lease.holder} is using store {url}, but has no admin service; add admin: ... to its "
+                "job file, or stop the job and run the command on the store. If it is still starting, "
+                "try again"
             )
         leases = read_leases(self.location)
         if not leases:
@@ -96,21 +97,20 @@ class OfflineStore:
         last = leases[-1]
         idle_s = max(self.clock.now_us() - last.renewed_us, 0) / _US
         return (
-            f"no job runs on store {url}; {last.holder.who} (process {last.holder.pid} on "
-            f"{last.holder.host}) held its lease last, {_ago(idle_s)} ago. To start a job from it, "
-            "run trilith train JOB.yaml"
+            f"no job runs on store {url}; it was last used by {last.holder.who} (process "
+            f"{last.holder.pid} on {last.holder.host}), {_ago(idle_s)} ago. To start a job from it, run "
+            "trilith train JOB.yaml"
         )
 
     def checkpoints(self) -> list[Checkpoint]:
-        """What the store holds, oldest first."""
         self._check()
         return [checkpoint_of(info) for info in Catalog(self.location).checkpoints()]
 
     def manifest(self, which: str | None) -> Manifest:
-        """The manifest of a checkpoint, by its epoch or a snapshot's name; None: the newest whole one.
+        """Return the manifest for an epoch or snapshot name, or of the newest complete checkpoint if None.
 
-        If files it names are damaged and others can replace them, it names those. Raises
-        NoCheckpointError, CorruptFileError.
+        Damaged files are replaced with equivalent ones if possible. Raises NoCheckpointError or
+        CorruptFileError.
         """
         self._check()
         catalog = Catalog(self.location)
@@ -119,21 +119,21 @@ class OfflineStore:
         newest = catalog.newest_whole()
         if newest is None:
             raise NoCheckpointError(
-                f"store {self.location.url} has no checkpoint whose files are all there; see ps-admin "
-                "verify"
+                f"store {self.location.url} has no complete checkpoint; run ps-admin verify to list the "
+                "missing files"
             )
         return newest
 
     @property
     def is_held(self) -> bool:
-        """Whether a guard keeps what was learned last from users: its job's, running or not."""
+        """Whether the guard is withholding the newest updates from serving, even if the job has stopped."""
         return is_held(self.location)
 
     def verify(self, which: str | None, *, on_progress: OnProgress) -> VerifyReport:
-        """Read every file, or those that one checkpoint needs, and check every byte.
+        """Check the integrity of all files, or of one checkpoint's files.
 
-        Raises NoCheckpointError, StoreUnavailableError; CorruptFileError if the manifest of the one
-        checkpoint is damaged.
+        Raises NoCheckpointError, StoreUnavailableError, or CorruptFileError if the selected manifest is
+        damaged.
         """
         from trilith.cluster.admin.offline.reports import verify_report
         from trilith.ps.store.verify import verify
@@ -146,7 +146,7 @@ class OfflineStore:
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None, *, at: str | None
     ) -> list[InspectedRow]:
-        """A fid at a checkpoint; by default the newest. feature: whose slot is meant instead of the fid's."""
+        """Look up a feature ID in a checkpoint (default: the newest). `feature` overrides its slot."""
         from trilith.ps.store.inspection import inspect_fid
 
         manifest = self.manifest(at)
@@ -163,7 +163,7 @@ class OfflineStore:
         *,
         at: str | None,
     ) -> list[InspectedSlot]:
-        """A slot at a checkpoint; by default the newest. slot: its number, or the name of a feature."""
+        """Summarize a slot, given by number or feature name, in a checkpoint (default: the newest)."""
         from trilith.ps.store.inspection import inspect_slot
 
         manifest = self.manifest(at)
@@ -172,13 +172,12 @@ class OfflineStore:
         return inspect_slot(self.location, manifest, slot, table, rows=rows, order=order)
 
     def count_expired(self) -> dict[str, int]:
-        """How many rows of the newest checkpoint have expired, by table."""
+        """Return the number of expired rows per table in the newest checkpoint."""
         from trilith.ps.store.inspection import count_expired
 
         return count_expired(self.location, self.manifest(None))
 
     def diff(self, before: str, after: str, *, on_progress: OnProgress) -> CheckpointDiff:
-        """What differs between two checkpoints."""
         from trilith.ps.store.diff import diff_checkpoints
 
         return diff_checkpoints(
@@ -206,22 +205,22 @@ class OfflineStore:
         return prune(self.location, keep, dry_run=dry_run, clock=self.clock)
 
     def create_snapshot(self, name: str, which: str | None = None) -> Checkpoint:
-        """Keep a checkpoint under a name: by its epoch or another snapshot's name; None: the newest. Safe while a job runs.
+        """Pin a checkpoint under a name. Safe while a job is running.
 
-        Raises NoCheckpointError where there is none.
+        `which` is an epoch or snapshot name, or None for the newest checkpoint. Raises NoCheckpointError.
         """
         from trilith.ps.store.snapshots import create_snapshot
 
         self._check()
         if not is_snapshot_name(name) or name == LAST_GOOD:
             raise SpecError(
-                f"a snapshot cannot be called {name!r}; use up to 100 letters, digits, dots and dashes, and not "
-                f"{LAST_GOOD}, which the guard gives"
+                f"a snapshot cannot be called {name!r}; use up to 100 letters, digits, dots and dashes, "
+                f"and not {LAST_GOOD}, which is reserved for the guard"
             )
         catalog = Catalog(self.location)
         chosen = catalog.newest_whole() if which is None else catalog.named(which)
         if chosen is None:
-            raise NoCheckpointError(f"store {self.location.url} has no checkpoint to keep yet")
+            raise NoCheckpointError(f"store {self.location.url} has no checkpoint to name yet")
         create_snapshot(catalog, name, chosen.at, now_us=self.clock.now_us())
         return next(
             checkpoint_of(one, name) for one in catalog.checkpoints() if one.at == chosen.at
@@ -240,7 +239,7 @@ class OfflineStore:
         return SnapshotDeletion(dry_run, name, None if pinned is None else pinned.epoch)
 
     def reshard(self, shards: int, *, dry_run: bool, on_progress: OnProgress) -> ReshardReport:
-        """Make a checkpoint of the newest one's rows, with another number of shards."""
+        """Write a copy of the newest checkpoint with a different number of shards."""
         from trilith.cluster.admin.offline.changes import reshard
 
         self._check()
@@ -254,7 +253,7 @@ class OfflineStore:
         )
 
     def export(self, which: str, destination: str, *, on_progress: OnProgress) -> ExportReport:
-        """Copy a checkpoint to a store of its own, and verify the copy."""
+        """Copy a checkpoint to a new store and verify the copy."""
         from trilith.cluster.admin.offline.changes import export
 
         manifest = self.manifest(which)
@@ -277,7 +276,7 @@ class OfflineStore:
     def export_parquet(
         self, which: str, destination: str, *, on_progress: OnProgress, job: Path | None = None
     ) -> ExportReport:
-        """Write a checkpoint as Parquet files that anybody reads. job: its file, to write the model as ONNX beside them."""
+        """Export a checkpoint as Parquet files. With a job file, also export the model as ONNX."""
         from trilith.cluster.admin.offline.parquet_export import export_parquet
 
         manifest = self.manifest(which)
@@ -324,7 +323,6 @@ def _in_percent(what: str, on_progress: OnProgress) -> Callable[[int, int], None
 
 
 def _is_out_of_reach(holder: LeaseHolder) -> bool:
-    """Whether the holder's admin service listens on the loopback of another machine."""
     if holder.admin is None or holder.is_on_this_kernel():
         return False
     return is_loopback(host_of(holder.admin)) and holder.host != socket.gethostname()
@@ -338,11 +336,10 @@ def _ago(seconds: float) -> str:
 
 
 def _succession(record: LeaseRecord | None, now_us: int, *, may_connect: bool) -> str | None:
-    """What to say while it is under way; None: the job has its coordinator, or nobody will take over.
+    """Return a progress text if the store's newest lease shows a coordinator being replaced, else None.
 
-    Nobody does for a job of one process, one that ended in order, and one that gave no sign of life for the length of its lease.
-    record: the store's newest lease. may_connect: whether to see if the admin service of a coordinator on another machine answers, which may have gone with that
-    machine.
+    Coordinators are not replaced for single-process jobs, after a clean exit, or once the lease has expired.
+    `may_connect` allows probing the admin service of a coordinator on another machine.
     """
     if record is None or record.released or not record.holder.is_replaced:
         return None
@@ -356,7 +353,7 @@ def _succession(record: LeaseRecord | None, now_us: int, *, may_connect: bool) -
         is_new = now_us < record.taken_us + _STARTS_S * 1e6
         return f"the coordinator of {job} is starting ({process})" if is_new else None
     if holder.is_running() is None and may_connect and not _answers(record):
-        return f"the coordinator of {job} does not answer ({process}); if it has died, it is being replaced"
+        return f"the coordinator of {job} does not respond ({process}); if it has died, it is being replaced"
     return None
 
 

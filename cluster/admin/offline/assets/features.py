@@ -77,7 +77,7 @@ def numbers_of(example):
 
 
 def row_of(table, fid):
-    """The weights of an id: those that were learned, or those that it would begin with."""
+    """Return the trained embedding of an ID, or its initial value if it has none."""
     fids, weights = _rows(table)
     at = np.searchsorted(fids, np.uint64(fid))
     if at < len(fids) and int(fids[at]) == fid:

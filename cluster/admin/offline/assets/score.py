@@ -1,4 +1,4 @@
-"""Predictions without Trilith: python score.py < examples.jsonl. Needs numpy, onnxruntime, pyarrow and xxhash."""
+"""Predict without Trilith: python score.py < examples.jsonl. Needs numpy, onnxruntime, pyarrow, xxhash."""
 
 import json
 import sys
