@@ -183,7 +183,7 @@ def test_a_csv_with_blanks_after_its_commas_is_read(tmp_path: Path) -> None:
     (tmp_path / "d.csv").write_text("user, click\nann, 1\nbob, 0\n")
     settings = {"label": {"column": "click"}, "features": [{"name": "user", "kind": "categorical"}]}
     job = write_job(tmp_path, **settings, source={"format": "csv", "path": "d.csv"})
-    assert "2 records can be learned from: 50.0% positive" in trilith("job", "validate", job).output
+    assert "2 records are usable: 50.0% positive" in trilith("job", "validate", job).output
 
 
 @pytest.mark.system
@@ -341,10 +341,10 @@ def test_validate_shows_what_a_job_comes_to(tmp_path: Path) -> None:
     write_csv(tmp_path, "yesterday,u1,a,1.0,1")
     result = trilith("job", "validate", write_job(tmp_path, **CSV_JOB))
     assert result.exit_code == 0, result.output
-    for part in ("who", "multi_valued", "dense", "table default", "bytes a row", "linear"):
+    for part in ("who", "multi_valued", "dense", "table default", "bytes per row", "linear"):
         assert part in result.output
     assert "61 records, all read" in result.output
-    assert "60 records can be learned from" in result.output
+    assert "60 records are usable" in result.output
     assert "quarantined: 1 × event time" in result.output
 
 

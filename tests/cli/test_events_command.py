@@ -93,4 +93,4 @@ def test_streams_cannot_be_served_where_no_folder_can_be(tmp_path: Path) -> None
     (tmp_path / "file").touch()
     result = call("serve", tmp_path / "file" / "events", "--listen", "127.0.0.1:0")
     assert result.exit_code == 2
-    assert "cannot be a folder" in " ".join(result.output.replace("│", " ").split())
+    assert "cannot create the folder" in " ".join(result.output.replace("│", " ").split())

@@ -113,9 +113,9 @@ def test_a_part_is_read_from_the_store_alone(tmp_path: Path) -> None:
     [
         (("--frozen",), 2, "needs a block store"),
         (("--frozen", "--store", "{folder}"), 2, "is not a store"),
-        (("--frozen", "--from", "3"), 2, "--from is for a job that learns"),
-        (("--epoch", "3"), 2, "go with --frozen"),
-        (("--part", "1/2"), 2, "go with --frozen"),
+        (("--frozen", "--from", "3"), 2, "--from is only for training"),
+        (("--epoch", "3"), 2, "require --frozen"),
+        (("--part", "1/2"), 2, "require --frozen"),
         (("--frozen", "--part", "3/2"), 2, "there is no part 3/2"),
         (("--frozen", "--parts", "here"), 2, "'here' is not HOST:PORT"),
     ],

@@ -69,7 +69,7 @@ def test_the_command_joins_streams_of_the_log(tmp_path: Path, parts: int) -> Non
         spec, SHOWN, ACTED
     )
     with (
-        pytest.raises(JoinStoreError, match="another number of parts"),
+        pytest.raises(JoinStoreError, match="a different number of parts"),
         open_join(load_job(job), 0, 2),
     ):
         pass

@@ -48,7 +48,7 @@ def test_serve_answers_until_it_is_stopped(
     assert code == 0
     assert "small: stopped" in err
     cause = "SIGTERM" if number == signal.SIGTERM else "Ctrl-C"
-    assert f"stopped by {cause}: finishing the calls under way" in err
+    assert f"stopped by {cause}: finishing the requests in flight" in err
     assert "end of stream" not in err
     assert "Traceback" not in err
 
@@ -63,7 +63,7 @@ def test_serve_learns_from_the_events_that_it_takes(start: type[Process], tmp_pa
         store={"url": "store"},
     )
     process = start("serve", job, "--plain")
-    target = process.wait_for(r"taking events on (\S+:\d+)")[1]
+    target = process.wait_for(r"accepting events on (\S+:\d+)")[1]
     with EventsClient(target) as client:
         for _ in range(3):
             client.append(
@@ -91,7 +91,7 @@ def test_serve_outlives_a_source_that_breaks_off(start: type[Process], tmp_path:
     )
     process = start("serve", job, "--plain")
     target = process.wait_for(r"serving small on (\S+:\d+)")[1]
-    process.wait_for("serving what was learned until then")
+    process.wait_for("still serving the model trained so far")
     with PredictClient(target, timeout_s=60.0) as client:
         assert len(client.predict({}, [{"user": "u1"}]).probabilities) == 1
     code, _, err = process.end(signal.SIGTERM)

@@ -66,7 +66,7 @@ def health_of(target: str) -> str:
 def waiting(start, job):
     """A process that serves the checkpoints of another, and its HTTP."""
     process = start("serve", job, "--wait", "--http", "127.0.0.1:0", "--plain")
-    web = Web(process.wait_for(r"answering HTTP at (\S+)")[1])
+    web = Web(process.wait_for(r"serving HTTP at (\S+)")[1])
     process.wait_for("from its checkpoints")
     return process, web
 
@@ -101,18 +101,18 @@ def test_while_it_compiles_it_lives_and_is_not_ready_and_ends_when_it_is_told(
         assert "starting" in web.unchecked("/v1/predict", ASKED).error[2]
         assert health_of(listen) == "NOT_SERVING"
     ended, _, said = process.end(signal.SIGTERM)
-    assert (ended, "by SIGTERM while it compiled" in said) == (code, True)
+    assert (ended, "by SIGTERM while compiling" in said) == (code, True)
     assert read_leases(open_location(str(tmp_path / "store")))[-1].released
 
 
 def test_after_sigterm_it_says_that_it_is_not_ready_and_answers_on(start, tmp_path) -> None:
     serve = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "notice": "10m"}
     process = start("serve", write_job(tmp_path, serve=serve), "--plain")
-    web = Web(process.wait_for(r"answering HTTP at (\S+)")[1])
+    web = Web(process.wait_for(r"serving HTTP at (\S+)")[1])
     target = process.wait_for(r"serving small on (\S+:\d+)")[1]
     until(lambda: web.status("/readyz") == 200)
     os.kill(process.pid, signal.SIGHUP)
-    process.wait_for("SIGHUP: tokens and certificates are read again")
+    process.wait_for("SIGHUP: reloaded tokens and certificates")
     assert (web.status("/readyz"), health_of(target)) == (200, "SERVING")
     os.kill(process.pid, signal.SIGTERM)
     until(lambda: web.status("/readyz") == 503)
@@ -253,8 +253,8 @@ def test_another_job_does_not_share_the_ports(start, tmp_path) -> None:
     ("options", "told"),
     [
         ([], "needs a block store"),
-        (["--frozen"], "--wait is for a job that learns"),
-        (["--from", "3"], "leave --wait out"),
+        (["--frozen"], "--wait is only for training"),
+        (["--from", "3"], "cannot be combined with --wait"),
     ],
 )
 def test_what_does_not_go_with_waiting_is_refused(tmp_path, options, told: str) -> None:

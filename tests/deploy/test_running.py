@@ -155,7 +155,7 @@ def test_instances_of_the_unit_follow_each_other_on_the_same_ports(site) -> None
         teach(new, "chair")
         reload = recipes.unit("b")["ExecReload"].replace("$MAINPID", str(new.process.pid))
         image.output(*shlex.split(reload))
-        new.says("tokens and certificates are read again")
+        new.says("reloaded tokens and certificates")
     assert_kernels_were_within(new)
 
 

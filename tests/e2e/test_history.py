@@ -215,10 +215,13 @@ LOG = {"format": "log", "path": "events"}
     ("changes", "told"),
     [
         ({"event_time": None}, "stages: history ends at an event time, but events have none"),
-        ({"train": {"passes": 2}}, "train.passes: is about the whole stream"),
+        ({"train": {"passes": 2}}, "train.passes: applies to the whole stream"),
         ({"source": {**LOG, "from": "end"}}, "source.from: found end"),
         ({"stages": {"history": {**PAST, "follow": True}}}, "stages.history.follow: history ends"),
-        ({"stages": {"history": LOG}}, "stages.until: is missing; a stream has no newest event"),
+        (
+            {"stages": {"history": LOG}},
+            "stages.until: is missing; the history is a stream that may still grow",
+        ),
         ({"stages": {"history": LOG}, "source": LOG}, "stages.history: is the stream that source"),
         ({"stages": {"history": PAST, "until": "soon"}}, "stages.until: found soon"),
         ({"stages": {"history": PAST, "until": until(0), "since": until(1)}}, "is not before"),

@@ -147,7 +147,7 @@ def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path)
             == 1
         )
     result = CliRunner().invoke(app, ["join", str(tmp_path / "job.yaml"), "--to-end"])
-    assert "2 impressions, 1 examples, 0 waiting, 1 of unused responses" in result.output
+    assert "2 impressions, 1 examples, 0 waiting, 1 from unused responses" in result.output
     assert [one["request_id"] for one in records_of(tmp_path / "events" / "examples")] == ["used"]
 
 

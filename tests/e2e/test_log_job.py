@@ -153,7 +153,7 @@ def test_who_trains_on_a_log_is_told_that_it_may_go_on(tmp_path: Path) -> None:
 
 def test_a_log_has_no_url(tmp_path: Path) -> None:
     text = job_text(source={"format": "log", "path": "s3://bucket/clicks"}, label=LABEL)
-    with pytest.raises(JobFileError, match=r"source\.path: .*a folder of this machine"):
+    with pytest.raises(JobFileError, match=r"source\.path: .*a local folder"):
         resolve(parse_job(text, file="job.yaml", folder=tmp_path))
 
 

@@ -78,7 +78,7 @@ def test_a_token_opens_one_service_and_no_secret_gets_out(tmp_path: Path) -> Non
         shown = CliRunner(env=job.environment).invoke(app, ["job", "validate", str(file), "--json"])
         assert shown.exit_code == 0, shown.output
         outputs.append(shown.output)
-        page = re.search(r"see how it stands: (\S+)", (tmp_path / "said.txt").read_text())
+        page = re.search(r"status page: (\S+)", (tmp_path / "said.txt").read_text())
         assert page is not None
         for path in ("status.json", "metrics"):
             with urllib.request.urlopen(f"{page[1]}/{path}", timeout=DEADLINE_S) as answer:

@@ -161,7 +161,7 @@ def test_an_operator_reads_what_was_counted_of_an_id(site: Path) -> None:
     assert found is not None, row["counted"]
     assert int(found[2]) >= int(found[1])
     shown = admin("inspect", "slot", "article", "-t", site / "store").stdout
-    assert "counted by the stream" in shown
+    assert "statistics from the stream" in shown
 
 
 def test_an_explanation_has_a_line_for_all_that_was_counted_of_an_id(site: Path) -> None:

@@ -130,9 +130,9 @@ def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
     [
         ({"base": {"job": "nowhere.yaml"}}, r"base\.job: .*nowhere.yaml cannot be read"),
         ({"base": {"job": WEEKLY, "store": "none"}}, "has no snapshot to use as a base"),
-        ({"base": {"job": "live.yaml"}}, "a base stands alone"),
+        ({"base": {"job": "live.yaml"}}, "bases cannot nest"),
         ({"model": {"kind": "deepfm"}}, "put layers into the base"),
-        ({"train": {"initial_bias": 1}}, "begin at those of the base"),
+        ({"train": {"initial_bias": 1}}, "initial_bias: cannot be combined with base"),
         ({"serve": {"processes": 2}}, "leave it out, and raise replicas"),
         (
             {"features": [{"name": "user", "kind": "categorical", "column": "user_id"}]},

@@ -97,7 +97,7 @@ def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
     result = run("train", job(tmp_path), "--json", tmp_path / "found.json")
     assert result.exit_code == 0, result.output
     assert json.loads((tmp_path / "found.json").read_text())["repeated"] == 300
-    assert "as they came before" in result.stdout
+    assert "duplicate records skipped" in result.stdout
     assert "repeated 300" in result.stderr
 
 
@@ -169,7 +169,9 @@ def test_an_event_that_the_first_records_hold_twice_is_told_with_the_setting(
     notes = list(repeats.check(Glance(loaded, plan.examples, (), plan.source)))
     assert len(notes) == bool(repeated)
     if repeated:
-        assert notes[0].startswith("2 of the first 6 records have the messageId of one before them")
+        assert notes[0].startswith(
+            "2 of the first 6 records have the messageId of an earlier record"
+        )
         assert notes[0].endswith("set source.unique: messageId")
 
 

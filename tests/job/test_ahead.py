@@ -70,7 +70,7 @@ def served(job: Path, said: Path, **environment: str):
         try:
             until(lambda: "Ctrl-C stops" in said.read_text() or one.poll() is not None)
             assert one.poll() is None, said.read_text()
-            web = Web(re.search(r"answering HTTP at (\S+)", said.read_text())[1])
+            web = Web(re.search(r"serving HTTP at (\S+)", said.read_text())[1])
             until(lambda: web.status("/readyz") == 200)
             target = re.search(r"serving small on (\S+:\d+)", said.read_text())[1]
             with Client([target], timeout_s=DEADLINE_S) as client:

@@ -66,5 +66,7 @@ def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
         open_events(plan, SystemClock()).start()
     plan = planned(tmp_path, {"tokens": [{"file": "shop.token"}]})
     assert plan is not None
-    with pytest.raises(EventsStartError, match=r"shop\.token cannot be read .*events of the job"):
+    with pytest.raises(
+        EventsStartError, match=r"shop\.token cannot be read .*the job's events section"
+    ):
         open_events(plan, SystemClock())

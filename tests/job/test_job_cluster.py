@@ -99,7 +99,7 @@ def test_in_one_process_the_section_changes_nothing() -> None:
     [
         (
             {"store": None},
-            "store: is missing; on a cluster, processes are replaced from the block",
+            "store: is missing; on a cluster, failed processes recover from the checkpoint",
         ),
         (
             {"store": {"url": "memory://x"}},
@@ -124,7 +124,7 @@ def test_in_one_process_the_section_changes_nothing() -> None:
         ),
         (
             {"cluster": {"replicas": 1}, "events": {}, "join": {**JOIN, "path": "other"}},
-            "join.path: leads elsewhere than events.path, /jobs/events",
+            "join.path: differs from events.path, /jobs/events",
         ),
     ],
 )

@@ -62,7 +62,7 @@ WRONG_KEYS: list[tuple[dict[str, Any], list[str]]] = [
     ),
     (
         {"model": {"kind": "fm", "dim": "4"}},
-        ['model.dim: found "4"', "a whole number"],
+        ['model.dim: found "4"', "an integer"],
     ),
     ({"train": {"grain": "examples"}}, ["train.grain: found", "'batch' or 'example'"]),
     ({"train": {"batch_size": 0}}, ["train.batch_size: found 0", "greater than 0"]),
@@ -254,8 +254,8 @@ model:
         ("job: a\njob: b\n", "bad.yaml:2: job: is given twice"),
         ("job: &x\n  a: *x\n", "refers to itself"),
         ("job: ${NO_SUCH_VARIABLE}\n", "NO_SUCH_VARIABLE is not set"),
-        ('features:\n  - {name: "C{3..1}"}\n', "must run upwards"),
-        ('features:\n  - {name: "C{1..3}", column: "c{1..2}"}\n', "another range"),
+        ('features:\n  - {name: "C{3..1}"}\n', "must be ascending"),
+        ('features:\n  - {name: "C{1..3}", column: "c{1..2}"}\n', "a range that differs"),
     ],
 )
 def test_a_text_that_is_not_a_job_file_is_refused(text: str, said: str) -> None:

@@ -45,7 +45,7 @@ UNTIMED = {"source": {"format": "csv", "path": "a.csv"}, "label": {"column": "cl
     [
         (TIMED | {"guard": {"window": "10ms"}}, "guard.window: found less than 1s"),
         (TIMED | {"guard": {"on_alarm": "roll_back"}}, "add store:"),
-        (TIMED | {"guard": {"webhook": "hooks/T0/secret"}}, "is no URL that begins with https"),
+        (TIMED | {"guard": {"webhook": "hooks/T0/secret"}}, "must be a URL starting with https"),
         (TIMED | {"guard": {"columns": {"price": {}}}}, "checks nothing; set min, max or required"),
         (TIMED | {"guard": {"columns": {"price": {"min": 2, "max": 1}}}}, "found 2, above max"),
         (UNTIMED | {"guard": {"window": "1m"}}, "these events have no time: set event_time"),

@@ -44,9 +44,9 @@ def _long_texts() -> str:
         (_long_texts(), "expands to more than 32 MiB"),
         (f"job: {'[' * 3_000}{']' * 3_000}", "nested more than 32 deep"),
         ("\n".join(" " * n + "a:" for n in range(3_000)), "nested more than 32 deep"),
-        (f"job: {'9' * 5_000}", "bad.yaml:1: job: has a number of 5,000 characters"),
-        (f"job: 0.{'9' * 5_000}", "a number of 5,002 characters"),
-        (f'features:\n  - {{name: "C{{1..{"9" * 5_000}}}"}}', "must run upwards"),
+        (f"job: {'9' * 5_000}", "bad.yaml:1: job: the number has 5,000 characters"),
+        (f"job: 0.{'9' * 5_000}", "the number has 5,002 characters"),
+        (f'features:\n  - {{name: "C{{1..{"9" * 5_000}}}"}}', "must be ascending"),
         (
             "features:\n" + "\n".join(f'  - {{name: "F{n}_{{1..10000}}"}}' for n in range(7)),
             "at most 65,536",
@@ -60,7 +60,7 @@ def test_a_file_that_would_take_all_memory_is_refused(text: str, said: str) -> N
 
 @pytest.mark.parametrize("text", ['job: "\\ud83d"', "job: ${NAME}", 'job: x\n"\\ud83d": 1'])
 def test_half_of_a_surrogate_pair_is_refused_where_it_stands(text: str) -> None:
-    assert "has half of a surrogate pair" in refusal(text, NAME="bytes \udcff")
+    assert "contains an unpaired surrogate" in refusal(text, NAME="bytes \udcff")
 
 
 def test_an_endless_file_is_refused(tmp_path: Path) -> None:

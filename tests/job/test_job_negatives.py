@@ -68,7 +68,7 @@ def test_a_log_of_clicks_is_learned_from_with_drawn_negatives(tmp_path: Path) ->
                 "model": {"kind": "deepfm"},
                 "labels": [{"column": "click"}, {"column": "user_age", "loss": "squared"}],
             },
-            "beside labels",
+            "combined with labels",
         ),
         ({"negatives": {"keep": 0.1}, "model": {"kind": "counting"}}, "models that predict"),
         (
@@ -87,7 +87,7 @@ def test_a_log_of_clicks_is_learned_from_with_drawn_negatives(tmp_path: Path) ->
                 "negatives": {"draw": {"columns": ["item_id"]}},
                 "explode": {"columns": ["shown"], "positive_in": "clicked"},
             },
-            "beside explode",
+            "combined with explode",
         ),
     ],
 )

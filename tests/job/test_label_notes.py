@@ -41,7 +41,7 @@ def output(folder: Path, *command: str, feature: dict[str, Any], **job: Any) -> 
 
 
 COMPUTED = {"kind": {"function": "its_functions:same", "of": {"event": "text"}}}
-READS = "reads event, the label, which no request can know: leave it out"
+READS = "reads event, the label, which is unknown at request time: leave it out"
 
 
 @pytest.mark.parametrize("command", [("job", "validate"), ("train", "--plain", "--no-report")])
@@ -50,11 +50,11 @@ def test_a_feature_that_reads_the_label_is_told(command: tuple[str, ...], tmp_pa
     assert f"feature what {READS}" in output(tmp_path, *command, feature=event)
     kind = {"name": "what", "kind": "categorical", "column": "kind"}
     told = output(tmp_path, *command, feature=kind, computed=COMPUTED)
-    assert "feature what reads kind, which is computed of event, the label" in told
+    assert "feature what reads kind, computed from event, the label" in told
 
 
 def test_what_is_known_only_afterwards_is_told_and_what_only_helps_is_not(tmp_path: Path) -> None:
-    note = "decides the label in all samples"
+    note = "determines the label in all samples"
     for column, is_told in (("paid", True), ("price", False), ("weekend", False)):
         for kind in ("numeric", "bucketised"):
             buckets = {"buckets": "log2"} if kind == "bucketised" else {}
@@ -63,7 +63,7 @@ def test_what_is_known_only_afterwards_is_told_and_what_only_helps_is_not(tmp_pa
 
 
 def test_texts_of_several_values_that_are_never_split_are_told(tmp_path: Path) -> None:
-    note = "reads texts such as 'a0|b0' as one value each: set separator: '|' if | separates them"
+    note = "reads strings such as 'a0|b0' as one value each: set separator: '|' if | separates them"
     lines = [f"a{number}|b{number},{number % 2}" for number in range(10)]
     (tmp_path / "log.csv").write_text("\n".join(["tags,click", *lines]) + "\n")
     for separator, is_told in ((";", True), ("|", False)):

@@ -51,7 +51,7 @@ def test_a_number_that_is_no_likely_time_is_told_with_what_it_may_be(
 
 def test_a_unit_that_a_job_names_is_believed_unless_another_fits(tmp_path: Path) -> None:
     since_begin = range(0, 600, 10)
-    assert "counts seconds from a beginning of its own" in told(tmp_path, since_begin)
+    assert "counts seconds from another starting point" in told(tmp_path, since_begin)
     assert not told(tmp_path, since_begin, unit="s")
     seconds = [round(when.timestamp()) for when in MOMENTS]
     assert "with event_time.unit: s it is 2024-03-14" in told(tmp_path, seconds, unit="ms")
@@ -73,7 +73,7 @@ def test_nothing_is_said_of_good_times(tmp_path: Path) -> None:
 
 def test_a_file_that_is_sorted_by_something_else_is_told(tmp_path: Path) -> None:
     lines = [f"{when.isoformat()},u{i % 5},1" for i, when in enumerate(MOMENTS)]
-    note = "is not in the order of time: set source.order_by: ts"
+    note = "is not in time order: set source.order_by: ts"
     by_user = sorted(lines, key=lambda line: line.split(",")[1])
     assert all(note in output for output in outputs(tmp_path, by_user))
     assert not any("source.order_by" in output for output in outputs(tmp_path, lines))

@@ -136,11 +136,11 @@ def test_a_log_says_what_exploring_has_cost(tmp_path: Path) -> None:
     [
         (["--propensity", "propensty"], "did you mean propensity?"),
         (["--target", "other"], "name the right one with --target"),
-        (["--target", "1.5"], "is no probability"),
+        (["--target", "1.5"], "is not a probability"),
         (["--model", "score"], "name two"),
         (
             ["--reward", "greedy_score", "--target", "item", "--propensity", "position"],
-            "no two requests",
+            "fewer than two requests",
         ),
     ],
 )
@@ -165,7 +165,7 @@ def test_a_log_without_records_is_told_from_one_without_columns(tmp_path: Path) 
     for text in ("", "click,propensity,greedy\n"):
         (tmp_path / "log.csv").write_text(text)
         result = CliRunner().invoke(app, ["evaluate", str(tmp_path / "log.csv")])
-        assert "there are no records in it" in " ".join(result.output.split())
+        assert "the log has no records" in " ".join(result.output.split())
 
 
 def test_a_stream_of_several_partitions_is_one_log(tmp_path: Path) -> None:
@@ -178,4 +178,4 @@ def test_a_stream_of_several_partitions_is_one_log(tmp_path: Path) -> None:
     with LogWriter(tmp_path / "actions", ManualClock(0)) as log:
         log.append(pa.RecordBatch.from_pydict({"click": [1]}))
     result = CliRunner().invoke(app, ["evaluate", str(tmp_path)])
-    assert "these are several streams: actions" in " ".join(result.output.split())
+    assert "the folder contains several streams: actions" in " ".join(result.output.split())

@@ -52,7 +52,7 @@ def test_every_command_says_how_to_name_a_target(command: list[str]) -> None:
 def test_help_says_what_exit_codes_mean() -> None:
     result = run("--help")
     assert result.exit_code == 0
-    assert "Exit codes: 0 done" in result.output
+    assert "Exit codes: 0 success" in result.output
     for command in {command[0] for command in COMMANDS} | {"list", "verify", "prune"}:
         assert f"│ {command} " in result.output
 
@@ -94,7 +94,7 @@ def test_no_server_is_exit_code_3(server: AdminServer) -> None:
     result = run("status", "-t", server.address, "--timeout", 5, "--json")
     assert result.exit_code == 3
     assert json.loads(result.stdout)["error"] == "AdminUnreachableError"
-    assert "no job answers" in result.stderr
+    assert "cannot reach the job" in result.stderr
 
 
 @pytest.mark.system

@@ -166,7 +166,7 @@ def test_a_rollback_needs_a_skip(server: AdminServer) -> None:
 def test_a_running_job_prunes_by_its_own_limits(server: AdminServer, job: RecordingJob) -> None:
     result = run("prune", "--keep-checkpoints", 3, "--yes", "-t", server.address)
     assert result.exit_code == 2
-    assert "a running job keeps what its job file says" in result.stderr
+    assert "a running job uses the retention limits in its job file" in result.stderr
     assert job.calls == []
 
 

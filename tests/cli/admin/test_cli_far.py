@@ -120,7 +120,7 @@ def test_only_a_change_goes_on_after_its_timeout(server: AdminServer, job: Recor
         ):
             result = run(*command, "-t", server.address, "--timeout", 0.2)
             assert result.exit_code == 1
-            assert "no answer within 0.2 s" in result.stderr
-            assert ("an operation that has begun goes on in the job" in result.stderr) == goes_on
+            assert "no response within 0.2 s" in result.stderr
+            assert ("it continues in the job" in result.stderr) == goes_on
     finally:
         job.gate.set()

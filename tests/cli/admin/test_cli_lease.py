@@ -47,7 +47,7 @@ def test_a_job_that_cannot_be_reached_is_exit_code_3(server: AdminServer, tmp_pa
     server.stop()
     result = run("status", "-t", tmp_path, "--timeout", 5)
     assert result.exit_code == 3
-    assert f"{server.address}: no job answers" in result.stderr
+    assert f"{server.address}: cannot reach the job" in result.stderr
     writer.close()
 
 
@@ -55,7 +55,7 @@ def test_a_job_without_an_admin_service_is_named(tmp_path: Path) -> None:
     writer = SmallJob(tmp_path)
     result = run("pause", "training", "-t", tmp_path, "--json")
     assert result.exit_code == 3
-    assert "holds the lease of store" in result.stderr
+    assert "is using store" in result.stderr
     assert "has no admin service; add admin: ... to its job file" in result.stderr
     assert json.loads(result.stdout)["error"] == "NoRunningJobError"
     writer.close()
@@ -67,7 +67,7 @@ def test_an_admin_service_on_the_loopback_of_another_machine_is_not_called(
     writer = SmallJob(tmp_path, admin=server.address, elsewhere=True)
     result = run("status", "-t", tmp_path)
     assert result.exit_code == 3
-    assert "can be reached on that machine only: run ps-admin there" in result.stderr
+    assert "is reachable on that machine only; run ps-admin there" in result.stderr
     assert job.calls == []
     writer.close()
 

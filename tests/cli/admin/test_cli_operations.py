@@ -82,7 +82,7 @@ def test_without_a_terminal_ctrl_c_leaves_an_operation_going(
     with interrupted(job):
         result = run(*RESHARD, server.address)
     assert result.exit_code == 130
-    assert "reshard to 3 goes on in the job" in result.stderr
+    assert "reshard to 3 is still running" in result.stderr
     assert "run ps-admin cancel 'reshard to 3'" in result.stderr
     assert ("cancel", "reshard to 3") not in job.calls
 
@@ -139,7 +139,7 @@ def test_it_says_that_the_job_does_not_answer(
             operate(client, "failover of shard 1", "replacing shard 1", do)
     finally:
         hangs.set()
-    assert told[0] == "replacing shard 1: the job does not answer"
+    assert told[0] == "replacing shard 1: the job is not responding"
 
 
 @pytest.mark.parametrize("name", ["prune", "expire"])

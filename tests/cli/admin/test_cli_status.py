@@ -36,7 +36,7 @@ def test_status_for_people(server: AdminServer) -> None:
         "9.50 s",
         "other (candidate)",
         "1 of 2",
-        "other, pid 4712 on ml-2: has died, no sign of life for 13.5 s",
+        "other, pid 4712 on ml-2: has died, no heartbeat for 13.5 s",
         "failing, newest checkpoint epoch 1,200, 10.0 s ago, 40 checkpoints in 4.7 GiB",
         "under way: reshard to 3, for 10 min",
         "waits for room for shard 2: 1 × 1 CPU; free: nothing",
@@ -105,7 +105,7 @@ def test_top_repaints_until_q_is_pressed(server: AdminServer, job: RecordingJob)
 def test_tables(server: AdminServer) -> None:
     result = run("tables", "-t", server.address)
     assert result.exit_code == 0, result.output
-    assert "16 weights + 16 floats of state, 192 bytes a row; adagrad" in result.output
+    assert "16 weights + 16 floats of state, 192 bytes per row; adagrad" in result.output
     assert "141 rows of at most 1,000 (by shard: 70, 71)" in result.output
     assert "seen 3 times" in result.output
     found = json.loads(run("tables", "-t", server.address, "--json").stdout)
@@ -132,7 +132,7 @@ def test_inspect_fid(server: AdminServer, job: RecordingJob, text: str) -> None:
 def test_a_wrong_fid_is_exit_code_2(server: AdminServer, text: str) -> None:
     result = run("inspect", "fid", "-t", server.address, "--", text)
     assert result.exit_code == 2
-    assert "is not a fid: give an integer of 64 bits, or SLOT:VALUE" in result.stderr
+    assert "is not a feature ID (fid): give a 64-bit integer, or SLOT:VALUE" in result.stderr
 
 
 @pytest.mark.parametrize("value", ["0", "-1", "012", "Drama", "é:1", "", str(1 << 48), "9" * 5_000])

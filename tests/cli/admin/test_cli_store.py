@@ -194,7 +194,7 @@ def test_the_store_of_a_running_job_is_read_in_this_process(
     job.state = replace(job.state, store=replace(STORE, url="/no/such/folder"))
     result = run("verify", "-t", server.address)
     assert result.exit_code == 2
-    assert "is a folder of ranker-1, where the job runs" in result.stderr
+    assert "is a local folder on ranker-1, where the job runs" in result.stderr
     job.state = replace(job.state, store=None)
     result = run("verify", "-t", server.address)
     assert result.exit_code == 1

@@ -76,5 +76,5 @@ def test_a_wrong_token_and_an_absent_job_are_errors() -> None:
         pytest.raises(AdminRefusedError, match="token"),
     ):
         from_admin(admin.address, "another")()
-    with pytest.raises(AdminUnreachableError, match="no job answers"):
+    with pytest.raises(AdminUnreachableError, match="cannot reach the job"):
         from_admin(refusing(), TOKEN)()

@@ -202,10 +202,10 @@ def test_a_fault_is_logged_under_an_id_and_hides_its_message(
     ("request_", "message"),
     [
         (pb.InspectSlotRequest(slot=65_536, rows=1), "slot 65536 does not exist"),
-        (pb.InspectSlotRequest(slot=3, rows=1_000_000), "1,000,000 rows are too many"),
+        (pb.InspectSlotRequest(slot=3, rows=1_000_000), "cannot show 1,000,000 rows"),
         (pb.CreateSnapshotRequest(name="../x"), r"cannot be called '\.\./x'"),
         (pb.CreateSnapshotRequest(), "cannot be called ''"),
-        (pb.PauseRequest(), r"neither training \(1\) nor publishing \(2\)"),
+        (pb.PauseRequest(), r"give 1 \(training\) or 2 \(publishing\)"),
         (
             pb.RollbackRequest(epoch=1, skips={"p": pb.Ranges(ranges=[pb.Range(begin=5, end=5)])}),
             "skip p:5-5 is empty",
@@ -244,7 +244,9 @@ def test_however_many_operations_wait_status_and_cancel_are_answered(
         thread.start()
     try:
         until(lambda: len(job.calls) == MOST_OPERATIONS, "all have begun")
-        with pytest.raises(JobBusyError, match="6 operations are under way, so expire was not"):
+        with pytest.raises(
+            JobBusyError, match="6 operations are already running, so expire was not"
+        ):
             client.expire()
         assert client.status() == STATUS
         assert client.cancel("reshard to 3") == client.cancel() == OPERATION
@@ -274,7 +276,7 @@ def test_a_deadline_ends_the_wait_but_not_the_operation(
                 impatient.failover(1)
             refusals.append(refused.value)
     assert isinstance(refusals[0], AdminTimeoutError)
-    assert "goes on in the job: see ps-admin status" in str(refusals[0])
+    assert "continues in the job: see ps-admin status" in str(refusals[0])
     with AdminClient(server.address, timeout_s=DEADLINE_S) as client:
         assert client.status() == STATUS
         assert ("failover", 1) in job.calls
@@ -306,7 +308,7 @@ def test_a_stopped_server_is_unreachable(server: AdminServer) -> None:
     server.stop()
     with (
         AdminClient(address, timeout_s=5.0) as client,
-        pytest.raises(AdminUnreachableError, match=f"{address}: no job answers"),
+        pytest.raises(AdminUnreachableError, match=f"{address}: cannot reach the job"),
     ):
         client.status()
 

@@ -141,5 +141,5 @@ def on_a_cluster(folder: Path, cluster: Cluster) -> Iterator[RunningCounts]:
         def end() -> None:
             assert run.finish().unsaved is None
 
-        [page_url] = [line.split()[-1] for line in said if line.startswith("see how it stands")]
+        [page_url] = [line.split()[-1] for line in said if line.startswith("status page: ")]
         yield RunningCounts(target, job.plan(source=True), folder, said, end, page_url)

@@ -299,5 +299,5 @@ def test_a_start_and_a_stop_end_what_a_failed_run_has_left(
     assert sorted(replicas()) == ["counts.replica-0", "counts.replica-1"]
     fail_to_replace(serve, write)
     code, _, said = start("stop", "counts", "--cluster", cluster.address).end()
-    assert (code, "ended what was left" in said) == (0, True), said
+    assert (code, "stopped its remaining processes" in said) == (0, True), said
     assert_nothing_is_left()

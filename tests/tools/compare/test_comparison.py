@@ -118,7 +118,7 @@ def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
     ("vary", "message"),
     [
         ("model.dims=2,4", "model.dims: unknown key, did you mean dim?"),
-        ("model.dim=2,many", 'model.dim: found "many"; it should be a whole number'),
+        ("model.dim=2,many", 'model.dim: found "many"; it should be an integer'),
         ("model.dim", "--vary: model.dim: has no values; give some, as in model.dim=4,8"),
         ("source.records=1,2", "source.records: is of the stream, which all models share"),
         ("serve.listen=a,b", "serve.listen: makes no other model; vary what is learned"),
