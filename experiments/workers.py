@@ -23,7 +23,7 @@ from experiments.streams import DAY_S, TIME, job_of, news, times_s
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job.job_file import load_job
-from trilith.job.resolve import resolve
+from trilith.job.planner import resolve
 
 MODELS: dict[str, dict[str, Any]] = {
     "logistic": {"model": {"kind": "logistic"}},
