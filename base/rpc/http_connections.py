@@ -9,18 +9,22 @@ import asyncio
 import logging
 import math
 import socket
+import ssl
+import threading
 from contextlib import suppress
 from enum import Enum, auto
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trilith.base.rpc.listening import most_connections
+from trilith.base.errors import SpecError
 from trilith.base.rpc.slow_clients import BODY_S
+from trilith.base.watched_files import WatchedFiles
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
-    from trilith.base.rpc.web_server import Certificates
+    from trilith.base.rpc.tls import Tls
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +35,44 @@ _PAUSE_S = 0.1
 _AT_ONCE = 64
 # A stop waits so long for the first request of a connection, which is on its way.
 _FIRST_REQUEST_S = 0.25
+
+
+class Certificates:
+    """The TLS context of an HTTP server, reloaded at the next connection after its files change."""
+
+    def __init__(self, tls: Tls) -> None:
+        if not isinstance(tls.cert, Path) or not isinstance(tls.key, Path):
+            raise SpecError("TLS needs a certificate file and a key file; set both")
+        self._cert, self._key, self._ca = tls.cert, tls.key, tls.ca
+        self._files = WatchedFiles([one for one in (*self._pair, tls.ca) if isinstance(one, Path)])
+        self._reading = threading.Lock()
+        try:
+            self._context = self._read()
+        except (OSError, ValueError) as error:
+            raise SpecError(f"the certificate {tls.cert} cannot be used: {error}") from error
+
+    @property
+    def _pair(self) -> tuple[Path, Path]:
+        return self._cert, self._key
+
+    def current(self) -> ssl.SSLContext:
+        """Return the context for the next connection."""
+        with (
+            self._reading,
+            suppress(OSError, ValueError),
+        ):  # keep the old context if a file is half written
+            if self._files.have_changed():
+                self._context = self._read()
+        return self._context
+
+    def _read(self) -> ssl.SSLContext:
+        self._files.read()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(*self._pair)
+        if isinstance(self._ca, Path):
+            context.load_verify_locations(self._ca)
+            context.verify_mode = ssl.CERT_REQUIRED
+        return context
 
 
 class _State(Enum):
@@ -121,6 +163,7 @@ class Connections:
         certificates: Certificates | None,
         clock: Clock,
         idle_s: float,
+        limit: int,
     ) -> None:
         """listeners: closed by close(). certificates: None: plain text. idle_s: the timeout between two requests."""
         self.clock = clock
@@ -129,7 +172,7 @@ class Connections:
         self._protocol = protocol
         self._certificates = certificates
         self._loop = asyncio.get_running_loop()
-        self._most = most_connections()
+        self._most = limit
         self._open: dict[asyncio.BaseProtocol, Connection] = {}
         self._opening: set[asyncio.Task[None]] = set()
         self._look()

@@ -18,12 +18,11 @@ from aiohttp import web
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import joined
 from trilith.base.rpc.http_calls import IDLE_S, Failure, Fault, HttpError
-from trilith.base.rpc.http_connections import Connections
+from trilith.base.rpc.http_connections import Certificates, Connections
 from trilith.base.rpc.http_intake import TIMEOUT_HEADER, HttpIntake
-from trilith.base.rpc.listening import PortUnavailableError, listeners
+from trilith.base.rpc.listening import PortUnavailableError, listeners, most_connections
 from trilith.base.rpc.metadata import shortened
 from trilith.base.rpc.openapi import ALIVE, DOCUMENT, READY, Status, openapi_document
-from trilith.base.rpc.web_server import Certificates
 
 if TYPE_CHECKING:
     import socket
@@ -61,7 +60,7 @@ class HttpServer:
         self, services: Sequence[HttpService], clock: Clock, tls: Tls | None = None
     ) -> None:
         """tls: None: plain text."""
-        self.port: int | None = None
+        self.port = 0
         self._services = services
         self._clock = clock
         self._tls = tls
@@ -71,6 +70,8 @@ class HttpServer:
             for service, intake in zip(services, self._intakes, strict=True)
             for endpoint in service.endpoints
         }
+        self._idle_s = services[0].idle_s if services else IDLE_S
+        self._max_connections = most_connections()
         self._is_ready = self._is_leaving = self._has_finished = False
         self._thread: threading.Thread | None = None
         self._grace_s: asyncio.Future[float] | None = None
@@ -124,15 +125,16 @@ class HttpServer:
         certificates: Certificates | None,
         grace_s: asyncio.Future[float],
     ) -> None:
-        idle_s = self._services[0].idle_s if self._services else IDLE_S
         server = web.Server(
             self._handle,
             logger=_UNHEARD,
             access_log=None,
             auto_decompress=False,
-            keepalive_timeout=idle_s,
+            keepalive_timeout=self._idle_s,
         )
-        self._connections = Connections(sockets, server, certificates, self._clock, idle_s)
+        self._connections = Connections(
+            sockets, server, certificates, self._clock, self._idle_s, self._max_connections
+        )
         self._has_finished = await self._connections.close(await grace_s)
 
     async def _handle(self, request: web.BaseRequest) -> web.Response:

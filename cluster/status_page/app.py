@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import base64
-import binascii
-from dataclasses import dataclass, field
 from http import HTTPStatus
 from importlib.resources import files
 from typing import TYPE_CHECKING
-from urllib.parse import parse_qs
 
-from prometheus_client.exposition import choose_encoder
+from aiohttp import web
 
 from trilith.base.rpc.addresses import host_of, is_loopback
+from trilith.base.rpc.web_server import metrics_response
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from wsgiref.types import StartResponse, WSGIEnvironment
+    from collections.abc import Callable, Mapping
 
     from prometheus_client import CollectorRegistry
 
@@ -47,16 +44,8 @@ _HEADERS = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class _Answer:
-    status: HTTPStatus
-    kind: str
-    body: bytes
-    headers: tuple[tuple[str, str], ...] = field(default=())
-
-
 class StatusApp:
-    """A WSGI application that reads, and changes nothing. Safe to use from several threads."""
+    """The read-only request handler of the status page. Thread-safe."""
 
     def __init__(
         self,
@@ -71,52 +60,46 @@ class StatusApp:
         self._document = document
         self._tokens = tokens
 
-    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        """See PEP 3333."""
-        answer = self._refusal(environ) or self._answer(environ)
-        start_response(
-            f"{answer.status.value} {answer.status.phrase}",
-            [
-                ("Content-Type", answer.kind),
-                ("Content-Length", str(len(answer.body))),
-                *_HEADERS,
-                *answer.headers,
-            ],
-        )
-        return [answer.body]
+    def __call__(self, request: web.BaseRequest) -> web.Response:
+        response = self._refusal(request)
+        if response is None:
+            response = self._answer(request)
+        response.headers.update(_HEADERS)
+        return response
 
-    def _answer(self, environ: WSGIEnvironment) -> _Answer:
-        path = environ.get("PATH_INFO") or "/"
-        if environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
+    def _answer(self, request: web.BaseRequest) -> web.Response:
+        path = request.path
+        if request.method not in ("GET", "HEAD"):
             return _text(HTTPStatus.METHOD_NOT_ALLOWED, "this page is for reading; use ps-admin")
         if path == "/metrics":
-            encode, kind = choose_encoder(environ.get("HTTP_ACCEPT", ""))
-            return _Answer(HTTPStatus.OK, kind, encode(self._registry))
+            return metrics_response(self._registry, request)
         if path == "/status.json":
-            asked = parse_qs(environ.get("QUERY_STRING", ""))
             try:
-                after_s = float(asked.get("after", ["0"])[0])
+                after_s = float(request.query.get("after") or 0)
             except ValueError:
                 return _text(HTTPStatus.BAD_REQUEST, "after is a time, in seconds since 1970")
-            return _Answer(HTTPStatus.OK, _JSON, self._document(after_s, "day" in asked))
+            return web.Response(
+                body=self._document(after_s, bool(request.query.get("day"))),
+                headers={"Content-Type": _JSON},
+            )
         if path in _ASSETS:
             package, name, kind = _ASSETS[path]
-            return _Answer(HTTPStatus.OK, kind, asset(package, name))
+            return web.Response(body=asset(package, name), headers={"Content-Type": kind})
         return _text(
             HTTPStatus.NOT_FOUND,
             "there are /, /status.json, /metrics, /grafana.json and /alerts.yml",
         )
 
-    def _refusal(self, environ: WSGIEnvironment) -> _Answer | None:
+    def _refusal(self, request: web.BaseRequest) -> web.Response | None:
         """Why somebody may not read; None: he may."""
         if self._tokens is None:
             # A page from elsewhere may have its name lead here, and read with the browser's help.
-            host = environ.get("HTTP_HOST", "")
+            host = request.headers.get("Host", "")
             host = host_of(host) if host.rpartition(":")[2].isdigit() else host
             if is_loopback(host):
                 return None
             return _text(HTTPStatus.FORBIDDEN, "ask for localhost, or give the status page tokens")
-        refusal = self._tokens.refusal(_token(environ.get("HTTP_AUTHORIZATION", "")))
+        refusal = self._tokens.refusal(_token(request.headers.get("Authorization", "")))
         if refusal is None:
             return None
         if refusal.retry_after_s is not None:
@@ -130,11 +113,11 @@ def _token(authorization: str) -> bytes:
     """Of `Bearer TOKEN`, or of `Basic` with any name and the token as password."""
     scheme, _, said = authorization.partition(" ")
     if scheme.lower() == "bearer":
-        return said.strip().encode()
+        return said.strip().encode(errors="replace")
     if scheme.lower() == "basic":
         try:
             return base64.b64decode(said, validate=True).partition(b":")[2]
-        except binascii.Error:
+        except ValueError:
             return b""
     return b""
 
@@ -144,5 +127,5 @@ def asset(package: str, name: str) -> bytes:
     return files(package).joinpath("assets", name).read_bytes()
 
 
-def _text(status: HTTPStatus, text: str, *headers: tuple[str, str]) -> _Answer:
-    return _Answer(status, "text/plain; charset=utf-8", f"{text}\n".encode(), headers)
+def _text(status: HTTPStatus, text: str, *headers: tuple[str, str]) -> web.Response:
+    return web.Response(status=status, text=f"{text}\n", headers=headers)

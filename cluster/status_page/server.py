@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from prometheus_client import CollectorRegistry
 
 from trilith.base.rpc.addresses import joined
-from trilith.base.rpc.listening import why_unavailable
+from trilith.base.rpc.listening import PortUnavailableError
 from trilith.base.rpc.tokens import Tokens
 from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.admin.errors import AdminStartError
@@ -54,9 +54,8 @@ class StatusPage:
             self._server = WebServer(
                 plan.host, plan.port, StatusApp(registry, self._document, tokens), plan.tls
             )
-        except OSError as error:
-            why = why_unavailable(plan.host, plan.port, error)
-            raise AdminStartError(f"the status page's address {why}") from error
+        except PortUnavailableError as error:
+            raise AdminStartError(f"the status page's address {error}") from error
         scheme = "http" if plan.tls is None else "https"
         self.url = f"{scheme}://{joined(plan.host, self._server.port)}"
         self._closed = threading.Event()

@@ -40,10 +40,11 @@ from trilith.serving.multiprocess.shared_model import shared
 from trilith.serving.multiprocess.shared_port import SharedPort
 from trilith.serving.replica.follower import RetryDelays
 from trilith.serving.replica.row_store import shared_stores
-from trilith.serving.server.metrics import MetricsPage, ServingMetrics
+from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
+    from trilith.base.rpc.web_server import WebServer
     from trilith.serving.config import ServingConfig
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.replica.shard_set import ShardSet
@@ -108,7 +109,7 @@ class AnsweringProcesses:
         self._port: SharedPort | None = None
         self._http_port: SharedPort | None = None
         self._fork_server: ForkClient | None = None
-        self._page: MetricsPage | None = None
+        self._page: WebServer | None = None
         self._seats = [_Seat(number) for number in range(config.processes)]
         self._threads: list[threading.Thread] = []
         self._changed = threading.Condition()
@@ -168,7 +169,7 @@ class AnsweringProcesses:
             if config.http_port is not None:
                 self._http_port = SharedPort(config.http_host, config.http_port)
             if config.metrics_port is not None:
-                self._page = MetricsPage(
+                self._page = serve_metrics(
                     config.metrics_host, config.metrics_port, self._merged.registry
                 )
             self._fork_server = ForkClient(self._spec(self._port.port))

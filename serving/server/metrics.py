@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, make_wsgi_app
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from trilith.base.rpc.listening import why_unavailable
-from trilith.base.rpc.web_server import WebServer
+from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.errors import ServerStartError
 from trilith.serving.server.request_counts import (
     LATENCY,
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from grpc import StatusCode
 
+    from trilith.base.rpc.web_server import WebServer
     from trilith.serving.replica.replica import Replica
     from trilith.serving.server.request_counts import RequestCounts
 
@@ -191,15 +192,13 @@ def _or_nan(value: float | None) -> float:
     return float("nan") if value is None else value
 
 
-class MetricsPage(WebServer):
-    """Serves the metrics of a registry at every path, in threads of its own, until close()."""
+def serve_metrics(
+    host: str, port: int, registry: CollectorRegistry, *, shares_port: bool = False
+) -> WebServer:
+    """Serve the metrics of a registry at every path. Raises ServerStartError if the port is unavailable."""
+    from trilith.base.rpc.web_server import WebServer, metrics_response
 
-    def __init__(
-        self, host: str, port: int, registry: CollectorRegistry, *, shares_port: bool = False
-    ) -> None:
-        """port: 0: any that is free. Raises ServerStartError where the address cannot be had."""
-        try:
-            super().__init__(host, port, make_wsgi_app(registry), shares_port=shares_port)
-        except OSError as error:
-            why = why_unavailable(host, port, error)
-            raise ServerStartError(f"the address of metrics {why}") from error
+    try:
+        return WebServer(host, port, partial(metrics_response, registry), shares_port=shares_port)
+    except PortUnavailableError as error:
+        raise ServerStartError(f"the metrics address {error}") from error

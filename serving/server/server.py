@@ -12,7 +12,7 @@ from trilith.serving.config import ServingConfig
 from trilith.serving.errors import PartAwayError, PartBusyError, ServerStartError
 from trilith.serving.server.answers import ModelAnswers
 from trilith.serving.server.impressions import ImpressionLog
-from trilith.serving.server.metrics import MetricsPage, ServingMetrics
+from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 from trilith.serving.server.model_server import ModelServer
 from trilith.serving.server.router import ModelRouter
 from trilith.serving.server.service import SERVICE, PredictService, ReceiptsService
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.http_server import HttpServer
+    from trilith.base.rpc.web_server import WebServer
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.server.answers import Turns
     from trilith.serving.server.impressions import ImpressionSink
@@ -55,7 +56,7 @@ class PredictServer(ModelServer):
         self.metrics = ServingMetrics(predictor.replica)
         self._predictor = predictor
         self._is_rehearsed = is_rehearsed
-        self._page: MetricsPage | None = None
+        self._page: WebServer | None = None
         self._impressions = (
             None if impressions is None else ImpressionLog(impressions, self.metrics, clock=clock)
         )
@@ -98,7 +99,7 @@ class PredictServer(ModelServer):
         """Listen. Raises ServerStartError where the address or the certificate cannot be had."""
         config, shares_port = self.config, self.config.shares_port
         if config.metrics_port is not None:
-            self._page = MetricsPage(
+            self._page = serve_metrics(
                 config.metrics_host,
                 config.metrics_port,
                 self.metrics.registry,

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import gzip
 import socket
 import urllib.request
 from contextlib import ExitStack
 
 import pytest
-from prometheus_client import CollectorRegistry, Counter
+from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from trilith.serving.server.metrics import MetricsPage
+from trilith.serving.server.metrics import serve_metrics
 
 DEADLINE_S = 60.0
 
@@ -17,8 +18,9 @@ DEADLINE_S = 60.0
 @pytest.mark.system
 def test_connections_that_say_nothing_keep_nobody_from_the_page() -> None:
     registry = CollectorRegistry()
+    Gauge("other", "Of a test.", registry=registry)
     Counter("seen", "Of a test.", registry=registry).inc()
-    page = MetricsPage("127.0.0.1", 0, registry)
+    page = serve_metrics("127.0.0.1", 0, registry)
     try:
         with ExitStack() as stack:
             silent = [
@@ -28,6 +30,11 @@ def test_connections_that_say_nothing_keep_nobody_from_the_page() -> None:
             url = f"http://127.0.0.1:{page.port}/metrics"
             with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:
                 assert b"seen_total 1.0" in answer.read()
+            only_other = urllib.request.Request(
+                f"{url}?name[]=other", headers={"Accept-Encoding": "gzip"}
+            )
+            with urllib.request.urlopen(only_other, timeout=DEADLINE_S) as answer:
+                assert gzip.decompress(answer.read()).split()[-2:] == [b"other", b"0.0"]
             silent[0].settimeout(DEADLINE_S)
             assert silent[0].recv(1) == b""  # ended, for the later ones
     finally:
