@@ -33,9 +33,10 @@ _TABLE = {
     ("ps.net", "base.rpc"): "arrivals backlog brief_calls call_threads certificates grpc_private grpc_server "
     "http_calls http_connections http_intake http_server intake openapi service_keys slow_clients stream_window "
     "tls tokens tracing undecodable web_server",
+    ("serving", "base"): "process_channel",
     ("serving", "serving.client"): "roster service_client upstream",
     ("serving", "serving.multiprocess"): "answering answering_process answering_processes early_fork "
-    "fork_client fork_server merged_metrics process_channel process_messages shared_model shared_port",
+    "fork_client fork_server merged_metrics process_messages shared_model shared_port",
     ("serving", "serving.predict"): "direct inputs predictor query",
     ("serving", "serving.replica"): "changeover encoding evidence follower freshness replication row_memory "
     "row_store served_blocks shard_set shard_tables store_replication weights",

@@ -46,10 +46,10 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from trilith.base.process_channel import ProcessChannel
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
     from trilith.serving.config import ImpressionSettings, ServingConfig
-    from trilith.serving.multiprocess.process_channel import ProcessChannel
     from trilith.serving.replica.row_store import TableStores
 
 # How often counts are sent to the process that exports them.

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.serving.multiprocess.process_channel import MOST_FILES, Parcel, ProcessChannel
+from trilith.base.process_channel import MOST_FILES, Parcel, ProcessChannel
 from trilith.serving.multiprocess.process_messages import Memories
 
 if TYPE_CHECKING:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
+from trilith.base.process_channel import Parcel, ProcessChannel
 from trilith.base.rpc.addresses import joined
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.base.rpc.tls import server_credentials
@@ -23,7 +24,6 @@ from trilith.serving.multiprocess.answering import AnsweringSpec
 from trilith.serving.multiprocess.answering_process import AnsweringProcess
 from trilith.serving.multiprocess.fork_client import ForkClient
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
-from trilith.serving.multiprocess.process_channel import Parcel, ProcessChannel
 from trilith.serving.multiprocess.process_messages import (
     Begun,
     Counted,

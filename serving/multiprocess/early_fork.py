@@ -13,8 +13,8 @@ import threading
 from typing import TYPE_CHECKING, NoReturn
 
 from trilith.base.machine import thread_names
+from trilith.base.process_channel import ProcessChannel
 from trilith.serving.multiprocess.fork_server import serve
-from trilith.serving.multiprocess.process_channel import ProcessChannel
 
 if TYPE_CHECKING:
     import socket

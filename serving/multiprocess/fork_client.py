@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import logging
-import os
-import subprocess
 import sys
 import threading
 from typing import TYPE_CHECKING
 
+from trilith.base.forking import start_fork_server
 from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.early_fork import ForkedProcess, take_forked
-from trilith.serving.multiprocess.process_channel import ProcessChannel
 from trilith.serving.multiprocess.process_messages import Failed
 
 if TYPE_CHECKING:
     import socket
+    import subprocess
 
+    from trilith.base.process_channel import ProcessChannel
     from trilith.serving.multiprocess.answering import AnsweringSpec
 
     _Process = subprocess.Popen[bytes] | ForkedProcess
@@ -73,7 +73,9 @@ class ForkClient:
             self._forget()
 
     def _begin(self) -> ProcessChannel:
-        self._process, channel = take_forked() or _start()
+        self._process, channel = take_forked() or start_fork_server(
+            "trilith.serving.multiprocess.fork_server"
+        )
         self._channel = channel
         if self._stopped:
             self._kill()
@@ -120,26 +122,3 @@ class ForkClient:
         if process is not None:
             process.kill()
             process.wait()
-
-
-def _start() -> tuple[_Process, ProcessChannel]:
-    """A fork server of its own memory, and the channel to it."""
-    channel, theirs = ProcessChannel.pair()
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "trilith.serving.multiprocess.fork_server",
-        str(theirs.fileno()),
-    ]
-    with theirs:
-        process = subprocess.Popen(  # noqa: S603  # of this installation
-            command,
-            pass_fds=[theirs.fileno()],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,  # who reads ours must see its end
-            # Each has a core at best.
-            env={"OPENBLAS_NUM_THREADS": "1", **os.environ},
-            start_new_session=True,
-        )
-    return process, channel

@@ -9,9 +9,9 @@ from __future__ import annotations
 import socket
 from contextlib import ExitStack, suppress
 
+from trilith.base.process_channel import maker_of
 from trilith.base.rpc.addresses import joined
 from trilith.base.rpc.listening import PortUnavailableError, why_unavailable
-from trilith.serving.multiprocess.process_channel import maker_of
 from trilith.serving.server.port_claims import claim_first
 
 # Processes that may look for a successor before any of them is counted.

@@ -9,25 +9,22 @@ end with that command, however that ends.
 
 from __future__ import annotations
 
-import gc
 import logging
 import os
-import signal
-import socket
 import sys
 import threading
 from collections import deque
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.base.log_format import configure_logging
+from trilith.base.forking import serve_forks
 from trilith.base.machine import thread_names
+from trilith.base.process_channel import Parcel, ProcessChannel
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.cluster.errors import RunError
 from trilith.job.warmup import warm_up
-from trilith.serving.multiprocess.process_channel import Parcel, ProcessChannel
 from trilith.tools.compare.learner_messages import (
     Batches,
     Compile,
@@ -64,41 +61,18 @@ _LOOK_S = 0.05
 
 
 def main() -> None:
-    """Compile what is asked for, and fork a process for each end of a channel that comes, until the other end is gone."""
-    # A signal to all processes of a command is for the one that a person started: it tells the others.
-    for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(ignored, signal.SIG_IGN)
+    """Run the fork server, then wait for its children."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    configure_logging()
-    channel = ProcessChannel(socket.socket(fileno=int(sys.argv[1])))
-    with suppress(EOFError):
-        sys.path[:], _ = channel.receive()
-        while True:
-            message, ends = channel.receive()
-            if isinstance(message, Compile):
-                channel.send(_compiled(message))
-            for end in ends:
-                _reap()
-                pid = os.fork()
-                if pid == 0:
-                    channel.leave()
-                    _learn(ProcessChannel(socket.socket(fileno=end)))
-                os.close(end)
-                channel.send(pid)
+    serve_forks(_compiled, _learn)
     with suppress(ChildProcessError):
         while True:  # each ends with its own channel
             os.wait()
 
 
-def _reap() -> None:
-    """Forget the processes that have ended."""
-    with suppress(ChildProcessError):
-        while os.waitpid(-1, os.WNOHANG) != (0, 0):
-            pass
-
-
-def _compiled(message: Compile) -> Exception | None:
-    """Have all kernels of these plans at hand; why that cannot be."""
+def _compiled(message: Compile | Exception) -> Exception | None:
+    """Compile the kernels of the plans. Return the error if that fails."""
+    if isinstance(message, Exception):
+        return portable(message)
     try:
         for plan in message.plans:
             warm_up(plan, duty="shard")
@@ -110,24 +84,16 @@ def _compiled(message: Compile) -> Exception | None:
         return RunError(
             f"these models start threads ({', '.join(threads)}), so no process can be forked for them; add --processes 1"
         )
-    gc.collect()
-    gc.freeze()  # else the first collection of each process would copy all pages with objects
     return None
 
 
-def _learn(channel: ProcessChannel) -> NoReturn:
-    """Learn what comes, and end this process without what its parent would do at its end."""
-    try:
-        task, _ = channel.receive()
-        learning = _Learners(channel, task)
+def _learn(channel: ProcessChannel) -> None:
+    """Train on the batches that arrive, until the parent closes the channel."""
+    with suppress(EOFError):
+        learning = _Learners(channel, channel.receive()[0])
         learning.start()
         while True:
             learning.take(channel.receive()[0])
-    except EOFError:
-        os._exit(0)  # nobody wants to know what the threads come to
-    except BaseException:
-        logger.exception("a process of the comparison fails")
-        os._exit(1)
 
 
 class _Learners:

@@ -9,8 +9,9 @@ import subprocess
 import sys
 from typing import Any, Self
 
+from trilith.base.forking import start_fork_server
+from trilith.base.process_channel import Parcel, ProcessChannel
 from trilith.cluster.errors import RunError
-from trilith.serving.multiprocess.process_channel import Parcel, ProcessChannel
 
 # Processes whose channel has ended have nothing to finish.
 _END_S = 10.0
@@ -26,16 +27,7 @@ class LearnerServer:
     def __init__(self, processes: int | None = None) -> None:
         self.processes = processes
         self._has_forked = False
-        self._channel, theirs = ProcessChannel.pair()
-        module = "trilith.tools.compare.learner_process"
-        with theirs:
-            self._process = subprocess.Popen(  # noqa: S603  # of this installation
-                [sys.executable, "-P", "-m", module, str(theirs.fileno())],
-                pass_fds=[theirs.fileno()],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,  # who reads ours must see its end
-                start_new_session=True,  # Ctrl-C is for this process, which tells the others
-            )
+        self._process, self._channel = start_fork_server("trilith.tools.compare.learner_process")
         self._channel.send(sys.path)
 
     def __enter__(self) -> Self:

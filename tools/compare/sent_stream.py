@@ -6,8 +6,8 @@ import threading
 from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.clock import thread_processor_s
+from trilith.base.process_channel import Parcel
 from trilith.ingest.stream.events import live, retained
-from trilith.serving.multiprocess.process_channel import Parcel
 from trilith.tools.compare.learner_messages import Batches
 from trilith.tools.compare.packed_batches import pack
 from trilith.tools.compare.shared_batches import MOST_AHEAD

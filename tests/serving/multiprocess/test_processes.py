@@ -11,10 +11,10 @@ import pytest
 
 from tests.serving.world import MODEL, TABLE, TABLE_SPEC, block, fids_of
 from trilith.base.clock import ManualClock
+from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.multiprocess.early_fork import fork_early, take_forked
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
-from trilith.serving.multiprocess.process_channel import ProcessChannel
 from trilith.serving.multiprocess.shared_model import AttachedRows, shared
 from trilith.serving.multiprocess.shared_port import SharedPort, is_answered
 from trilith.serving.replica.replica import Replica
