@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from trilith.cluster.fleet.lobby import Lobby
     from trilith.job.plan import Plan
     from trilith.serving.config import ServingConfig
     from trilith.serving.predict.predictor import Predictor
@@ -73,15 +72,15 @@ def serve_frozen(
 
     # With --listen or --part, do not open the job file's ports for predictions.
     replicas = int(options.listen is None and options.part is None)
-    with served_job(job_file, http=options.http, replicas=replicas) as (job, lobby):
+    with served_job(job_file, http=options.http, replicas=replicas) as job:
         from trilith.job import resolve
         from trilith.job.open_source import NoSource
 
         plan = resolve(job, source=NoSource(), store=store)
-        _serve(plan, options, lobby, plain=plain, quiet=quiet)
+        _serve(plan, options, plain=plain, quiet=quiet)
 
 
-def _serve(plan: Plan, options: FrozenOptions, lobby: Lobby, *, plain: bool, quiet: bool) -> None:
+def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> None:
     from trilith.base.clock import SystemClock
     from trilith.base.units import Routine
     from trilith.cli.predict import freshness
@@ -150,7 +149,6 @@ def _serve(plan: Plan, options: FrozenOptions, lobby: Lobby, *, plain: bool, qui
                 else:
                     reporter.step(compiling)
                     unless_stopped(predictor.rehearse, signals.stop)
-                lobby.close()
                 server = _started(predictor, config, options.listen)
                 if url := http_url(server):
                     reporter.say(f"serving HTTP at {url}")

@@ -7,6 +7,7 @@ import sys
 import threading
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
 
     from trilith.cli.reporter import Reporter
     from trilith.cli.signals import StopOnSignal
-    from trilith.cluster.fleet.lobby import Lobby
     from trilith.cluster.fleet.local.run import LocalRun
     from trilith.cluster.fleet.local.waiting import WaitingProcess
     from trilith.cluster.progress import RunProgress
@@ -53,33 +53,28 @@ def planned(
 @contextmanager
 def served_job(
     job_file: Path, *, http: str | None, replicas: int | None = None, shares_ports: bool = False
-) -> Iterator[tuple[Job, Lobby]]:
-    """Load a job file for serving, and open its ports for health checks. Raises JobFileError.
+) -> Iterator[Job]:
+    """Load a job file, and answer health checks on its ports until its servers take them over.
 
-    Call this before starting threads (see serving.multiprocess.early_fork). `http` and `replicas` override
-    the job file.
+    Call it before starting any thread, because it may fork. `http` and `replicas` override the job file.
     """
-    from trilith.cluster.fleet.lobby import Lobby
-    from trilith.job.document import read_document
+    from trilith.job.document import ErrorLocations, read_document
+    from trilith.job.job_file import checked_job
+    from trilith.job.resolve_runtime import serve_section
+    from trilith.serving.server.startup import starting
 
     document = read_document(job_file, os.environ)
     if http is not None:
         document = document.changed(("serve", "http"), http)
-    # A process with threads cannot fork safely, so it opens its ports only after forking.
-    forks = document.at(("serve", "processes")) not in (None, 1)
-    with Lobby() as lobby:
-        if not forks:
-            lobby.open(document, replicas, shares_ports=shares_ports)
-        from trilith.job.job_file import checked_job
+    job = checked_job(document, os.environ)
+    config = serve_section(job, ErrorLocations(job.document), replicas)
+    if config.processes > 1:
+        from trilith.serving.multiprocess.early_fork import fork_early
 
-        job = checked_job(document, os.environ)
-        if forks:
-            from trilith.serving.multiprocess.early_fork import fork_early
-
-            for _ in range(job.settings.serve.replicas if replicas is None else max(1, replicas)):
-                fork_early()
-            lobby.open(document, replicas, shares_ports=shares_ports)
-        yield job, lobby
+        for _ in range(max(1, config.replicas)):
+            fork_early()
+    with starting(replace(config, shares_port=shares_ports).servers):
+        yield job
 
 
 def go_on_from(plan: Plan, epoch: int | None, reset: Sequence[str] | None) -> ResumeSpec:
@@ -155,7 +150,6 @@ def local_run(
     serve: bool,
     stop: threading.Event | None = None,
     on_progress: Callable[[RunProgress], None] | None = None,
-    lobby: Lobby | None = None,
     waiting: WaitingProcess | None = None,
 ) -> LocalRun:
     """Create a LocalRun: open the store, check the checkpoint, and compile kernels unless `waiting`.
@@ -182,7 +176,6 @@ def local_run(
         go_on_from=wanted,
         say=reporter.say,
         prepare=None if waiting else lambda: compile_kernels(plan, reporter, duty, stop),
-        lobby=lobby,
         waiting=waiting,
     )
 

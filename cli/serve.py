@@ -165,14 +165,14 @@ def serve(
             if not quiet:
                 typer.echo(f"{job_file}: stopped", err=True)
             return
-        with served_job(job_file, http=http, shares_ports=wait) as (job, lobby):
+        with served_job(job_file, http=http, shares_ports=wait) as job:
             plan = planned(
                 job, store=store, init_from=init_from, keep_going=keep_going, follow=True
             )
             from trilith.cli.serving import serve_here
 
             wanted = go_on_from(plan, from_epoch, reset)
-            serve_here(plan, wanted, lobby, wait=wait, plain=plain, quiet=quiet)
+            serve_here(plan, wanted, wait=wait, plain=plain, quiet=quiet)
         if not quiet:
             typer.echo(f"{plan.name}: stopped", err=True)
 

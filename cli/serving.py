@@ -23,16 +23,13 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.cli.reporter import Reporter
-    from trilith.cluster.fleet.lobby import Lobby
     from trilith.cluster.fleet.local.run import LocalRun
     from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
     from trilith.serving.replica_process import ReplicaProcess
 
 
-def serve_here(
-    plan: Plan, wanted: ResumeSpec, lobby: Lobby, *, wait: bool, plain: bool, quiet: bool
-) -> None:
+def serve_here(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, quiet: bool) -> None:
     """Serve in this process until a signal arrives. For `wait`, see WaitingProcess."""
     with (
         StopOnSignal(reloads=True) as signals,
@@ -42,17 +39,15 @@ def serve_here(
     ):
         run: LocalRun | None
         if not wait:
-            run = local_run(plan, reporter, wanted, serve=True, stop=signals.stop, lobby=lobby)
+            run = local_run(plan, reporter, wanted, serve=True, stop=signals.stop)
         else:
-            share_ports(plan, lobby, stack)
+            share_ports(plan, stack)
             plan = replace(plan, serve=replace(plan.serve, shares_port=True))
             start_tracing(plan.tracing, plan.name)
-            waiting = WaitingProcess(plan, SystemClock(), reporter.say, lobby.close)
+            waiting = WaitingProcess(plan, SystemClock(), reporter.say)
             stack.enter_context(waiting)
             compile_kernels(plan, reporter, stop=signals.stop)
-            take = partial(
-                local_run, plan, reporter, wanted, serve=True, lobby=lobby, waiting=waiting
-            )
+            take = partial(local_run, plan, reporter, wanted, serve=True, waiting=waiting)
             tell = partial(_say_where, plan, waiting.replicas, reporter, ", from its checkpoints")
             run = waiting.wait(take, signals.stop, tell)
             if run is None:

@@ -21,6 +21,7 @@ from trilith.base.rpc.listening import (
     BAD_CERTIFICATE,
     PortUnavailableError,
     most_connections,
+    take_over,
     why_unavailable,
 )
 from trilith.base.rpc.slow_clients import MOMENT_S
@@ -154,6 +155,7 @@ class GrpcServer:
         """Listen. Raises PortUnavailableError, which says why, also where it is for the certificate."""
         settings = self._settings
         address = joined(settings.host, settings.port)
+        take_over(settings.host, settings.port)
         try:
             if settings.tls is None:
                 self._port = self._server.add_insecure_port(address)

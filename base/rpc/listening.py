@@ -6,19 +6,31 @@ import errno
 import resource
 import socket
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
 from trilith.base.rpc.addresses import joined
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 _WHY = {
     errno.EADDRINUSE: "its port is in use by another process",
     errno.EADDRNOTAVAIL: "this machine has no such address",
     errno.EACCES: "this user may not listen on ports below 1024",
 }
+# The addresses at which this process only answers health checks so far, and how to stop doing so.
+STARTING: dict[tuple[str, int], Callable[[], object]] = {}
 
 
 class PortUnavailableError(PsError):
     """Nothing can listen on an address; the message says why."""
+
+
+def take_over(host: str, port: int) -> None:
+    """Free an address that is in the starting state. Every server calls this just before it binds."""
+    if stop := STARTING.pop((host, port), None):
+        stop()
 
 
 def listeners(
@@ -28,6 +40,7 @@ def listeners(
 
     Raises PortUnavailableError.
     """
+    take_over(host, port)
     sockets: list[socket.socket] = []
     refused: OSError | None = None
     try:

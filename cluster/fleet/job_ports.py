@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal, get_args
 
-from trilith.base.rpc.listening import HeldPort, PortUnavailableError
+from trilith.base.rpc.listening import STARTING, HeldPort, PortUnavailableError
 from trilith.cluster.admin.errors import AdminStartError
 from trilith.serving.errors import ServerStartError
 from trilith.serving.server.port_claims import claim
@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from contextlib import ExitStack
 
-    from trilith.cluster.fleet.lobby import Lobby
     from trilith.job.plan import Plan
 
 Service = Literal["admin", "events", "serve"]
@@ -24,13 +23,13 @@ _ANY_PORT = "or set its port to 0 for any free one"
 class JobPorts:
     """The fixed ports on which a job of this process will listen."""
 
-    def __init__(self, plan: Plan, *services: Service, lobby: Lobby | None = None) -> None:
-        """Hold the ports of these services. lobby: has some of them already.
+    def __init__(self, plan: Plan, *services: Service) -> None:
+        """Hold the ports of these services.
 
         Raises AdminStartError, ServerStartError, which name the key to change.
         """
         self._held: dict[Service, list[HeldPort]] = {one: [] for one in get_args(Service)}
-        waited_at = set() if lobby is None else set(lobby.held)
+        waited_at = set(STARTING)
         taken: dict[int, str] = {}
         for service in services:
             for key, host, port in _addresses(plan, service):
@@ -70,17 +69,17 @@ def _addresses(plan: Plan, service: Service) -> Iterator[tuple[str, str, int]]:
             yield from ((f"serve.{key}", *address) for key, address in server.ports.items())
 
 
-def share_ports(plan: Plan, lobby: Lobby, claims: ExitStack) -> None:
+def share_ports(plan: Plan, claims: ExitStack) -> None:
     """Have this process share the ports of its servers with the others of its store, until claims is closed (serving.server.port_claims).
 
     Raises ServerStartError where anybody else has one.
     """
     if plan.store is None or plan.serve.processes > 1:
-        JobPorts(plan, "serve", lobby=lobby).release()  # they are shared with nobody
+        JobPorts(plan, "serve").release()  # they are shared with nobody
         return
     for key, host, port in _addresses(plan, "serve"):
         try:
             if port:
-                claim(plan.store.url, key, (host, port), claims, has_it=(host, port) in lobby.held)
+                claim(plan.store.url, key, (host, port), claims)
         except PortUnavailableError as error:
             raise ServerStartError(f"{error}; change {key}, {_ANY_PORT}") from error

@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 
 from trilith.base.process_channel import maker_of
 from trilith.base.rpc.addresses import joined
-from trilith.base.rpc.listening import PortUnavailableError, why_unavailable
+from trilith.base.rpc.listening import PortUnavailableError, take_over, why_unavailable
 from trilith.serving.server.port_claims import claim_first
 
 # Processes that may look for a successor before any of them is counted.
@@ -29,6 +29,7 @@ class SharedPort:
         """port: 0: any free one. Raises PortUnavailableError."""
         self._sockets: list[socket.socket] = []
         self._claims = ExitStack()
+        take_over(host, port)
         name = host.strip("[]")
         try:
             found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.rpc.addresses import joined
-from trilith.base.rpc.listening import HeldPort, PortUnavailableError
+from trilith.base.rpc.listening import STARTING, HeldPort, PortUnavailableError
 
 if TYPE_CHECKING:
     from trilith.serving.config import ServingConfig
@@ -52,10 +52,8 @@ def claim_first(host: str, port: int, claims: ExitStack) -> None:
         raise _taken(host, port)
 
 
-def claim(
-    job: str, key: str, address: tuple[str, int], claims: ExitStack, *, has_it: bool = False
-) -> None:
-    """Share a port with those of a job that have it for the same key. has_it: this process listens there already.
+def claim(job: str, key: str, address: tuple[str, int], claims: ExitStack) -> None:
+    """Share a port with those of a job that have it for the same key.
 
     Raises PortUnavailableError where anybody else has it.
     """
@@ -63,7 +61,7 @@ def claim(
     own = _name("own", job, key, port)
     if not _is_held(own):
         claim_first(host, port, claims)
-        if not has_it:
+        if address not in STARTING:
             HeldPort(host, port).release()
     elif not _take(_name("any", host, port), _MOST_SHARING, claims):
         raise _taken(host, port)

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.admin.job_target import JobTarget
     from trilith.cluster.fleet.job_ports import Service
-    from trilith.cluster.fleet.lobby import Lobby
     from trilith.cluster.fleet.local.waiting import WaitingProcess
     from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
@@ -59,14 +58,13 @@ class LocalRun:
         go_on_from: ResumeSpec | None = None,
         say: Callable[[str], None] | None = None,
         prepare: Callable[[], None] | None = None,
-        lobby: Lobby | None = None,
         waiting: WaitingProcess | None = None,
     ) -> None:
         """say: told what a person should know, by any thread: where it goes on, what takes long, what is
         damaged, what an operator did. on_batch: called by the workers' threads. open_stream: what they learn from; None:
         the plan's stream. prepare: called once
-        the store is this run's, and what it holds fits the job, before anything of it is read. lobby: has ports of its servers
-        until they listen. waiting: has waited for the store; its replicas become this run's.
+        the store is this run's, and what it holds fits the job, before anything of it is read.
+        waiting: has waited for the store; its replicas become this run's.
 
         Raises what JobPorts raises, before the store is touched; with a store, what Coordinator raises.
         """
@@ -84,10 +82,10 @@ class LocalRun:
             on_batch=on_batch,
             open_stream=open_stream,
         )
-        self._lobby, self._waiting = lobby, waiting if waiting and waiting.replicas else None
+        self._waiting = waiting if waiting and waiting.replicas else None
         # A process that waited has seen to the ports of its servers.
         own: tuple[Service, ...] = ("admin", "events") if waiting else ("admin", "events", "serve")
-        self._ports = JobPorts(plan, *own, lobby=lobby)
+        self._ports = JobPorts(plan, *own)
         try:
             self.coordinator = Coordinator(
                 plan, self.fleet, clock=clock, say=self._say, go_on_from=go_on_from
@@ -172,8 +170,6 @@ class LocalRun:
             self.fleet.adopt_replicas(self.coordinator, self._waiting.hand_over)
             return
         self._ports.release("serve")
-        if self._lobby is not None:
-            self._lobby.close()
         self.fleet.start_replicas(self.coordinator)
 
     def leave(self, notice_s: float) -> None:

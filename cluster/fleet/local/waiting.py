@@ -79,9 +79,8 @@ class WaitingProcess:
         plan: Plan,
         clock: Clock,
         say: Callable[[str], None],
-        free_ports: Callable[[], None],
     ) -> None:
-        """free_ports: called before its servers listen. Raises NoStoreError, SpecError, StoreError."""
+        """Raises NoStoreError, SpecError, StoreError."""
         if plan.store is None:
             raise NoStoreError("waiting for another process")
         if plan.serve.parts > 1:
@@ -92,7 +91,6 @@ class WaitingProcess:
         self._plan = plan
         self._clock = clock
         self._say = say
-        self._free_ports = free_ports
         self._location = open_location(plan.store.url)
         self._stack = ExitStack()
         self._followers: list[StoreReplication] = []
@@ -210,7 +208,6 @@ class WaitingProcess:
         # Nobody is answered by the job's own model where another one was promoted.
         while any(map(self._awaits_live, self.replicas)) and not stop.wait(_LEASE_S / 4):
             pass
-        self._free_ports()
         for replica in self.replicas:
             replica.listen()
         return True
