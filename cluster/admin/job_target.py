@@ -92,7 +92,7 @@ class JobTarget:
     ) -> list[InspectedRow]:
         self._must_run("inspect")
         if feature is not None:
-            fid, table = fid_of(describe(self._job.specs).features, feature, fid, table)
+            fid, table = fid_of(describe(self._job.layout.specs).features, feature, fid, table)
         return inspection.inspect_fid(self._job, fid, table)
 
     def inspect_slot(
@@ -100,7 +100,7 @@ class JobTarget:
     ) -> list[InspectedSlot]:
         self._must_run("inspect")
         if isinstance(slot, str):
-            slot, table = slot_of(describe(self._job.specs).features, slot, table)
+            slot, table = slot_of(describe(self._job.layout.specs).features, slot, table)
         return inspection.inspect_slot(self._job, slot, table, rows, order)
 
     def checkpoints(self) -> list[Checkpoint]:
@@ -177,7 +177,7 @@ class JobTarget:
                 if what == "training":
                     self._job.barrier.raise_()
                 else:
-                    self._job.is_publishing_paused = True
+                    self._job.publishing.is_paused = True
             self._job.fleet.nudge()
 
         self._journal.note(f"pause {what}", pause, lambda _: "paused")
@@ -193,7 +193,7 @@ class JobTarget:
                 if what == "training":
                     self._job.barrier.lower()
                 else:
-                    self._job.is_publishing_paused = False
+                    self._job.publishing.is_paused = False
             self._job.fleet.nudge()
 
         self._journal.note(f"resume {what}", resume, lambda _: "resumed")
@@ -263,7 +263,7 @@ class JobTarget:
         return self._job.store.checkpoints(asked)
 
     def _must_run(self, asked: str) -> None:
-        if self._job.stopped.is_set():
+        if self._job.lifecycle.stopped.is_set():
             raise JobBusyError(f"{asked}: the job has ended; run ps-admin status for details")
 
     def _operate(

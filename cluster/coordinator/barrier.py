@@ -54,7 +54,7 @@ def standstill(job: Job, what: str, deadline_s: float, asked: Waiting = NOBODY) 
                 "job's status, and try again"
             )
         asked.waits_for("a shard that was replaced to learn again what it lacks")
-        if job.stopped.wait(_LEARN_S):
+        if job.lifecycle.stopped.wait(_LEARN_S):
             raise JobBusyError(f"{what}: its coordinator has stopped; look at the job's status")
 
 
@@ -64,7 +64,7 @@ def _wait_still(job: Job, number: int, what: str, by_s: float, asked: Waiting) -
         if not missing:
             return
         left_s = by_s - job.clock.monotonic_s()
-        if left_s <= 0 or job.stopped.is_set():
+        if left_s <= 0 or job.lifecycle.stopped.is_set():
             listed = ", ".join(map(str, missing))
             raise JobBusyError(
                 f"{what}: worker(s) {listed} did not come to rest in time; look at the job's status, "
@@ -94,7 +94,7 @@ def _moving(job: Job, number: int) -> list[int]:
 def _is_aligned(job: Job, what: str, by_s: float, asked: Waiting) -> bool:
     """Whether all shards stand at the same positions. Raises JobBusyError where one is not led."""
     while not job.leaders.wait_whole(_POLL_S):
-        if job.clock.monotonic_s() >= by_s or job.stopped.is_set():
+        if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.is_set():
             raise JobBusyError(f"{what}: not every shard has a leader; look at the job's status")
         asked.waits_for("every shard to have a leader")
     answers = job.fanout.each(

@@ -15,7 +15,14 @@ from trilith.cluster.coordinator.compatibility import Compatibility
 from trilith.cluster.coordinator.fanout import Fanout
 from trilith.cluster.coordinator.heartbeats import Heartbeats
 from trilith.cluster.coordinator.history import HistorySwitch
-from trilith.cluster.coordinator.job import Barrier, EpochSequence, Job
+from trilith.cluster.coordinator.job import (
+    Barrier,
+    EpochSequence,
+    Job,
+    Lifecycle,
+    Publishing,
+    ShardLayout,
+)
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.leaders import Leaders
 from trilith.cluster.coordinator.leadership import Leadership
@@ -144,9 +151,9 @@ class Coordinator:
             saving=Fanout("save", run_behind_training if fleet.stops_at_checkpoints else None),
             clock=clock,
             say=say,
-            specs=recovery.specs,
-            stopped=threading.Event(),
-            woken=threading.Event(),
+            layout=ShardLayout(recovery.specs),
+            publishing=Publishing(),
+            lifecycle=Lifecycle(say),
         )
         self.models = ModelChoice(self.job)
         self.leadership = Leadership(self.job)
@@ -219,7 +226,7 @@ class Coordinator:
             thread = threading.Thread(target=run, name=name, daemon=True)
             thread.start()
             self._threads.append(thread)
-        job.woken.set()
+        job.lifecycle.woken.set()
 
     def wait_whole(self, timeout_s: float) -> None:
         """Wait until every shard is led. A fresh start whose checkpoint turns out to be damaged beyond
@@ -233,7 +240,7 @@ class Coordinator:
         tried: set[str] = set()
 
         def has_news() -> bool:
-            return bool(self.leadership.damaged - tried) or job.stopped.is_set()
+            return bool(self.leadership.damaged - tried) or job.lifecycle.stopped.is_set()
 
         while not job.leaders.wait_whole(max(0.0, until_s - job.clock.monotonic_s()), has_news):
             damaged = set(self.leadership.damaged)
@@ -259,7 +266,11 @@ class Coordinator:
     @property
     def is_finished(self) -> bool:
         """Whether the shards hold the whole stream. Once the job has stopped: whether its last checkpoint does."""
-        return self._last.holds_all if self.job.stopped.is_set() else self._training.is_finished
+        return (
+            self._last.holds_all
+            if self.job.lifecycle.stopped.is_set()
+            else self._training.is_finished
+        )
 
     @property
     def history(self) -> HistoryProgress | None:
@@ -290,7 +301,7 @@ class Coordinator:
         Raises StoreError if it does not, or if the checkpoint cannot be saved. The job stops nevertheless.
         """
         job = self.job
-        if self._heartbeats.ending or job.stopped.is_set():
+        if self._heartbeats.ending or job.lifecycle.stopped.is_set():
             self._close()
             return job.store.newest
         try:
@@ -303,7 +314,7 @@ class Coordinator:
             job.fleet.nudge()
             self._close()  # 3
         if to_end and not self._last.holds_all:
-            why = job.replaced or "a shard or a worker failed while the job was ending"
+            why = job.lifecycle.replaced or "a shard or a worker failed while the job was ending"
             raise StoreError(
                 f"the last checkpoint may lack the end of the stream: {why}. Run the same command again "
                 "to train on the rest"
@@ -359,8 +370,8 @@ class Coordinator:
         self.leadership.look_again()
 
     def _end_threads(self, join_s: float = _JOIN_S) -> None:
-        self.job.stopped.set()
-        self.job.woken.set()
+        self.job.lifecycle.stopped.set()
+        self.job.lifecycle.woken.set()
         self.job.fleet.nudge()  # wakes whoever waits for a change of the fleet, where it can
         for thread in self._threads:
             if thread is not threading.current_thread():

@@ -53,7 +53,7 @@ class Heartbeats:
         if heartbeat.suspects:
             self._supervisor.suspect(s for s in heartbeat.suspects if job.leaders.of(s) is not None)
         if before is None or before.process != heartbeat.process:
-            job.woken.set()
+            job.lifecycle.woken.set()
         # The order matters: a rollback revokes assignments before it publishes its leaders. Otherwise a worker could get
         # the new leaders with its old assignment, which lacks the ranges to skip.
         routing_table = job.leaders.routing_table
@@ -82,13 +82,13 @@ class Heartbeats:
         job.members.note_replica(heartbeat)
         return DesiredReplicaState(
             routing_table,
-            publishing=job.publishing,
+            publishing=job.publishing.is_on,
             stop=self.ending,
             rows_at=rows_at(job.members.replicas(HEARD_WITHIN_S)) if heartbeat.part else {},
             models=self._models.told(heartbeat.models),
-            checkpoint=None if job.hold is None else job.hold.checkpoint,
+            checkpoint=None if job.publishing.hold is None else job.publishing.hold.checkpoint,
         )
 
     def _check_in_charge(self) -> None:
-        if self._job.replaced is not None:
+        if self._job.lifecycle.replaced is not None:
             raise JobBusyError("this coordinator has been replaced by a later one; ask that one")

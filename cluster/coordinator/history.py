@@ -89,16 +89,16 @@ class HistorySwitch:
     def run(self) -> None:
         """Until the coordinator stops."""
         job, has_looked = self._job, False
-        while not job.stopped.is_set():
+        while not job.lifecycle.stopped.is_set():
             if not job.ownership.is_in_history:
-                job.stopped.wait(_LOOK_S)
+                job.lifecycle.stopped.wait(_LOOK_S)
                 continue
             if not has_looked:
                 has_looked = True
                 self._find_first()
             has_read_all = job.members.wait_for(lambda: self._training.has_read_all, _LOOK_S)  # 1
             if has_read_all and not self.step():
-                job.stopped.wait(_AGAIN_S)
+                job.lifecycle.stopped.wait(_AGAIN_S)
 
     def step(self) -> bool:
         """Go over, where history has been learned; whether that was done."""
@@ -112,14 +112,14 @@ class HistorySwitch:
                 return False
             job.ownership.revoke(job.ownership.skips, job.members.merged(), stage="live")  # 5
         except (PsError, SourceError) as error:
-            is_replaced = isinstance(error, PsError) and job.stop_if_replaced(error)
+            is_replaced = isinstance(error, PsError) and job.lifecycle.stop_if_replaced(error)
             if not is_replaced and str(error) != self._told:
                 self._told = str(error)
                 job.say(f"history has been learned, and the live stream waits: {error}")
             return False
         finally:
             self._operating.release()
-        job.woken.set()
+        job.lifecycle.woken.set()
         job.say("history has been learned; going on with the live stream")
         return True
 

@@ -99,14 +99,49 @@ class Hold:
 
 
 @dataclass(slots=True)
-class Job:
-    """One running job.
+class Publishing:
+    """Whether replicas receive new model versions. An operator can pause that, and the guard can hold it."""
 
-    specs: of the shards there are now. fanout: calls to many processes; saving: those that write to the
-    store, in threads that give way to training. is_publishing_paused: an operator wants replicas to stay where they
-    are. hold: the guard does.
-    stopped: set once the coordinator is to do nothing more. woken: set where something has happened
-    that the supervisor should look at. replaced: why this coordinator is none any more.
+    is_paused: bool = False
+    hold: Hold | None = None
+
+    @property
+    def is_on(self) -> bool:
+        return not self.is_paused and self.hold is None
+
+
+class Lifecycle:
+    """The state of a coordinator itself. `woken` wakes its supervisor, and `replaced` says why it lost the job."""
+
+    def __init__(self, say: Callable[[str], None]) -> None:
+        self._say = say
+        self.stopped, self.woken = threading.Event(), threading.Event()
+        self.replaced: PsError | None = None
+
+    def stop_if_replaced(self, error: Exception) -> bool:
+        """Stop if the error shows that another coordinator has taken over, and return whether it does."""
+        if not isinstance(error, FencedError | StaleTermError):
+            return False
+        if self.replaced is None:
+            self.replaced = error
+            self._say(f"another coordinator has taken over this job: {error}")
+        self.stopped.set()
+        self.woken.set()
+        return True
+
+
+@dataclass(slots=True)
+class ShardLayout:
+    """The specs of the present shards. Only resharding changes them."""
+
+    specs: tuple[ShardSpec, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The parts of a coordinator, wired together once. Each part owns its mutable state.
+
+    saving: A fanout for writes to the store, whose threads yield to training.
     """
 
     plan: Plan
@@ -122,12 +157,9 @@ class Job:
     saving: Fanout
     clock: Clock
     say: Callable[[str], None]
-    specs: tuple[ShardSpec, ...]
-    stopped: threading.Event
-    woken: threading.Event
-    is_publishing_paused: bool = False
-    hold: Hold | None = None
-    replaced: PsError | None = None
+    layout: ShardLayout
+    publishing: Publishing
+    lifecycle: Lifecycle
 
     @property
     def term(self) -> int:
@@ -135,30 +167,14 @@ class Job:
         return self.store.term
 
     @property
-    def publishing(self) -> bool:
-        """Whether replicas are given what is sealed."""
-        return not self.is_publishing_paused and self.hold is None
-
-    @property
     def shards(self) -> int:
-        return len(self.specs)
+        return len(self.layout.specs)
 
     def note(self, status: ShardServerStatus) -> None:
         """A process of a shard has said how it stands: epochs and names of partitions that are in use."""
         if status.cursor is not None:
             self.epochs.note(status.cursor.epoch)
         self.ownership.note_positions(status.positions)
-
-    def stop_if_replaced(self, error: Exception) -> bool:
-        """Do nothing more if an error says that another coordinator has taken over; whether it does."""
-        if not isinstance(error, FencedError | StaleTermError):
-            return False
-        if self.replaced is None:
-            self.replaced = error
-            self.say(f"this coordinator has been replaced: {error}")
-        self.stopped.set()
-        self.woken.set()
-        return True
 
 
 def without_worker_state(manifest: Manifest) -> Manifest:

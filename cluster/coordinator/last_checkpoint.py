@@ -73,7 +73,8 @@ class LastCheckpoint:
                     if not self._save(whole=True):  # 3
                         continue
                     self.holds_all = (  # 4
-                        finished == job.leaders.routing_table.version and job.replaced is None
+                        finished == job.leaders.routing_table.version
+                        and job.lifecycle.replaced is None
                     )
                     if self.holds_all or self._is_over(by_s):
                         self._end_workers()
@@ -93,7 +94,7 @@ class LastCheckpoint:
         job = self._job
         return (
             job.clock.monotonic_s() >= by_s
-            or job.stopped.is_set()
+            or job.lifecycle.stopped.is_set()
             or self._training.failure is not None
         )
 
@@ -108,10 +109,10 @@ class LastCheckpoint:
         except (ShardUnavailableError, NotLeadingError, BlockGapError):
             if not whole:
                 raise
-            job.woken.set()
-            job.stopped.wait(_PAUSE_S)
+            job.lifecycle.woken.set()
+            job.lifecycle.stopped.wait(_PAUSE_S)
             return False
         except PsError as error:
-            if not job.stop_if_replaced(error):
+            if not job.lifecycle.stop_if_replaced(error):
                 raise
         return True

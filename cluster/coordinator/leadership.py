@@ -164,13 +164,13 @@ class Leadership:
     def _until_led(self, shard: int, avoid: str | None) -> None:
         job, retry_s = self._job, _FIRST_RETRY_S
         try:
-            while not job.stopped.is_set():
+            while not job.lifecycle.stopped.is_set():
                 seen = self._changes
                 if self._attempt(shard, avoid):
                     return
                 with self._changed:
                     self._changed.wait_for(
-                        lambda: self._changes != seen or job.stopped.is_set(),  # noqa: B023
+                        lambda: self._changes != seen or job.lifecycle.stopped.is_set(),  # noqa: B023
                         retry_s,
                     )
                 retry_s = min(_MOST_RETRY_S, 2 * retry_s)
@@ -182,8 +182,10 @@ class Leadership:
         """Whether the shard is led, or will not be by this coordinator."""
         job = self._job
         with self._changed:
-            self._changed.wait_for(lambda: not self._suspended or job.stopped.is_set())
-            if job.stopped.is_set() or shard >= job.shards:  # resharding may have removed it
+            self._changed.wait_for(lambda: not self._suspended or job.lifecycle.stopped.is_set())
+            if (
+                job.lifecycle.stopped.is_set() or shard >= job.shards
+            ):  # resharding may have removed it
                 return True
             self._busy += 1
         try:
@@ -193,7 +195,7 @@ class Leadership:
             self._wanted[shard] = False
             self._note(shard, error)
         except PsError as error:
-            if job.stop_if_replaced(error):
+            if job.lifecycle.stop_if_replaced(error):
                 return True
             self._note(shard, error)
         else:
@@ -228,7 +230,7 @@ class Leadership:
         if choice.how == "restore":
             if before is not None and before.is_up:
                 _step_down(before, job.term)
-            self.restore(seat, job.specs[shard], job.shards, job.store.latest())  # 3
+            self.restore(seat, job.layout.specs[shard], job.shards, job.store.latest())  # 3
         generation = job.store.draw()  # 4
         status = seat.port.lead(job.term, generation, epoch=job.epochs.newest)  # 5
         if has_uncommitted_rollback(status, self.saved(shard)):  # a command that arrived late
@@ -244,7 +246,7 @@ class Leadership:
             job.say(
                 f"shard {shard} is led by {seat.name} on {status.node}, {how}, generation {generation}"
             )
-        job.woken.set()
+        job.lifecycle.woken.set()
 
     def _elect(self, shard: int, *, may_keep: bool, avoid: str | None) -> Election:
         job = self._job

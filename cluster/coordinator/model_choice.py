@@ -54,7 +54,7 @@ class ModelChoice:
         self._wanted: ServedModels | None = None
         self.record = ServingRecord()
         self.faults: dict[str, str] = {}
-        self.trainers = Trainers(job.clock, job.stopped)
+        self.trainers = Trainers(job.clock, job.lifecycle.stopped)
 
     def begin(self) -> None:
         """Go on with what the store has. A model that cannot be had now is tried again until it can."""
@@ -163,7 +163,7 @@ class ModelChoice:
         return has_new
 
     def _retry(self) -> None:
-        while self.faults and not self._job.stopped.wait(_RETRY_S):
+        while self.faults and not self._job.lifecycle.stopped.wait(_RETRY_S):
             if self._read_again():
                 try:
                     self.change(lambda record: record)

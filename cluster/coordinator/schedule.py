@@ -65,7 +65,7 @@ class Schedule:
         job, checkpoints = self._job, self._checkpoints
         every_s = seal_s(job.shards, job.plan.serve.sync_interval_s)
         pause_s, seen = every_s, checkpoints.seals
-        while not job.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
+        while not job.lifecycle.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
             every_s = seal_s(job.shards, job.plan.serve.sync_interval_s)
             ago_s = job.clock.monotonic_s() - checkpoints.sealed_s
             if checkpoints.seals != seen and ago_s < every_s / 2:
@@ -97,7 +97,7 @@ class Schedule:
 
     def _repeat(self, every_s: float, do: Callable[[], object]) -> None:
         job, told = self._job, None
-        while not job.stopped.wait(max(every_s, _LEAST_PAUSE_S)):
+        while not job.lifecycle.stopped.wait(max(every_s, _LEAST_PAUSE_S)):
             error = self._attempt(do)
             if error is not None and error != told:
                 job.say(f"{error}; training goes on, and saving is tried again")
@@ -108,7 +108,7 @@ class Schedule:
         try:
             do()
         except PsError as error:
-            return None if self._job.stop_if_replaced(error) else str(error)
+            return None if self._job.lifecycle.stop_if_replaced(error) else str(error)
         except WorkerStateError as error:
             # It only grows: the job must be told of it, and end.
             self.state_error = error

@@ -56,13 +56,13 @@ class Standbys:
             if shard < job.shards and job.leaders.of(shard) is led:
                 way = job.store.latest()
                 manifest = None if way is None else without_worker_state(way)
-                spec, address = job.specs[shard], led.leader.address
+                spec, address = job.layout.specs[shard], led.leader.address
                 seat.port.follow(job.term, spec, job.shards, manifest, address)
                 with self._changing:
                     self._told[seat.name] = told
         except PsError as error:
             # It is told again when it is looked at next.
-            job.stop_if_replaced(error)
+            job.lifecycle.stop_if_replaced(error)
         finally:
             with self._changing:
                 self._under_way.discard(seat.name)

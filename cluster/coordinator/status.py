@@ -33,15 +33,17 @@ def job_status(
     """doing: the operation under way, as state; None: whatever the workers are at."""
     job = coordinator.job
     shards = shard_statuses(coordinator)
-    stream = job.members.merged() if job.stopped.is_set() else job.members.recently_merged()
+    stream = (
+        job.members.merged() if job.lifecycle.stopped.is_set() else job.members.recently_merged()
+    )
     metrics = metrics_of(stream, job.plan.train.metrics)
     live = job.ownership.live()
     reports = [report for worker, report in job.members.workers().items() if worker in live]
     state = doing or state_of(coordinator, paused)
-    is_learning = doing is None and "training" not in paused and not job.stopped.is_set()
+    is_learning = doing is None and "training" not in paused and not job.lifecycle.stopped.is_set()
     return JobStatus(
         job=job.plan.name,
-        model=job.specs[0].model,
+        model=job.layout.specs[0].model,
         version=_version(),
         pid=os.getpid(),
         host=socket.gethostname(),
@@ -82,7 +84,7 @@ def useless(job: Job) -> dict[str, str]:
             found.setdefault(
                 name, f"it runs {refusal.found} on {refusal.node}, and not the job's code"
             )
-    if not job.stopped.is_set():  # then nobody reports any more
+    if not job.lifecycle.stopped.is_set():  # then nobody reports any more
         for name, why in job.members.silent().items():
             found.setdefault(name, why)
     return found
@@ -133,9 +135,9 @@ def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
 def state_of(coordinator: Coordinator, paused: Sequence[Pausable]) -> str:
     """What the workers are at, in a word or two. paused: what an operator has paused."""
     job = coordinator.job
-    if coordinator.failure is not None or job.replaced is not None:
+    if coordinator.failure is not None or job.lifecycle.replaced is not None:
         return "failed"
-    if job.stopped.is_set():
+    if job.lifecycle.stopped.is_set():
         return "finished" if coordinator.is_finished else "stopped"
     if "training" in paused:
         return "paused"

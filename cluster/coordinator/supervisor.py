@@ -49,7 +49,7 @@ class Supervisor:
         """Somebody gets no answer from the leaders of these."""
         with self._changing:
             self._suspects.update(shards)
-        self._job.woken.set()
+        self._job.lifecycle.woken.set()
 
     def retire(self) -> None:
         """End what is beyond the shards there are, once no replica needs it."""
@@ -61,7 +61,7 @@ class Supervisor:
 
     def run(self) -> None:
         """A thread's: until the coordinator stops."""
-        self._repeat(self.step, self._job.woken)
+        self._repeat(self.step, self._job.lifecycle.woken)
         self._stepped.set()  # deal() ends with it, at once
 
     def deal(self) -> None:
@@ -78,16 +78,16 @@ class Supervisor:
     def _repeat(self, do: Callable[[], None], woken: threading.Event) -> None:
         """Whenever something has happened, and every LOOK_S. What goes wrong is told once, and tried again."""
         job, told = self._job, None
-        while not job.stopped.is_set():
+        while not job.lifecycle.stopped.is_set():
             woken.wait(LOOK_S)
             woken.clear()
-            if job.stopped.is_set():
+            if job.lifecycle.stopped.is_set():
                 return
             fault = None
             try:
                 do()
             except PsError as error:
-                fault = None if job.stop_if_replaced(error) else str(error)
+                fault = None if job.lifecycle.stop_if_replaced(error) else str(error)
             except Exception as error:  # noqa: BLE001  # told, and tried again
                 fault = f"supervision: {type(error).__name__}: {error}"
             if fault is not None and fault != told:
@@ -97,9 +97,9 @@ class Supervisor:
     def watch(self) -> None:
         """A thread's: wakes the other, and whoever looks for a leader, when a process came or went."""
         job = self._job
-        while not job.stopped.is_set():
+        while not job.lifecycle.stopped.is_set():
             if job.fleet.wait_for_change(LOOK_S):
-                job.woken.set()
+                job.lifecycle.woken.set()
                 self._leadership.look_again()
 
     def step(self) -> None:

@@ -123,7 +123,7 @@ class RunningJob:
         """Ask the leaders for their tables; of one that is being replaced, what it said last counts."""
         job = self.coordinator.job
         leaders = job.leaders.all()
-        if not job.stopped.is_set():
+        if not job.lifecycle.stopped.is_set():
             now_s = job.clock.monotonic_s()
             if now_s < self._tables_due_s:
                 return
@@ -254,10 +254,10 @@ class RunningJob:
             store=None if store is None else store.state,
             saved_epoch=None if store is None else store.committed_epoch,
             state=state,
-            is_publishing=job.publishing,
+            is_publishing=job.publishing.is_on,
             allocated_bytes=sum(shard.allocated_bytes for shard in shards),
             history=self.coordinator.history if state == "training" else None,
-            held=() if job.hold is None else job.hold.reasons,
+            held=() if job.publishing.hold is None else job.publishing.hold.reasons,
             stall=next((one.text for one in found), ""),
             skew=WorkerSkew.of(shards),
             underperformance=self._underperformance(shards, metrics if ended or stopped else None),

@@ -94,7 +94,7 @@ def outcome_of(run: LocalRun) -> dict[str, Any]:
     """Everything that must be as if nothing had happened."""
     progress = run.progress()
     counts: dict[str, float] = {}
-    tables = [spec.name for spec in run.coordinator.job.specs[0].tables]
+    tables = [spec.name for spec in run.coordinator.job.layout.specs[0].tables]
     for name in tables:
         for rows in [] if name == STATISTICS else rows_of(run, name):
             for fid, weight in zip(rows.fids.tolist(), rows.weights[:, 0].tolist(), strict=True):

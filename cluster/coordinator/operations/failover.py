@@ -75,11 +75,11 @@ def _replace(coordinator: Coordinator, shard: int, asked: Waiting) -> FailoverRe
     coordinator.leadership.ensure(shard, avoid=None if before is None else before.process)  # 3
     led = job.leaders.of(shard)
     while led is None or led is before or coordinator.leadership.is_at(shard):
-        if job.clock.monotonic_s() - began_s > _LED_S or job.stopped.is_set():
+        if job.clock.monotonic_s() - began_s > _LED_S or job.lifecycle.stopped.is_set():
             why = coordinator.leadership.errors.get(shard, "nobody has answered")
             raise JobBusyError(f"failover of shard {shard}: nobody leads it yet: {why}")
         asked.waits_for(f"another process to lead shard {shard}")
-        job.stopped.wait(_POLL_S)
+        job.lifecycle.stopped.wait(_POLL_S)
         led = job.leaders.of(shard)
     return FailoverReport(
         shard=shard,
@@ -104,7 +104,7 @@ def _let_catch_up(coordinator: Coordinator, shard: int, asked: Waiting) -> bool:
         if not standbys:
             return False
         asked.waits_for(f"the standby of shard {shard} to catch up")
-        if job.stopped.wait(_POLL_S):
+        if job.lifecycle.stopped.wait(_POLL_S):
             return False
     return False
 

@@ -82,7 +82,7 @@ class PublishingGuard:
         self._restore()
 
     def status(self) -> GuardStatus:
-        hold = self._job.hold
+        hold = self._job.publishing.hold
         if hold is not None:
             epoch = 0 if hold.checkpoint is None else hold.checkpoint.epoch
             return GuardStatus("holding", hold.reasons, hold.since_us, epoch)
@@ -91,11 +91,11 @@ class PublishingGuard:
     def run(self) -> None:
         """Look at the stream until the job ends."""
         job = self._job
-        while not job.stopped.wait(max(_LOOK_S, review_s(job.fleet.workers))):
+        while not job.lifecycle.stopped.wait(max(_LOOK_S, review_s(job.fleet.workers))):
             try:
                 self.step()
             except (PsError, WorkerError) as error:
-                is_over = job.stopped.is_set() or job.stop_if_replaced(error)
+                is_over = job.lifecycle.stopped.is_set() or job.lifecycle.stop_if_replaced(error)
                 if not is_over and str(error) != self._told:
                     self._told = str(error)
                     job.say(f"guard: {error}")
@@ -106,7 +106,7 @@ class PublishingGuard:
         """Look once at what workers have observed. Raises what a rollback and the store raise."""
         if self._is_released.is_set():
             self._is_released.clear()
-            if self._job.hold is not None:
+            if self._job.publishing.hold is not None:
                 self._guard.accept()
                 self._release("an operator has released it")
         live = self._take_in()
@@ -115,7 +115,7 @@ class PublishingGuard:
             self._guard.close(number, seen)
             self._latest = number
             # After each: where many are over at once, good ones may have come after a bad one.
-            if self._job.hold is not None:
+            if self._job.publishing.hold is not None:
                 self._go_on()
             elif self._guard.alarms:
                 self._hold()
@@ -125,7 +125,7 @@ class PublishingGuard:
         opened = self._windows.open(live)
         if opened is not None:
             self._guard.look(*opened)
-        if self._guard.alarms and self._job.hold is None:
+        if self._guard.alarms and self._job.publishing.hold is None:
             self._hold()
 
     def release(self) -> None:
@@ -182,7 +182,7 @@ class PublishingGuard:
     def _hold(self) -> None:
         job = self._job
         reasons = tuple(str(alarm) for alarm in self._guard.alarms)
-        job.hold = Hold(reasons, job.clock.now_us())  # 1
+        job.publishing.hold = Hold(reasons, job.clock.now_us())  # 1
         job.fleet.nudge()
         self._has_gone_back = False
         where = "replicas stay where they are"
@@ -193,7 +193,7 @@ class PublishingGuard:
             except PsError as error:
                 job.say(f"guard: the last good checkpoint could not be kept: {error}")
             else:
-                job.hold = Hold(reasons, job.hold.since_us, self._good)
+                job.publishing.hold = Hold(reasons, job.publishing.hold.since_us, self._good)
                 job.fleet.nudge()
                 where = f"replicas serve the checkpoint of epoch {self._good.epoch}"
         self._save(at_once=True)
@@ -207,13 +207,13 @@ class PublishingGuard:
 
     def _release(self, why: str) -> None:
         job = self._job
-        if job.hold is not None and job.hold.checkpoint is not None:
+        if job.publishing.hold is not None and job.publishing.hold.checkpoint is not None:
             with (
                 suppress(NoCheckpointError),
                 job.store.checkpoints("the guard").reading() as catalog,
             ):
                 delete_snapshot(catalog.location, LAST_GOOD)
-        job.hold = None
+        job.publishing.hold = None
         job.fleet.nudge()
         self._tell("released", f"publishing goes on: {why}")
 
@@ -240,7 +240,7 @@ class PublishingGuard:
         self._windows.begin_at(1 + self._windows.number_at(present.event_ts_us))
 
     def _tell(self, event: str, message: str) -> None:
-        job, hold = self._job, self._job.hold
+        job, hold = self._job, self._job.publishing.hold
         job.say(f"guard: {message}")
         if self._webhook is not None:
             self._webhook.tell(
@@ -270,7 +270,9 @@ class PublishingGuard:
                 job.say(f"guard: begins afresh: {error}")
         if held is not None:
             self._good = held
-            job.hold = Hold(("it was held when the job stopped",), job.clock.now_us(), held)
+            job.publishing.hold = Hold(
+                ("it was held when the job stopped",), job.clock.now_us(), held
+            )
             job.say(
                 f"guard: publishing is still held, replicas serve the checkpoint of epoch {held.epoch}; "
                 "it goes on once the data are as usual, or with ps-admin resume publishing"

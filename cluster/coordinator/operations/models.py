@@ -67,7 +67,7 @@ def _own_trainer(coordinator: Coordinator) -> Trainer:
     return Trainer(
         job=plan.name,
         store="" if plan.store is None else printable_url(plan.store.url),
-        state="ended" if coordinator.job.stopped.is_set() else "alive",
+        state="ended" if coordinator.job.lifecycle.stopped.is_set() else "alive",
         host=socket.gethostname(),
         pid=os.getpid(),
         silent_s=0.0,

@@ -81,7 +81,7 @@ def reshard(
         raise
     finally:
         supervisor.retire()  # 9
-        job.woken.set()
+        job.lifecycle.woken.set()
 
 
 def _reshard(coordinator: Coordinator, shards: int, asked: Waiting) -> ReshardReport:
@@ -112,7 +112,7 @@ def _reshard(coordinator: Coordinator, shards: int, asked: Waiting) -> ReshardRe
             job.fleet.retire(before)
             raise
         coordinator.checkpoints.forget_rows()
-        job.specs = specs
+        job.layout.specs = specs
         job.leaders.replace(led)  # 8
         job.fleet.nudge()
     return ReshardReport(
@@ -175,7 +175,7 @@ def _checked(
         raise SpecError(f"the job has {shards} shard(s) already")
     if job.plan.train.grain == "example":
         raise SpecError("learning by example needs its only shard at hand; set grain: batch first")
-    if not job.publishing:
+    if not job.publishing.is_on:
         raise SpecError("publishing is paused, and replicas would have to change over; resume it")
     return store, job.plan.shard_specs(shards)
 

@@ -90,7 +90,7 @@ def roll_back(
         job.ownership.revoke(left_out, state_in(target), stage=stage)  # 6
         for shard, led in job.leaders.all().items():  # 7
             job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
-    job.woken.set()
+    job.lifecycle.woken.set()
     job.fleet.nudge()
     went = list(gone.results.values())
     return RollbackReport(
@@ -120,7 +120,7 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
     present = store.present()
     changed = store.changed_since(target, present, job.shards)
     here = missing = 0
-    for spec in job.specs:
+    for spec in job.layout.specs:
         restored = store.restore(target, spec, job.shards)
         if changed is None:
             before = store.restore(present, spec, job.shards)
@@ -150,7 +150,7 @@ def _checked(job: Job, epoch: int, skips: Skips) -> tuple[CheckpointStore, Manif
     """The store, the checkpoint, and what is left out from it on."""
     store = job.store.checkpoints("rollback")
     target = store.manifest_of(epoch)
-    changed = differences(target.description, describe(job.specs))
+    changed = differences(target.description, describe(job.layout.specs))
     if changed:
         raise IncompatibleModelError(store.url, changed)
     if state_in(target) is None and any(target.positions.values()):
@@ -188,5 +188,5 @@ def _commit(coordinator: Coordinator, target: Manifest, left_out: Skips) -> Mani
         try:
             return coordinator.checkpoints.commit_all(worker=target.worker, skips=left_out)
         except StoreUnavailableError:
-            if job.clock.monotonic_s() > by_s or job.stopped.wait(_RETRY_S):
+            if job.clock.monotonic_s() > by_s or job.lifecycle.stopped.wait(_RETRY_S):
                 raise

@@ -121,7 +121,7 @@ def await_upkeep(job: Job, store: CheckpointStore, asked: Waiting) -> None:
     by_s = job.clock.monotonic_s() + PAUSE_TIMEOUT_S
     while store.status().compacting and job.clock.monotonic_s() < by_s:
         asked.waits_for("a compaction of the store to end")
-        if job.stopped.wait(_LOOK_S):
+        if job.lifecycle.stopped.wait(_LOOK_S):
             break
     asked.goes_on()
 

@@ -233,7 +233,7 @@ class LocalRun:
         self._is_closed = True
         self._ports.release()
         self.job.stop_admin()
-        if not self.coordinator.job.stopped.is_set():
+        if not self.coordinator.job.lifecycle.stopped.is_set():
             self.coordinator.abandon(0.0)
         self.coordinator.job.store.close()
         self.fleet.close()
@@ -268,7 +268,7 @@ class LocalRun:
         self.coordinator.job.members.wait_for_heartbeat(_POLL_S)
 
     def _raise_if_over(self) -> None:
-        error = self.coordinator.job.replaced or self.coordinator.schedule.state_error
+        error = self.coordinator.job.lifecycle.replaced or self.coordinator.schedule.state_error
         if error is None:
             unreported = self.fleet.worker_error
             if unreported is not None:
@@ -278,7 +278,7 @@ class LocalRun:
 
     def _finish(self, *, to_end: bool = False) -> RunProgress:
         """End the job in order; everything is saved. to_end: see Coordinator.stop. Raises UnsavedError."""
-        self.coordinator.job.woken.set()
+        self.coordinator.job.lifecycle.woken.set()
         try:
             try:
                 self.coordinator.stop(to_end=to_end)

@@ -383,7 +383,7 @@ def _addresses(coordinator: Coordinator) -> tuple[str, ...]:
 
 
 def _failure_of(coordinator: Coordinator) -> Exception | None:
-    fatal = coordinator.job.replaced or coordinator.schedule.state_error
+    fatal = coordinator.job.lifecycle.replaced or coordinator.schedule.state_error
     if fatal is not None:
         return fatal
     failure = coordinator.failure

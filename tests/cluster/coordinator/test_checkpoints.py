@@ -144,7 +144,7 @@ def test_only_a_successor_can_replace_a_running_coordinator(
         world.cluster.new_coordinator(successor=True, name="another job")
     world.cluster.coordinator_seat.start()  # The old coordinator keeps running.
     new = world.wait_for_leaders()
-    world.until(lambda: old.job.replaced is not None, "the old coordinator notices")
+    world.until(lambda: old.job.lifecycle.replaced is not None, "the old coordinator notices")
     world.until(lambda: new.job.members.worker(0), "the worker reports to the new coordinator")
     with pytest.raises(JobBusyError, match="replaced"):
         old.worker_heartbeat(new.job.members.worker(0))

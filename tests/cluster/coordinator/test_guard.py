@@ -28,7 +28,7 @@ def test_the_guard_survives_a_source_error_and_reports_it_once(
     def step() -> None:
         if errors:
             raise errors.pop()
-        coordinator.job.stopped.set()
+        coordinator.job.lifecycle.stopped.set()
 
     monkeypatch.setattr(guard, "step", step)
     guard.run()

@@ -194,7 +194,7 @@ def at_rest(run: LocalRun) -> None:
 def caught_up(run: LocalRun) -> None:
     """Wait until every replica serves what the shards hold."""
     job = run.coordinator.job
-    if job.stopped.is_set():
+    if job.lifecycle.stopped.is_set():
         leaders = [led.seat.port.hello().cursor for _, led in sorted(job.leaders.all().items())]
         epochs = [0 if at is None else at.epoch for at in leaders]
     else:

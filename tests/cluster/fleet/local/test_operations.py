@@ -146,7 +146,7 @@ def test_what_was_not_published_is_caught_up_with_in_one_block() -> None:
     def pause(run: LocalRun) -> list[tuple[int, int]]:
         run.target.pause("publishing")
         [replica] = run.fleet.replica_processes
-        until(lambda: not run.coordinator.job.publishing, "it is told")
+        until(lambda: not run.coordinator.job.publishing.is_on, "it is told")
         return places(replica.replica)
 
     def resume(run: LocalRun) -> None:
