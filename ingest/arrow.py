@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 
 def readable(data: bytes) -> IO[Any]:
-    """Bytes as a file that Arrow reads without a copy."""
+    """Wrap bytes in a file object that Arrow reads without copying."""
     return cast("IO[Any]", pa.BufferReader(data))
 
 
 def encoded(records: pa.RecordBatch) -> bytes:
-    """An Arrow IPC stream of one batch."""
+    """Serialize one record batch as an Arrow IPC stream."""
     out = pa.BufferOutputStream()
     with pa.ipc.new_stream(out, records.schema) as stream:
         stream.write_batch(records)
@@ -34,7 +34,7 @@ def encoded(records: pa.RecordBatch) -> bytes:
 
 
 def in_parts(records: pa.RecordBatch, most_bytes: int) -> Iterator[pa.RecordBatch]:
-    """The same records in batches of about so many bytes at most, but for single ones that are larger."""
+    """Split a batch into slices of about `most_bytes` at most. A single record may exceed that size."""
     rows = records.num_rows
     step = max(1, min(rows, rows * most_bytes // (records.nbytes + 1)))
     for at in range(0, rows, step):
@@ -42,20 +42,20 @@ def in_parts(records: pa.RecordBatch, most_bytes: int) -> Iterator[pa.RecordBatc
 
 
 def arrow_array(values: npt.NDArray[np.generic]) -> ArrowArray:
-    """An Arrow array of one-dimensional numbers; contiguous values are shared, not copied."""
+    """Convert a 1-D NumPy array to an Arrow array, without copying if it is contiguous."""
     return cast("ArrowArray", pa.array(cast("Any", values)))
 
 
 def list_array(offsets: I32, values: npt.NDArray[np.generic]) -> ArrowArray:
-    """An array of lists: element i is values[offsets[i]:offsets[i + 1]]; offsets: int32[n + 1]."""
+    """Build a list array whose element i is values[offsets[i]:offsets[i + 1]]."""
     arrays = cast("Any", (pa.array(cast("Any", offsets)), pa.array(cast("Any", values))))
     return cast("ArrowArray", pa.ListArray.from_arrays(*arrays))
 
 
 def where(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
-    """The rows for which mask, bool[batch.num_rows], is True.
+    """Return the rows for which `mask` is True.
 
-    Where Arrow cannot take rows of a column, as of string views, the column becomes a plainer one.
+    Columns that Arrow cannot filter, such as string views, are converted to simpler types.
     """
     chosen = cast("pa.BooleanArray", arrow_array(mask))
     try:
@@ -66,7 +66,7 @@ def where(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
 
 
 def one_batch(table: pa.Table) -> pa.RecordBatch:
-    """A table's rows as a single record batch."""
+    """Combine a table's rows into a single record batch."""
     batches = table.combine_chunks().to_batches()
     if not batches:
         return pa.RecordBatch.from_pylist([], schema=table.schema)
@@ -74,14 +74,14 @@ def one_batch(table: pa.Table) -> pa.RecordBatch:
 
 
 def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-    """One batch of one or more batches with the same columns, whose types may differ.
+    """Concatenate one or more batches, unifying column types that differ.
 
-    A single batch is returned as it is; a column that a batch lacks is null there.
+    A single batch is returned unchanged. Missing columns are filled with nulls.
     """
     if len(batches) == 1:
         return batches[0]
     if any(batch.schema != batches[0].schema for batch in batches):
-        # By name once: to look a name up in a schema takes longer the more there are.
+        # Index the columns once, because a schema lookup by name slows down as columns are added.
         found = [dict(zip(batch.schema.names, batch.columns, strict=True)) for batch in batches]
         names = list(dict.fromkeys(name for columns in found for name in columns))
         columns = [

@@ -13,23 +13,23 @@ if TYPE_CHECKING:
 
 
 class WorkerError(PortableError):
-    """The base of all errors of this package."""
+    """The base class of training and ingestion errors."""
 
 
 class SourceSpecError(WorkerError):
-    """Settings of a source that cannot work; the message says what to change."""
+    """A source's settings are invalid."""
 
 
 class JoinSpecError(WorkerError):
-    """Settings of a joiner that cannot work; the message says what to change."""
+    """A joiner's settings are invalid."""
 
 
 class JoinStoreError(WorkerError):
-    """The state of a joiner cannot be read or written; the message says what to do."""
+    """A joiner's state cannot be read or written."""
 
 
 class SourceError(WorkerError):
-    """A source cannot be read from an offset of a partition on."""
+    """A partition of a source cannot be read past an offset."""
 
     def __init__(self, partition: str, offset: int, reason: str) -> None:
         self.partition = partition
@@ -39,36 +39,37 @@ class SourceError(WorkerError):
 
 
 class MovedError(SourceError):
-    """Under the path of a file there is none any more, or another one."""
+    """A source file was removed or replaced."""
 
 
 class CutShortError(SourceError):
-    """A file holds fewer records than have been read of it: somebody cut off its end."""
+    """A file was truncated, and now holds fewer records than were already read from it."""
 
     def __init__(self, partition: str, offset: int, file: str, records: int) -> None:
         self.records = records
         super().__init__(
             partition,
             offset,
-            f"{file} holds only {records} records, and more were learned from it: it was cut short. Until it "
-            "is longer than it was, nothing that is appended is learned; write to a new file instead",
+            f"{file} was truncated: it holds only {records} records, fewer than were already trained "
+            "on. Appended records are ignored until the file exceeds its previous length; write to a "
+            "new file instead",
         )
 
 
 class SinkError(WorkerError):
-    """Records cannot be appended to a stream; the message says what to do."""
+    """Records cannot be appended to a stream."""
 
 
 class RecordsError(SinkError):
-    """Records that no stream can hold; nothing was appended."""
+    """The records are invalid for any stream. None was appended."""
 
 
 class EventsStartError(WorkerError):
-    """The events service cannot listen; the message says why."""
+    """The events service cannot listen on its address."""
 
 
 class AppendError(SinkError):
-    """Records that were given to a client, and are not in their stream as far as it knows."""
+    """A client accepted records but could not confirm that they were appended to their stream."""
 
     def __init__(self, stream: str, records: int, reason: str) -> None:
         self.stream = stream
@@ -78,23 +79,23 @@ class AppendError(SinkError):
 
 
 class StreamNameError(SinkError):
-    """A name that no stream can have."""
+    """A stream name is invalid."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         super().__init__(
-            f"{name[:200]!r} cannot be the name of a stream: use letters, digits, '.', '-' and '_', at most 200, "
-            "a letter or a digit first"
+            f"invalid stream name {name[:200]!r}: use at most 200 letters, digits, '.', '-' and '_', "
+            "starting with a letter or a digit"
         )
 
 
 class ConsumerNameError(SinkError):
-    """A name that no consumer of a stream can have."""
+    """The name of a stream consumer is invalid."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         super().__init__(
-            f"consumer {name[:200]!r}: use letters, digits, '.', '-' and '_', at most 200 of them"
+            f"invalid consumer name {name[:200]!r}: use at most 200 letters, digits, '.', '-' and '_'"
         )
 
 
@@ -105,22 +106,23 @@ class LogInUseError(SinkError):
         self.folder = folder
         self.holder = holder
         super().__init__(
-            f"log {folder} is written by {holder}; one writer at a time: stop it, or send it the records"
+            f"log {folder} is in use by {holder} and allows only one writer; stop that writer, or send "
+            "the records to it"
         )
 
 
 class LogWriteError(SinkError):
-    """The operating system refused to store records; none of them is in the log, or all are after a retry."""
+    """The operating system failed to store records. The log gets none of them, or all after a retry."""
 
     def __init__(self, folder: str, error: OSError) -> None:
         self.folder = folder
         self.errno = error.errno
-        todo = "free some space" if error.errno == ENOSPC else "see to it"
+        todo = "free some disk space" if error.errno == ENOSPC else "check the disk"
         super().__init__(f"log {folder} cannot be written: {error.strerror or error}; {todo}")
 
 
 class CorruptSegmentError(WorkerError):
-    """A segment of a log has bytes that were not written there. position: of the damaged frame, in bytes."""
+    """A log segment is corrupt. `position` is the byte offset of the damaged frame."""
 
     def __init__(self, file: str, position: int, fault: str) -> None:
         self.file = file
@@ -130,23 +132,23 @@ class CorruptSegmentError(WorkerError):
 
 
 class NewerSegmentError(CorruptSegmentError):
-    """A segment was written by a newer program, and may be in order."""
+    """A log segment was written by a newer release. It is not necessarily corrupt."""
 
 
 class RecordsGoneError(WorkerError):
-    """A log no longer has the records from an offset on: retention has deleted them. first: the oldest left."""
+    """Retention has deleted the requested records from a log. `first` is the oldest remaining offset."""
 
     def __init__(self, folder: str, offset: int, first: int) -> None:
         self.folder = folder
         self.offset = offset
         self.first = first
         super().__init__(
-            f"log {folder} begins with record {first}; {first - offset} before it have been deleted"
+            f"log {folder} now starts at record {first}; {first - offset} earlier records were deleted"
         )
 
 
 class BrokenPartitionsError(SourceError):
-    """Several partitions could not be read to their end. reasons: why, at least two."""
+    """Two or more partitions could not be read to their end. `reasons` holds the error messages."""
 
     def __init__(self, errors: Sequence[SourceError]) -> None:
         first = errors[0]
@@ -156,10 +158,10 @@ class BrokenPartitionsError(SourceError):
 
 
 class UnusableDataError(WorkerError):
-    """Too much of a stream cannot be learned from.
+    """Too many records of a stream are unusable for training.
 
-    records, unusable: of the records that were judged, how many were of no use; max_share: how many may be.
-    reason: the commonest, of `count` of them; value: what most of these had. advice: what to change.
+    records, unusable: How many records were checked, and how many of them were unusable.
+    reason, count, value: The most common reason, its number of records, and their most common value.
     """
 
     def __init__(
@@ -181,7 +183,7 @@ class UnusableDataError(WorkerError):
         self.advice = advice
         mostly = "" if value is None else f", mostly {value!r}"
         super().__init__(
-            f"{unusable:,} of {records:,} records cannot be used, more than the {max_share:.0%} "
-            f"that train.max_unusable allows\n  - {count:,} × {reason}{mostly}\nto mend it, {advice}; or "
-            "learn from the others with --keep-going"
+            f"{unusable:,} of {records:,} records cannot be used, more than the {max_share:.0%} that "
+            f"train.max_unusable allows\n  - {count:,} × {reason}{mostly}\nto fix it, {advice}; or "
+            "train on the other records with --keep-going"
         )

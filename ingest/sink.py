@@ -1,4 +1,4 @@
-"""Where records go that a part of the loop makes: a stream of the embedded log, or a topic of a broker."""
+"""The interface for writing records to a stream of the embedded log or to a broker topic."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ if TYPE_CHECKING:
 
 
 class EventSink(Protocol):
-    """Appends records to one stream, durably and in order, on behalf of one producer.
+    """A writer that appends one producer's records to a stream, durably and in order. Not thread-safe.
 
-    A producer numbers its appends: 1, 2, 3 and so on. After a crash it asks for last_sequence and sends
-    what comes after it, so every record is in the stream exactly once. One thread at a time.
+    The producer numbers its appends from 1. After a crash it reads `last_sequence` and resends the later
+    appends, so every record is in the stream exactly once.
     """
 
     def append(self, records: pa.RecordBatch, sequence: int) -> None:
-        """Return once the records are durable; all of them are in the stream then, or none after an error.
+        """Append records atomically, and return once they are durable. Raises ingest.errors.SinkError.
 
-        sequence: at least 1, higher than that of the append before. An append whose sequence is not above
-        last_sequence changes nothing: it was taken before. Raises ingest.errors.SinkError.
+        sequence: At least 1, and increasing. An append whose sequence is not above `last_sequence` is a
+            duplicate and has no effect.
         """
         ...
 
     @property
     def last_sequence(self) -> int:
-        """The sequence of this producer's newest durable append, recovered from the stream; 0: none yet."""
+        """The sequence number of this producer's latest durable append, or 0 if there is none."""
         ...

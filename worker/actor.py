@@ -1,4 +1,4 @@
-"""The actor of a worker: a loop in a thread of a process that others start, watch and end."""
+"""The worker actor, which runs the worker loop in a thread of a process that the cluster manages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class WorkerHello:
-    """A worker's process. error: what its loop has ended with, None while it has not."""
+    """The status of a worker process. `error` is the exception that ended its loop, if any."""
 
     identity: WorkerIdentity
     pid: int
@@ -27,10 +27,10 @@ class WorkerHello:
 
 
 class WorkerActor:
-    """Made an actor by the cluster, with a thread for stay() and some for the rest."""
+    """A worker's actor class. It needs one thread for stay() and further threads for other calls."""
 
     def __init__(self, make_loop: Callable[[], WorkerLoop]) -> None:
-        """make_loop: called once, in the process of the actor; must survive pickling."""
+        """make_loop: A picklable factory that is called once, in the actor's process."""
         self._loop = make_loop()
         self._stop = threading.Event()
         self._error: BaseException | None = None
@@ -41,13 +41,14 @@ class WorkerActor:
         return WorkerHello(self._loop.identity, os.getpid(), self._thread.is_alive(), error)
 
     def run(self) -> None:
-        """Begin to work, and return; no effect once begun."""
+        """Start the worker thread and return. Repeated calls have no effect."""
         if self._thread.ident is None:
             self._thread.start()
 
     def stay(self) -> None:
-        """A tripwire: returns once the worker has been told to end and has, and raises what it failed
-        with; to whoever waits for it, the death of the process is an error at once.
+        """Block until the worker has stopped, and raise its error if it failed.
+
+        If the process dies, this pending call fails, so the caller notices immediately.
         """
         self._stop.wait()
         self._thread.join()
@@ -55,7 +56,7 @@ class WorkerActor:
             raise self._error
 
     def stop(self, timeout_s: float = 30.0) -> bool:
-        """End after the batches under way; False where that is not done in time."""
+        """Stop after the batches in flight. Return False on timeout."""
         self._stop.set()
         if self._thread.ident is not None:
             self._thread.join(timeout_s)

@@ -1,4 +1,4 @@
-"""A worker's side of event-time alignment (ps.alignment): it requests windows and observes their barriers."""
+"""The worker side of event-time alignment (ps.alignment): window requests and barriers."""
 
 from __future__ import annotations
 
@@ -35,10 +35,12 @@ class LeftBehindError(WorkerError):
 
 
 class Alignment:
-    """The alignment of one worker, from taking up its partitions until it leaves them.
+    """One worker's event-time alignment, from acquiring its partitions until releasing them.
 
-    The reading thread calls window(), hand_over(), drain(), idle() and guarded(). The training thread calls the other methods.
-    is_over: returns whether the worker is leaving; it also records that the worker has nothing to train on.
+    The reader thread calls window(), hand_over(), drain(), idle() and guarded(). The training thread calls
+    the other methods.
+
+    is_over: Returns whether the worker is stopping, and records that it has no data to train on.
     """
 
     def __init__(
@@ -94,7 +96,7 @@ class Alignment:
         return True
 
     def idle(self) -> None:
-        """Let the other workers go on, because the live stream has no records for now."""
+        """Let the other workers proceed, because this worker's live stream is idle."""
         self._is_live = True
         if not self._is_idle and (not self.is_strict or self.drain()):
             self.finish()
@@ -110,7 +112,7 @@ class Alignment:
         return self._window is not None and self._window.is_behind
 
     def guarded(self, batches: Iterator[Ready]) -> Iterator[Ready]:
-        """Yield the batches. Those behind the shards are counted, but get no statistics or histories: these would be of their future."""
+        """Yield the batches. Late batches are counted but get no state features, which would leak the future."""
         try:
             for ready in batches:
                 prepared = ready.prepared

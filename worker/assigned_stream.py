@@ -1,14 +1,14 @@
-"""The partitions that a worker owns under one assignment: where shards stand, and what was counted.
+"""The partitions that a worker owns under one assignment, with their shard positions and metrics.
 
-Shards may stand at different positions, and former owners may still send. How every shard gets every
-record exactly once all the same:
+Shards may be at different positions, and previous owners may still be pushing. These steps ensure that every
+shard applies every record exactly once:
 
-1. have every shard refuse what former owners still send
-2. read where the shards stand
-3. read the stream from the oldest of these positions, no batch straddling any of them
-4. push, in order; a shard ignores what it has applied
+1. Fence the previous owners at every shard.
+2. Read each shard's positions.
+3. Read the stream from the oldest position, splitting batches at every shard's position.
+4. Push in order. A shard ignores the spans that it has already applied.
 
-After any failure this begins again at 1. Steps 3 and 4 are those of worker.batch_loop.
+After any failure, the worker restarts at step 1. worker.batch_loop performs steps 3 and 4.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ if TYPE_CHECKING:
     from trilith.worker.quarantine import Quarantine
     from trilith.worker.state import WorkerState
 
-# Calls that were given up have a deadline of their own, ten seconds as a rule.
+# Abandoned calls have their own deadline, usually 10 seconds.
 _SWEEP_S = 15.0
 
 
 class AssignedStream:
-    """One assignment's share of the stream; one thread's own.
+    """The part of the stream that one assignment covers. Not thread-safe.
 
-    Metrics begin at nothing; what was counted when the assignment was made is not counted again.
-    event_ts_us: the largest event time learned from. batches: how many were accounted for. standings: where
-    each shard stood at take_up().
+    Metrics start at zero, and records counted before the assignment are not counted again. `event_ts_us` is
+    the latest event time trained on, `batches` is the number of batches recorded, and `standings` holds each
+    shard's positions at take_up().
     """
 
     def __init__(
@@ -63,9 +63,11 @@ class AssignedStream:
         frozen: FrozenModel | None = None,
         observer: StreamObserver | None = None,
     ) -> None:
-        """before: the stream owned until now. Its pushes in doubt, of partitions that stay, are counted
-        here once it is known what became of them. on_batch: sees every batch that was learned from.
-        frozen: the model to compare with; None: none. observer: sums up what is learned from, for the guard.
+        """before: The previous assignment's stream, whose in-doubt pushes are adopted for retained
+        partitions.
+        on_batch: Called for every trained batch.
+        frozen: An older model to compare with.
+        observer: Summarizes the training data for the guard.
         """
         known = assignment.state
         self.assignment = assignment
@@ -89,16 +91,16 @@ class AssignedStream:
             self.ledger.begin_at(known)
         self._frozen = frozen
         self._passes = passes
-        # Whether all shards have taken all that was pushed since take_up().
+        # Whether all shards have applied every push since take_up().
         self._is_settled = False
-        # By partition, the position up to which some shard lacks what others have.
+        # By partition, the position that lagging shards must reach to catch up with the others.
         self.uneven: dict[str, int] = {}
-        # Pushes of which nobody knows, with what was predicted when they were made.
+        # Pushes with an unknown outcome, and the predictions made for them.
         self._doubts: dict[Spans, Outcome] = {}
         self._left_behind: Learner | None = None
         if before is not None:
             doubts, self._left_behind = before._doubts, before._left_behind  # noqa: SLF001
-            # With other ranges to skip, the same spans hold other examples.
+            # If the skip ranges changed, the same spans contain different examples.
             names = set(self._names() if before.assignment.skips == assignment.skips else ())
             self._doubts = {
                 spans: outcome
@@ -108,13 +110,15 @@ class AssignedStream:
 
     @property
     def state(self) -> WorkerState:
-        """What has become of the partitions under this assignment: a copy."""
+        """A copy of the positions and metrics accumulated under this assignment."""
         return self.ledger.state()
 
     @property
     def counted(self) -> Positions:
-        """By partition, the position up to which nothing is left to count. What all shards had at take_up()
-        was counted by the worker that pushed it, or never will be.
+        """The position in each partition up to which no records remain to be counted.
+
+        Records that all shards had at take_up() were counted by the worker that pushed them, or never will
+        be.
         """
         counted, all_had = dict(self.ledger.positions), oldest(self.standings)
         for name in self._names():
@@ -124,13 +128,13 @@ class AssignedStream:
 
     @property
     def is_even(self) -> bool:
-        """Whether all shards that were taken up stand at the same positions, nothing being under way."""
+        """Whether all shards are at the same positions, with no push in flight."""
         return self._is_settled and not self.uneven
 
     def take_up(self, shards: Sequence[ShardHandle], suspects: list[int]) -> RoutingClient:
-        """Become the owner at these shards, and learn where they stand.
+        """Acquire ownership of the partitions at these shards, and read the shards' positions.
 
-        suspects: the numbers of those that do not answer are added to it. Raises what shards raise.
+        Appends the numbers of unresponsive shards to `suspects`. Shard errors propagate.
         """
         self._is_settled = False
         if self._left_behind is not None:
@@ -148,16 +152,16 @@ class AssignedStream:
         return client
 
     def names_of(self, partition: str) -> list[str]:
-        """What a partition is called in each pass."""
+        """Return a partition's name in each pass over the data."""
         return [name_in_pass(partition, number) for number in range(self._passes)]
 
     def account(self, outcomes: Iterable[Outcome]) -> None:
-        """Take down what became of batches, in order."""
+        """Record the outcomes of batches, in stream order."""
         for prepared, learned in outcomes:
             spans = spans_of(prepared.batch)
             if self._doubts:
                 first = self._doubts.pop(spans, None)
-                # What was predicted first was predicted before anything of the batch was learned.
+                # Keep the first prediction: only it was made before any training on the batch.
                 learned = learned if first is None else first.learned
             self.ledger.account(prepared, learned)
             self.event_ts_us = max(self.event_ts_us, int(prepared.batch.event_ts_us.max(initial=0)))
@@ -167,7 +171,7 @@ class AssignedStream:
                     del self.uneven[span.partition]
 
     def leave(self, learner: Learner) -> None:
-        """A learner is used no more: account for what it has done, and remember what is in doubt."""
+        """Close a learner, record its completed batches, and remember its in-doubt pushes."""
         settled, doubtful = learner.close()
         self.account(settled)
         for outcome in doubtful:
@@ -180,7 +184,7 @@ class AssignedStream:
         return [name for one in self.assignment.partitions for name in self.names_of(one)]
 
     def _newest(self) -> Positions:
-        """Of the own partitions, where the shard stands that is furthest on."""
+        """Return the furthest position that any shard has reached in each owned partition."""
         own = set(self._names())
         return {
             name: max(each[name] for each in self.standings)
@@ -189,7 +193,7 @@ class AssignedStream:
         }
 
     def _settle_doubts(self) -> None:
-        """Count what turns out to have been applied by all shards, though none has said so."""
+        """Record the in-doubt pushes that all shards turn out to have applied."""
         lowest = oldest(self.standings)
         for spans, outcome in list(self._doubts.items()):
             if all(span.end <= lowest.get(span.partition, 0) for span in spans):
@@ -199,7 +203,7 @@ class AssignedStream:
 def _fence(
     shards: Sequence[ShardHandle], names: Sequence[str], generation: int, suspects: list[int]
 ) -> None:
-    """Have every shard that answers refuse earlier owners; raises for those that do not."""
+    """Fence previous owners at every reachable shard, then raise if any shard was unreachable."""
     failure: ShardUnavailableError | NotLeadingError | None = None
     for number, shard in enumerate(shards):
         try:

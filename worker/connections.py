@@ -1,4 +1,4 @@
-"""A worker's connections to the leaders of the shards, one to each, kept as long as they lead."""
+"""A worker's connections to the current shard leaders, one per shard."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from trilith.ps.handle import ShardHandle
     from trilith.ps.routing_table import Leader, RoutingTable
 
-    # How to reach a leader, of so many shards.
+    # Connects to a leader, given the number of shards.
     Connect = Callable[[Leader, int], ShardHandle]
 
 
 class Connections:
-    """Handles by leader; for one thread, but for abandon_replaced()."""
+    """A cache of shard handles, keyed by leader. Only abandon_replaced() is thread-safe."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
@@ -26,7 +26,7 @@ class Connections:
         self._is_connecting = False
 
     def to(self, leaders: Sequence[Leader]) -> list[ShardHandle]:
-        """A handle for each, by shard number; those to whoever leads no more are closed first."""
+        """Return one handle per leader, in shard order, after closing the handles of former leaders."""
         wanted = [(leader, len(leaders)) for leader in leaders]
         for gone in [each for each in self._open if each not in wanted]:
             self._open.pop(gone).close()
@@ -62,5 +62,5 @@ class Connections:
         ]
 
     def close(self) -> None:
-        """End them all; calls under way fail."""
+        """Close all connections. Calls in flight fail."""
         self.to(())

@@ -1,4 +1,4 @@
-"""The difference between two nested values, from which whoever has the first can rebuild the second."""
+"""Deltas between nested values. The receiver rebuilds the new value from the old value and the delta."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-# A delta is a plain tuple, which pickles fast. Its first item is one of these.
+# A delta is a plain tuple, which pickles fast. Its first item is one of the kinds below.
 Delta = tuple[Any, ...]
 _VALUE, _FIELDS, _KEYS, _ITEMS, _BYTES, _ARRAY = range(6)
 
-# Shorter bytes are sent as they are.
+# Shorter byte strings are sent whole.
 _LEAST_BYTES = 256
 _CODEC = pa.Codec("zstd", 1)
 _COMPARED = (str, bytes, int, float, bool, tuple)

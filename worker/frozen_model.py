@@ -1,8 +1,8 @@
-"""The model as it was a while of event time ago, which predicts a sample of what the live one learns.
+"""An older copy of the model, which predicts a sample of the training data for comparison.
 
-The weights are copied out of the shards, wait until they are old enough, predict for a while, and make room
-for the next copy. What that takes is bounded by what is learned meanwhile, in examples and rows, not in
-seconds: the same job compares the same examples each time. Nothing here changes a shard.
+The weights are copied from the shards, held until they are old enough in event time, used for a while, and
+then replaced. The cost is budgeted in trained examples and rows, not in seconds, so a job compares the same
+examples in every run. This module never modifies a shard.
 """
 
 from __future__ import annotations
@@ -29,34 +29,34 @@ if TYPE_CHECKING:
     from trilith.ps.handle import ShardHandle
     from trilith.ps.table import Table
 
-# A copy that could predict fewer would not be worth its making.
+# A copy is only worth making if the budget allows this many predictions.
 _LEAST_EXAMPLES = 64
-# A copy predicts while it is this much older than it has to be.
+# A copy is used until its age reaches this multiple of the configured delay.
 _LATEST = 1.5
-# Copying a row costs about 0.15 us, and learning a fid, with all that is read for it, 1 us or more; a batch
-# costs as much as so many fids besides, and a copy as so many rows.
+# Copying a row costs about 0.15 us, and reading and training on a fid costs 1 us or more. The fixed cost of a
+# batch is given in fids, and that of a copy in rows.
 _ROWS_PER_FID = 0.1
 _FIDS_PER_BATCH = 150
 _ROWS_PER_COPY = 2_000
-# Others wait while a shard is copied: beyond this, too long, and it would take too much memory.
+# Copying more rows would block the shard for too long and use too much memory.
 _MOST_ROWS = 2_000_000
 
 
 class Compared(NamedTuple):
-    """Rows of a batch, int64[n], and what the frozen model predicts for them, float32[n]."""
+    """Row indices into a batch, int64[n], and the frozen model's predictions for them, float32[n]."""
 
     rows: I64
     probabilities: F32
 
 
 class FrozenModel:
-    """One thread's own; it follows the stream of one worker."""
+    """A delayed copy of the model that follows one worker's stream. Not thread-safe."""
 
     def __init__(
         self, frozen_s: float, model: Model, layout: FeatureLayout, share: float = 0.02
     ) -> None:
-        """model: this object's own. share: of the examples learned, how many it predicts once more; that costs a
-        good third of learning them.
+        """model: Used exclusively by this object.
+        share: The fraction of examples to predict again. A prediction costs about a third of training.
         """
         self._share = share
         self._delay_us = round(frozen_s * 1e6)
@@ -66,16 +66,16 @@ class FrozenModel:
         self._shards: Sequence[WeightsShard] = ()
         self._empty: Mapping[str, Table] | None = None
         self._weights: FrozenWeights | None = None
-        # Event time of the copy, and the largest so far.
+        # The event time of the copy, and the latest event time seen.
         self._frozen_us = self._clock_us = 0
-        # What may be spent: examples to predict, rows to copy.
+        # The remaining budget of examples to predict and rows to copy.
         self._examples = self._rows = 0.0
         self._rows_copied = 0
 
     def begin(self, shards: Sequence[ShardHandle]) -> None:
-        """Follow these shards from where they stand now, which may be earlier than before.
+        """Follow these shards from their current positions, which may have been rewound.
 
-        Shards of another process are left alone: a copy would have to cross the network.
+        Remote shards disable the comparison, because a copy would have to cross the network.
         """
         here = [shard for shard in shards if isinstance(shard, WeightsShard)]
         self._shards = here if len(here) == len(shards) else ()
@@ -83,7 +83,7 @@ class FrozenModel:
         self._clock_us = 0
 
     def ask(self, batch: Batch) -> Compared | None:
-        """What the model of a while ago predicts of some of a batch that was just learned; None: nothing."""
+        """Return the frozen model's predictions for a sample of a just-trained batch, or None."""
         if not self._shards or not batch.size:
             return None
         self._examples += self._share * batch.size
@@ -102,13 +102,13 @@ class FrozenModel:
 
     @property
     def _is_paid(self) -> bool:
-        """Whether enough was learned for a copy, and for it to predict something."""
+        """Whether the budget covers a copy and enough predictions."""
         return (
             self._examples >= _LEAST_EXAMPLES and self._rows >= self._rows_copied + _ROWS_PER_COPY
         )
 
     def freeze(self) -> None:
-        """Copy the weights as they are now; where there are too many, nothing is compared from now on."""
+        """Copy the current weights. If there are too many, stop comparing."""
         most_rows = _MOST_ROWS // max(1, len(self._shards))
         found = [shard.weights(most_rows) for shard in self._shards]
         copies = [copy for copy in found if copy is not None]
@@ -122,7 +122,7 @@ class FrozenModel:
         self._frozen_us = self._clock_us
 
     def predict(self, batch: Batch) -> F32:
-        """What it predicts of a batch, float32[size]; to be called after freeze()."""
+        """Return the frozen model's predictions for a batch, float32[size]. Call freeze() first."""
         if self._weights is None:
             raise WorkerError("no weights are frozen; call freeze() first")
         lookups = self._lookups.build(batch)
@@ -131,7 +131,7 @@ class FrozenModel:
         return loss_of(self._model).predictions(logits)
 
     def _predict_ripe(self, batch: Batch) -> Compared | None:
-        """Predict the examples for which the copy is neither too young nor too old, if it may."""
+        """Predict the examples for which the copy has the right age, as far as the budget allows."""
         age_us = batch.event_ts_us - self._frozen_us
         ripe = np.flatnonzero((age_us >= self._delay_us) & (age_us < _LATEST * self._delay_us))
         rows: I64 = ripe[: int(self._examples)]

@@ -1,7 +1,7 @@
-"""What a worker reports to the coordinator, and how it is told to stand: states, not events.
+"""The heartbeat that a worker sends to the coordinator, and the desired state that it gets back.
 
-A worker sends a heartbeat every so often and is answered with its desired state. A lost message, or a
-restart on either side, is made up for by the next heartbeat. Between processes only the changes travel (worker.heartbeat_deltas).
+Both messages carry state, not events, so the next heartbeat makes up for a lost message or a restart on
+either side. Between processes, only the changes are sent (worker.heartbeat_deltas).
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ if TYPE_CHECKING:
 # The time between two regular heartbeats, unless the job is large (cluster.coordinator.pace).
 BEAT_S = 0.25
 
-# waiting: for partitions, shards or a release. held: stands still as told, nothing under way.
+# waiting: for partitions, shards or a release. held: paused on request, with no call in flight.
 WorkerPhase = Literal["waiting", "learning", "held", "finished", "failed"]
 
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """The partitions of the stream that one worker reads, from where the shards stand.
+    """The stream partitions that one worker reads, starting from the shards' positions.
 
-    generation: of this ownership; higher than any before of these partitions. state: what was known
-    of the stream when the assignment was made. continues: the worker is the only one, and counts on from
-    that state. Else only its event-time guard and the positions counted so far are taken up: workers
-    count from nothing, and the coordinator adds them up; a window of metrics that was open then loses
-    its exact AUC. skips: ranges of the stream that are not learned from. partitions_in_job: how many all workers read together.
+    generation: The fencing number, which is higher than any earlier one for these partitions.
+    state: The stream's known state when the assignment was made.
+    continues: The job's only worker resumes counting from `state`. If False, only the event-time guard and
+        the counted positions are restored. Each worker then counts from zero, the coordinator sums the
+        counts, and a metrics window that was open loses its exact AUC.
+    partitions_in_job: The total number of partitions across all workers.
     """
 
     generation: int
@@ -46,18 +47,17 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True)
 class WorkerHeartbeat:
-    """How a worker stands.
+    """A worker's status report to the coordinator.
 
-    process: drawn anew whenever its process starts. generation: of the assignment it works on; None
-    without one. state: what it counted itself under this assignment, and all before where it
-    `continues`. counted: by partition, up to where
-    that state has counted. barrier: the barrier it stands still at. answered: the newest state_request
-    that the state is an answer to. suspects: shards that do not
-    answer. stages: seconds spent so far, by stage (read, pull, compute, push, wait). error: why it
-    failed; the job then stops. observed: of the stream, for the guard; None: there is none.
-    stalled_s: for how long it has learned nothing though there was something to learn, at this stage (stalled_at); 0.0
-    while it stands as told. unread: why its source cannot be read for now; None: it can. routing_version: of
-    the routing table by which it stands so; other leaders may lack what it has finished.
+    process: A random ID that changes whenever the worker's process starts.
+    generation: The generation of the current assignment, if any.
+    state, counted: The metrics under this assignment (and earlier, if `continues`), and their positions.
+    barrier, answered: The barrier at which the worker is paused, and the latest state_request served.
+    suspects: The shards that do not respond.
+    stages: Total seconds by stage (read, pull, compute, push, wait).
+    error, unread: Why the worker failed, which stops the job, and why its source is currently unreadable.
+    stalled_s, stalled_at: How long, and at which stage, training has stalled although data is available.
+    routing_version: The routing table that the phase refers to. Other leaders may lack the finished work.
     """
 
     worker: int
@@ -86,12 +86,12 @@ class WorkerHeartbeat:
 
 @dataclass(frozen=True, slots=True)
 class DesiredWorkerState:
-    """How a worker is to stand.
+    """The state that the coordinator wants a worker to be in.
 
-    assignment: None: it reads nothing (yet). barrier: a number: stand still with nothing under way,
-    and report it; None: go on. state_request: whenever this rises, report the state as of now: a
-    checkpoint waits for it. wait: then learn nothing more, with all as it is, until this falls: shards
-    cut an epoch between two batches. stop: end.
+    assignment: The partitions to read, if any.
+    barrier: If set, pause with no call in flight and report this number.
+    state_request: When this increases, report the current state for a checkpoint.
+    wait: After that report, pause until this is cleared, so that shards seal an epoch between batches.
     """
 
     routing_table: RoutingTable
@@ -103,11 +103,11 @@ class DesiredWorkerState:
 
 
 class Coordination(Protocol):
-    """The coordinator as workers see it.
+    """The coordinator's interface for workers.
 
-    Raises JobBusyError where it cannot be reached for now: the worker goes on as it was told last.
+    Raises JobBusyError if it is temporarily unreachable. The worker then keeps its last desired state.
     """
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
-        """Report, and be told how to stand."""
+        """Send a heartbeat and return the worker's desired state."""
         ...

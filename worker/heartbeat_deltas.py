@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
 
-# The worker's process, and a number that rises with each of its heartbeats.
+# The worker's process ID string, and a number that increases with each heartbeat.
 _ExchangeId = tuple[str, int]
 
 
 class HeartbeatDelta(NamedTuple):
-    """A request. base: None if delta holds the whole heartbeat. has_response: whether the worker got the base's."""
+    """A heartbeat encoded relative to the exchange `base`, or whole if `base` is None."""
 
     worker: int
     exchange: _ExchangeId
@@ -32,10 +32,10 @@ class HeartbeatDelta(NamedTuple):
 
 
 class DesiredDelta(NamedTuple):
-    """A response, relative to the response of the request's base. is_accepted: False if that base is unknown.
+    """A desired state encoded relative to the response in the request's base exchange.
 
-    busy: why the coordinator takes no heartbeats now. Raising that through Ray would cost it far more CPU, for every
-    worker of a job that is starting.
+    is_accepted: False if the coordinator does not have that base.
+    busy: Why the coordinator rejects heartbeats for now. Raising through Ray would cost far more CPU.
     """
 
     is_accepted: bool
@@ -54,7 +54,7 @@ _NO_BASE = _Exchange()
 
 
 class DeltaSender:
-    """The worker's end, a Coordination for one thread. send: calls DeltaReceiver.receive, or raises JobBusyError."""
+    """The worker's end of the exchange. `send` calls DeltaReceiver.receive. Not thread-safe."""
 
     def __init__(self, send: Callable[[HeartbeatDelta], DesiredDelta]) -> None:
         self._send = send
@@ -66,7 +66,7 @@ class DeltaSender:
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
         self._sent += 1
         exchange = heartbeat.process, self._sent
-        # A slow coordinator has probably received that one. Sending it all again would slow it down further.
+        # A slow coordinator probably received the unanswered heartbeat. Resending it would add load.
         bases = [*self._unanswered, self._last, _NO_BASE]
         self._unanswered = [_Exchange(exchange, heartbeat)]
         for base in bases:
@@ -84,7 +84,7 @@ class DeltaSender:
 
 
 class DeltaReceiver:
-    """The coordinator's end, for all workers. Thread-safe. respond: handles a whole heartbeat."""
+    """The coordinator's end of the exchange, for all workers. Thread-safe."""
 
     def __init__(self, respond: Callable[[WorkerHeartbeat], DesiredWorkerState]) -> None:
         self._respond = respond

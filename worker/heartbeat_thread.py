@@ -1,4 +1,4 @@
-"""The thread that sends a worker's heartbeats and keeps the desired state they are answered with."""
+"""The thread that sends a worker's heartbeats and stores the desired state from the responses."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _CLOSE_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class WorkerIdentity:
-    """Who reports. worker: its number. The rest as in WorkerHeartbeat."""
+    """The fields of WorkerHeartbeat that identify a worker."""
 
     worker: int
     process: str
@@ -36,12 +36,11 @@ class WorkerIdentity:
 
 
 class HeartbeatThread:
-    """Reports every beat_s whatever the learning thread does, and at once when that is of note.
+    """A thread that sends a heartbeat every `beat_s` seconds, and immediately after important changes.
 
-    Where the coordinator cannot be reached, what it said last holds. Whether the worker has finished, or
-    is held, is said by the orders that the last report was answered with: from new orders on it is
-    waiting, until it stands as they say. A context manager of the thread that learns, whose methods
-    these are.
+    If the coordinator is unreachable, the last desired state stays in effect. A new desired state resets the
+    phases "finished" and "held" to "waiting" until the worker complies. The training thread uses this object
+    as a context manager and calls its methods.
     """
 
     def __init__(
@@ -54,7 +53,7 @@ class HeartbeatThread:
         unread: Callable[[], str | None] = lambda: None,
         on_routing: Callable[[RoutingTable], None] = lambda _: None,
     ) -> None:
-        """unread: why the source cannot be read for now; None: it can. on_routing: called by this thread after each response."""
+        """`unread` returns why the source is unreadable, or None. `on_routing` runs after each response."""
         self._idle = WorkerHeartbeat(
             identity.worker, identity.process, identity.node, identity.fingerprint, "waiting"
         )
@@ -65,7 +64,7 @@ class HeartbeatThread:
         self._unread = unread
         self._on_routing = on_routing
         self._changed = threading.Condition()
-        # How the worker stands, as its learning thread said last.
+        # The status that the training thread last set.
         self._standing = self._idle
         self._desired: DesiredWorkerState | None = None
         self._received = self._begun = self._delivered = 0
@@ -85,10 +84,9 @@ class HeartbeatThread:
 
     @property
     def desired(self) -> DesiredWorkerState | None:
-        """What the coordinator said last; None before it has said anything.
+        """The latest desired state, or None before the first response.
 
-        Asked between any two batches, so it takes no lock. Raises what reporting failed with, other
-        than that the coordinator cannot be reached.
+        Takes no lock, because it is read between batches. Raises any heartbeat error other than JobBusyError.
         """
         if self._failure is not None:
             raise self._failure
@@ -96,18 +94,18 @@ class HeartbeatThread:
 
     @property
     def received(self) -> int:
-        """How many orders that said something new have come; to be handed to wait_for_orders."""
+        """The number of desired-state changes received, for use with wait_for_orders()."""
         return self._received
 
     def wait_for_orders(self, seen: int, timeout_s: float) -> bool:
-        """Wait for orders beyond the first `seen`; False where none came in time."""
+        """Wait until more than `seen` desired states have arrived. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(
                 lambda: self._received > seen or self._failure is not None, timeout_s
             )
 
     def take_up(self, assignment: Assignment | None, state: WorkerState | None) -> None:
-        """From now on report under this assignment, None: under none; state: with which it begins."""
+        """Report under this assignment from now on, starting from `state`."""
         with self._changed:
             self._standing = replace(
                 self._idle,
@@ -128,9 +126,9 @@ class HeartbeatThread:
         suspects: Sequence[int] = (),
         error: Exception | None = None,
     ) -> None:
-        """The worker now stands so, by the first `seen` orders; what is new is reported at once.
+        """Set the worker's phase, and send a heartbeat immediately if the status changed.
 
-        No effect where there are newer orders, by which it may have to stand otherwise.
+        Has no effect if a new desired state has arrived since `received` was `seen`.
         """
         with self._changed:
             if seen != self._received:
@@ -149,7 +147,7 @@ class HeartbeatThread:
                 self._changed.notify_all()
 
     def go_on(self, desired: DesiredWorkerState) -> None:
-        """It goes on learning by these orders, unless there are newer ones: they may have come while it was beginning to."""
+        """Set the phase to "learning", unless a desired state newer than `desired` has arrived."""
         with self._changed:
             if desired is self._desired and self._standing.phase == "waiting":
                 self._standing = replace(self._standing, phase="learning", suspects=())
@@ -157,37 +155,34 @@ class HeartbeatThread:
                 self._changed.notify_all()
 
     def count(self, examples: int, event_ts_us: int) -> None:
-        """Examples learned from under this assignment, and the largest event time among them."""
+        """Set the number of examples trained on under this assignment, and their latest event time."""
         with self._changed:
             self._standing = replace(self._standing, examples=examples, event_ts_us=event_ts_us)
 
     def keep(
         self, state: WorkerState, counted: Positions, observed: Observed | None = None
     ) -> None:
-        """What has become of the stream, as of now: copies that nobody changes any more.
-
-        counted: up to where nobody has anything left to count. observed: for the guard, if there is one.
-        """
+        """Set the state, counted positions and guard summary to report. Do not mutate them afterwards."""
         with self._changed:
             self._standing = replace(
                 self._standing, state=state, counted=counted, observed=observed
             )
 
     def answer(self, state_request: int) -> None:
-        """What was kept last is the state as of now, for which somebody waits."""
+        """Report that the state last passed to keep() fulfills this state request."""
         with self._changed:
             self._standing = replace(self._standing, answered=state_request)
             self._is_urgent = True
             self._changed.notify_all()
 
     def nudge(self) -> None:
-        """Report now, as the answer will be another one; from any thread, and before start, too."""
+        """Send a heartbeat now to fetch the new desired state. Thread-safe, even before the thread starts."""
         with self._changed:
             self._is_urgent = True
             self._changed.notify_all()
 
     def deliver(self, timeout_s: float) -> bool:
-        """Have what has been said until now reported; False where it was not in time."""
+        """Send the current status and wait until it is delivered. Return False on timeout."""
         with self._changed:
             number = self._begun + 1
             self._is_urgent = True
@@ -207,7 +202,7 @@ class HeartbeatThread:
                     self._is_urgent = False
                     self._begun += 1
                     standing = self._standing
-                # Under another assignment counting begins elsewhere.
+                # A new assignment restarts the example count.
                 is_other = standing.generation != generation
                 learned = 0 if is_other else standing.examples - counted
                 counted, generation = standing.examples, standing.generation
@@ -215,7 +210,7 @@ class HeartbeatThread:
                 reached = self._report(standing, rate.per_s or 0.0)
                 with self._changed:
                     self._changed.wait_for(
-                        # Whoever cannot be reached is not pressed.
+                        # Do not retry early if the coordinator was unreachable.
                         lambda: (self._is_urgent and reached) or self._closed,  # noqa: B023
                         self._beat_s,
                     )
@@ -225,7 +220,7 @@ class HeartbeatThread:
                 self._changed.notify_all()
 
     def _report(self, standing: WorkerHeartbeat, examples_per_s: float) -> bool:
-        """Report this, and take in the answer; False where nobody was reached."""
+        """Send a heartbeat and store the response. Return False if the coordinator is unreachable."""
         number = self._begun
         heartbeat = heartbeat_of(standing, self._stages, examples_per_s, self._unread())
         try:
@@ -235,14 +230,14 @@ class HeartbeatThread:
         with self._changed:
             self._delivered = number
             known = self._desired
-            # Of a coordinator that has been replaced since, nothing is taken.
+            # Ignore responses from a coordinator that has been replaced.
             outdated = (
                 known is not None and desired.routing_table.version < known.routing_table.version
             )
             if not outdated and desired != known:
                 self._desired = desired
                 self._received += 1
-                # A checkpoint that asks for the state does not move a worker that stands.
+                # A checkpoint's state request does not change the phase of a finished or paused worker.
                 is_moved = known is None or desired != replace(
                     known, state_request=desired.state_request, wait=desired.wait
                 )
@@ -257,7 +252,7 @@ class HeartbeatThread:
 def heartbeat_of(
     standing: WorkerHeartbeat, stages: Stages, examples_per_s: float, unread: str | None
 ) -> WorkerHeartbeat:
-    """How a worker stands, with what its learning thread is at."""
+    """Build a heartbeat from the worker's status and the training thread's stage timings."""
     is_learning = standing.phase == "learning" or bool(standing.suspects)
     return replace(
         standing,

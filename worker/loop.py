@@ -1,4 +1,4 @@
-"""The loop of a worker: it stands as the coordinator desires, and learns whenever it may."""
+"""The worker's main loop, which follows the coordinator's desired state and trains when allowed."""
 
 from __future__ import annotations
 
@@ -40,25 +40,25 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How often an idle worker looks whether it is to end; new orders wake it at once.
+# How often an idle worker checks for a stop request. A new desired state wakes it immediately.
 _LOOK_S = 0.1
-# The pause after shards failed: twice as long each time, from the first to the last.
+# The exponential backoff after a shard failure.
 _FIRST_PAUSE_S = 0.02
 _LAST_PAUSE_S = 1.0
-# How many pushes in a row shards may refuse as out of order or unreadable; then the worker fails.
+# The worker fails after this many consecutive pushes are rejected as out of order or corrupt.
 _MOST_MISFITS = 20
-# Reporting how many examples were learned takes a lock: not for every batch, which may be small.
+# Reporting the example count takes a lock, which is too expensive for every small batch.
 _COUNT_EVERY = 16
-# What was learned last under an assignment is reported before the next begins; so long at most.
+# How long to try to report an assignment's final metrics before starting the next assignment.
 _LAST_REPORT_S = 10.0
 
 
 class WorkerLoop:
-    """One worker, from the start of its process to its end; run() is its thread's.
+    """The main loop of one worker process. The training thread calls run().
 
-    What it does follows from the orders at hand, in this precedence: end; let go of an assignment and
-    take up another; stand still; learn, from wherever the shards of the routing table stand. An assignment
-    whose metrics could not be reported in time is let go of all the same.
+    The desired state determines the next action, in this order of precedence: stop, change the assignment,
+    pause, or train from the shards' current positions. An assignment is released even if its metrics could
+    not be reported in time.
     """
 
     def __init__(
@@ -75,10 +75,9 @@ class WorkerLoop:
         on_batch: BatchObserver | None = None,
         unread: Callable[[], str | None] = lambda: None,
     ) -> None:
-        """connect: how to reach a leader, of so many shards; no call is made to find out. unread: why the source cannot be
-        read for now; None: it can.
-
-        coordination: raises JobBusyError where nobody is reached, within a deadline of its own.
+        """connect: Creates a handle to a leader without calling it.
+        coordination: Must raise JobBusyError within its own deadline if the coordinator is unreachable.
+        unread: Returns why the source is currently unreadable, or None.
         """
         stages = Stages(clock)
         self.identity = identity
@@ -110,23 +109,23 @@ class WorkerLoop:
             self._connections.abandon_replaced,
         )
         self._stream: AssignedStream | None = None
-        # The leaders at which it was taken up, and whether it has been learned to its end there.
+        # The leaders at which the stream was acquired, and whether training reached its end there.
         self._leaders: tuple[Leader | None, ...] = ()
         self._has_ended = False
-        # Why nothing more is done under this assignment.
+        # Why work under this assignment has stopped.
         self._standstill: tuple[WorkerPhase, Exception | None] | None = None
         self._letting_go_since_s: float | None = None
         self._attempts = self._misfits = self._batches = 0
         self._state_at_s = 0.0
         self._reported_batches = self._counted_batches = -1
         self._answered_request = 0
-        # The latest orders that change nothing for the batches under way.
+        # The latest desired state that does not affect the batches in flight.
         self._unchanged: DesiredWorkerState | None = None
 
     def run(self, stop: threading.Event) -> None:
-        """Work until told to end, by the coordinator or by stop; then what was learned is reported.
+        """Train until the coordinator or `stop` ends the worker, then send a final report.
 
-        Raises what reporting fails with, other than that the coordinator cannot be reached.
+        Raises any heartbeat error other than JobBusyError.
         """
         with self._heartbeats:
             try:
@@ -138,7 +137,7 @@ class WorkerLoop:
                 self._connections.close()
 
     def _next_orders(self, stop: threading.Event) -> DesiredWorkerState | None:
-        """What is to be done now; None: end."""
+        """Wait for the next desired state. Return None if the worker must stop."""
         while not stop.is_set():
             desired = self._orders(stop)
             if desired is not None:
@@ -147,8 +146,9 @@ class WorkerLoop:
         return None
 
     def _orders(self, stop: threading.Event) -> DesiredWorkerState | None:
-        """What is desired now, None: nothing yet. Between two batches: a checkpoint that asks for the
-        state as of now is answered, and one that wants nothing to be learned meanwhile waited for.
+        """Return the current desired state, or None if none has arrived. Call this between batches.
+
+        It first serves a checkpoint's state request, and blocks while the checkpoint needs a pause.
         """
         while True:
             seen, now = self._heartbeats.received, self._heartbeats.desired
@@ -163,10 +163,10 @@ class WorkerLoop:
             self._rest(seen, _LOOK_S)
 
     def _obey(self, desired: DesiredWorkerState, stop: threading.Event) -> None:
-        """The next thing to do by these orders."""
+        """Take the next step toward the desired state."""
         seen = self._heartbeats.received
         if desired is not self._heartbeats.desired:
-            return  # there are newer ones
+            return  # a newer desired state has arrived
         stream, assignment = self._stream, desired.assignment
         if (assignment and assignment.generation) != (stream and stream.assignment.generation):
             self._change_to(assignment)
@@ -192,12 +192,12 @@ class WorkerLoop:
         barrier: int | None = None,
         error: Exception | None = None,
     ) -> None:
-        """Do nothing until there are other orders; for a while."""
+        """Report the phase, then wait briefly for a new desired state."""
         self._keep_state()
         if barrier is not None and phase == "waiting":
             phase = "held"
         self._heartbeats.stand(seen, phase, barrier=barrier, error=error)
-        self._stages.moved()  # it does as told
+        self._stages.moved()  # a requested pause is not a stall
         self._rest(seen, _LOOK_S)
 
     def _rest(self, seen: int, timeout_s: float) -> None:
@@ -205,10 +205,9 @@ class WorkerLoop:
             self._heartbeats.wait_for_orders(seen, timeout_s)
 
     def _change_to(self, assignment: Assignment | None) -> None:
-        """Let go of one assignment, and take up another.
+        """Release the current assignment and acquire another.
 
-        The coordinator adds to what is known by then whatever was reported last under the old one:
-        that must be all there was.
+        The coordinator adds the old assignment's last report to its totals, so that report must be complete.
         """
         now_s = self._clock.monotonic_s()
         if self._stream is not None:
@@ -219,7 +218,10 @@ class WorkerLoop:
             if not is_reported and now_s - self._letting_go_since_s < _LAST_REPORT_S:
                 return
             if not is_reported:
-                logger.warning("what was learned last could not be reported; metrics lack it")
+                logger.warning(
+                    "could not report the last trained batches to the coordinator; the job's metrics "
+                    "will omit them"
+                )
         self._letting_go_since_s = None
         before = self._stream
         self._stream, self._has_ended, self._standstill = None, False, None
@@ -230,8 +232,8 @@ class WorkerLoop:
         try:
             self._stream = self._taken_up(assignment, before)
         except Exception as error:
-            logger.exception("assignment %d cannot be taken up", assignment.generation)
-            # It owns nothing under this generation, and reports why.
+            logger.exception("cannot start assignment %d", assignment.generation)
+            # The worker owns no partitions under this generation, and reports the error.
             self._stream = self._taken_up(_nothing(assignment), None)
             self._standstill = ("failed", error)
         self._heartbeats.take_up(self._stream.assignment, self._stream.state)
@@ -255,7 +257,7 @@ class WorkerLoop:
     def _learn(
         self, stream: AssignedStream, desired: DesiredWorkerState, seen: int, stop: threading.Event
     ) -> None:
-        """Take the shards up and learn, as long as they let it; before a barrier, only until they are even."""
+        """Acquire the shards and train. Before a barrier, train only until the shards are level."""
         leaders = [leader for leader in desired.routing_table.leaders if leader is not None]
         self._has_ended, self._leaders = False, ()
         suspects: list[int] = []
@@ -277,7 +279,7 @@ class WorkerLoop:
             named = [leader.shard for leader in leaders if leader.address in error.where]
             self._pause(stream, seen, sorted({*suspects, *named, *self._connections.unavailable()}))
         except StaleGenerationError:
-            # Others own the partitions by now, and this worker will be told what it owns.
+            # Other workers own the partitions now. A new assignment will follow.
             self._standstill = ("waiting", None)
         except (PositionGapError, CorruptMessageError) as error:
             self._leaders = ()
@@ -290,7 +292,7 @@ class WorkerLoop:
             self._fail(error)
 
     def _pause(self, stream: AssignedStream, seen: int, suspects: list[int]) -> None:
-        """Give shards that fail time to be replaced, or to answer again."""
+        """Back off so that failing shards can recover or be replaced."""
         if stream.batches != self._batches:
             self._attempts = self._misfits = 0
         self._batches = stream.batches
@@ -301,7 +303,7 @@ class WorkerLoop:
         self._rest(seen, pause_s)
 
     def _fail(self, error: Exception) -> None:
-        # What is known to happen is told by whoever reads the heartbeats; the rest is a fault of ours.
+        # The heartbeat's receiver reports expected errors. Any other error is a bug.
         is_known = isinstance(error, PortableError)
         logger.log(
             logging.INFO if is_known else logging.ERROR,
@@ -313,18 +315,18 @@ class WorkerLoop:
         self._standstill = ("failed", error)
 
     def nudge(self) -> None:
-        """Have it report now, as it is to stand otherwise; from any thread."""
+        """Send a heartbeat now to fetch the new desired state. Thread-safe."""
         self._heartbeats.nudge()
 
     @property
     def desired(self) -> DesiredWorkerState | None:
-        """How it was last told to stand; from any thread."""
+        """The latest desired state. Thread-safe."""
         return self._heartbeats.desired
 
     def _interruption(
         self, desired: DesiredWorkerState, stop: threading.Event
     ) -> Interruption | None:
-        """Between two batches: tell how it goes, and look whether to go on."""
+        """Report progress between batches, and return the reason to interrupt training, if any."""
         self._tell()
         if stop.is_set():
             return "land"
@@ -355,7 +357,7 @@ class WorkerLoop:
             self._heartbeats.count(stream.ledger.examples, stream.event_ts_us)
 
     def _keep_state(self) -> None:
-        """Have what was learned since reported."""
+        """Pass any new metrics to the heartbeat thread."""
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
             return
@@ -367,5 +369,5 @@ class WorkerLoop:
 
 
 def _nothing(assignment: Assignment) -> Assignment:
-    """The same generation, without partitions or state."""
+    """Return the assignment without its partitions and state."""
     return replace(assignment, partitions=(), state=None, continues=False)

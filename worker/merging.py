@@ -1,4 +1,4 @@
-"""Adding up what several workers know of the stream, as if one had read it all."""
+"""Merging of worker states into the state that a single worker would have produced."""
 
 from __future__ import annotations
 
@@ -16,11 +16,10 @@ if TYPE_CHECKING:
 
 
 def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
-    """What several workers counted, none the same examples, as one; None of none.
+    """Merge the states of workers that counted disjoint examples. Return None for an empty list.
 
-    Counts and metrics are added up, positions and the event clock are the furthest. Settings of metrics are those of the last state; what
-    others counted under other settings is left out where it cannot be carried over. Raises
-    WorkerStateError.
+    Counts and metrics are summed. Positions and the event clock take the maximum. The last state's metrics
+    settings apply, and incompatible metrics of other states are dropped. Raises WorkerStateError.
     """
     if len(states) <= 1:
         return states[0] if states else None
@@ -46,7 +45,7 @@ def _metrics(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             each.restore(state)
             merged.merge(each)
     except (MetricsError, TypeError, KeyError) as error:
-        raise WorkerStateError(f"metrics of workers that cannot be added up: {error}") from error
+        raise WorkerStateError(f"cannot merge the workers' metrics: {error}") from error
     return merged.to_dict()
 
 

@@ -1,4 +1,4 @@
-"""The quarantine: counts of records that cannot be used, and the dead-letter file of them."""
+"""The quarantine, which counts unusable records and writes them to a dead-letter file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OTHER_REASONS = "(other reasons)"
 
 
 class _Marks(NamedTuple):
-    """By partition, up to which offset the file has lines for records, and for batches."""
+    """The offsets, by partition, up to which the file has lines for records and for batches."""
 
     records: dict[str, int]
     batches: dict[str, int]
@@ -41,10 +41,9 @@ class _Line(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class QuarantineState:
-    """What was counted up to a position of the stream.
+    """The quarantine's counts up to a stream position.
 
-    counted_upto, dropped_upto: by partition, the end of the last rejected record and of the last
-    dropped batch.
+    counted_upto, dropped_upto: By partition, the end of the last rejected record and the last dropped batch.
     """
 
     records: int = 0
@@ -56,24 +55,21 @@ class QuarantineState:
 
 
 class Quarantine:
-    """Counts rejected records by reason and writes them to the dead-letter file as JSON lines.
+    """Counts of rejected records by reason, with an optional dead-letter file of JSON lines.
 
-    A line is {"partition", "offset", "reason", "value", "record"}, or for a batch that was dropped as a
-    whole {"partition", "begin", "end", "reason"}, with "and": its other parts, if it has records of
-    several partitions. path: None: records are only counted. max_bytes:
-    the largest size of the file; beyond it, records are counted but not written (unwritten).
+    A record's line is {"partition", "offset", "reason", "value", "record"}. A dropped batch's line is
+    {"partition", "begin", "end", "reason"}, and "and" lists its spans in other partitions. Once the file
+    reaches `max_bytes`, records are only counted (see `unwritten`).
 
-    The records of a partition must come in the order of their offsets. A record below what was
-    already counted is a replay and is ignored. An existing file is continued: its lines are counted
-    when it is opened, so that a restarted worker does not count them twice.
+    Each partition's records must arrive in offset order. A record before the counted position is a replay and
+    is ignored. The lines of an existing file are counted when it is opened, so a restarted worker does not
+    count them twice.
 
-    restore() replaces the counts and positions that came from the file, so that a run which goes
-    back counts from there. The file is a log of everything seen and is never rewritten: a line that
-    is in it is not written again, and a record that is rejected only when it is read a second time
-    is counted but not written.
+    restore() replaces those counts and positions, so a rewound run counts from the restored state. The file
+    is append-only, and no line is written twice. A record that is rejected only on its second reading is
+    counted but not written.
 
-    A failing disk does not stop training: the first failure is logged, every failure is counted in
-    write_errors, and records are still counted.
+    Disk errors do not stop training or counting. The first is logged, and all are counted in `write_errors`.
     """
 
     def __init__(self, path: Path | str | None = None, *, max_bytes: int = 256 << 20) -> None:
@@ -88,7 +84,7 @@ class Quarantine:
         self._reasons: Counter[str] = Counter()
         self._counted_upto: dict[str, int] = {}
         self._dropped_upto: dict[str, int] = {}
-        # How far the file goes; a restored state may be behind it.
+        # The positions that the file covers. A restored state may be behind them.
         self._written = _Marks({}, {})
         self._torn = False
         if self._path is not None:
@@ -101,7 +97,7 @@ class Quarantine:
 
     @property
     def state(self) -> QuarantineState:
-        """A copy of what was counted so far."""
+        """A copy of the current counts."""
         return QuarantineState(
             self.records,
             self.dropped_batches,
@@ -112,7 +108,7 @@ class Quarantine:
         )
 
     def restore(self, state: QuarantineState) -> None:
-        """Replace what was counted by a state and count from there; the file does not change."""
+        """Replace the counts with a saved state. The file does not change."""
         self.records = state.records
         self.dropped_batches = state.dropped_batches
         self.dropped_positions = state.dropped_positions
@@ -121,7 +117,7 @@ class Quarantine:
         self._dropped_upto = dict(state.dropped_upto)
 
     def add(self, rejected: Iterable[Rejected]) -> int:
-        """Count and write the rejected records of one batch; returns how many of them are new."""
+        """Count and write one batch's rejected records, and return how many were new."""
         ordered = sorted(rejected, key=lambda r: (r.partition, r.offset))
         new = [r for r in ordered if self._count(r.partition, r.offset, r.reason)]
         marks = self._written.records
@@ -146,7 +142,7 @@ class Quarantine:
         return len(new)
 
     def drop_batch(self, spans: Spans, reason: str) -> bool:
-        """Count and write a batch that was not learned from; False: it is a replay."""
+        """Count and write a dropped batch. Return False if it is a replay."""
         if not self._count_batch(spans, reason):
             return False
         marks, first = self._written.batches, spans[0]
@@ -185,7 +181,7 @@ class Quarantine:
         data = ("\n" if self._torn else "").encode()
         written = 0
         for line in lines:
-            # Half a surrogate has no UTF-8; its escape is what JSON has for it.
+            # A lone surrogate has no UTF-8 encoding, and its backslash escape is valid JSON.
             encoded = line.text.encode("utf-8", "backslashreplace") + b"\n"
             if self._n_bytes + len(data) + len(encoded) > self._max_bytes:
                 break
@@ -211,8 +207,8 @@ class Quarantine:
     def _failed(self, what: str, error: OSError) -> None:
         if self.write_errors == 0:
             _log.error(
-                "cannot %s the dead-letter file %s: %s; rejected records are counted but not "
-                "written, free disk space or correct the path",
+                "cannot %s the dead-letter file %s: %s; rejected records are counted but not written. "
+                "Free some disk space or correct the path",
                 what,
                 self._path,
                 error,
@@ -246,11 +242,11 @@ class Quarantine:
             if self._count_batch(spans, reason):
                 self._written.batches[partition] = spans[0].end
         except (ValueError, KeyError, TypeError):
-            _log.warning("the dead-letter file %s holds a torn line; it is ignored", self._path)
+            _log.warning("ignoring an incomplete line in the dead-letter file %s", self._path)
 
 
 def bounded(reasons: Counter[str]) -> dict[str, int]:
-    """The counts by reason; if there are too many, the rarest are summed under OTHER_REASONS."""
+    """Return the counts by reason, summing the rarest under OTHER_REASONS if there are too many."""
     if len(reasons) <= _MAX_REASONS:
         return dict(reasons)
     named = [reason for reason in reasons if reason != OTHER_REASONS]

@@ -1,4 +1,4 @@
-"""The current rate: a count over the last few seconds, for the status of a run."""
+"""A rate over the last few seconds, for status reports."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ _WINDOW_S = 5.0
 
 
 class RecentRate:
-    """Things per second over the last five seconds; the caller passes the time."""
+    """A count per second over the last five seconds. The caller supplies the time."""
 
     def __init__(self) -> None:
         self._added: deque[tuple[float, int]] = deque()
         self._count = 0
 
     def add(self, count: int, now_s: float) -> None:
-        """Count `count` more things at now_s, which must not decrease."""
+        """Add `count` at the time `now_s`, which must not decrease."""
         self._added.append((now_s, count))
         self._count += count
         while now_s - self._added[0][0] > _WINDOW_S:
@@ -23,9 +23,9 @@ class RecentRate:
 
     @property
     def per_s(self) -> float | None:
-        """The rate; None until two different times are known.
+        """The rate, or None until two different times are known.
 
-        The things of the first time are not counted: they came before it.
+        The first count is excluded, because it accumulated before the first time.
         """
         if len(self._added) < 2 or self._added[-1][0] == self._added[0][0]:
             return None

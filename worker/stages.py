@@ -1,4 +1,4 @@
-"""Where a worker's time goes: seconds by stage, from a clock that is passed in."""
+"""Accounting of a worker's time by stage."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
 
-# read: waiting for the stream. pull, push: waiting for shards, and handing them what is sent.
-# wait: for orders, for shards that are being replaced, or held.
+# read: waiting for the stream. pull, push: sending to shards and waiting for them. wait: paused, or waiting
+# for a desired state or a replacement shard.
 Stage = Literal["read", "pull", "compute", "push", "wait"]
 
 
 class Stages:
-    """The stages of one learning thread; written by it, read by any. at: what it is at now."""
+    """Time per stage of one training thread. Any thread may read it. `at` is the current stage."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
@@ -26,7 +26,7 @@ class Stages:
 
     @contextmanager
     def spent_on(self, stage: Stage) -> Iterator[None]:
-        """What happens within is this stage's, however it ends."""
+        """Attribute the time spent in the `with` block to a stage, even if the block raises."""
         began_s = self.clock.monotonic_s()
         self.at = stage
         try:
@@ -38,15 +38,15 @@ class Stages:
         self._seconds[stage] += seconds
 
     def moved(self, at_s: float | None = None) -> None:
-        """Something was learned, or there was nothing to learn. at_s: when; None: now."""
+        """Reset the stall timer to `at_s` (default: now), after training or finding no data."""
         self._moved_s = max(self._moved_s, self.clock.monotonic_s() if at_s is None else at_s)
 
     @property
     def stalled_s(self) -> float:
-        """For how long nothing was learned though there was something to learn."""
+        """Seconds without training progress although data was available."""
         return max(0.0, self.clock.monotonic_s() - self._moved_s)
 
     @property
     def seconds(self) -> dict[str, float]:
-        """Spent so far, by stage: a copy."""
+        """A copy of the total seconds by stage."""
         return dict(self._seconds)

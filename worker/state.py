@@ -1,8 +1,7 @@
-"""What a worker knows of the stream besides the parameters, as bytes, so that it can go on exactly.
+"""A worker's serializable state: its stream positions and metrics, which let it resume exactly.
 
-A byte for the format's version, eight for the length, and a zlib stream of msgpack: plain numbers,
-texts and bytes, nothing that could run. The bytes are as good as the store they come from; what is
-checked here is that they cannot take more memory than they may, and are what they lease to be.
+The format is a version byte, an 8-byte length, and zlib-compressed msgpack with no executable content. The
+store is responsible for integrity. Decoding only checks the memory limit and the structure.
 """
 
 from __future__ import annotations
@@ -24,19 +23,19 @@ if TYPE_CHECKING:
 
 _VERSION = 1
 _HEADER = struct.Struct("<BQ")
-# A hundred columns of groups take half of it.
+# A hundred group-by columns use half of this.
 _MOST_BYTES = 64 << 20
-# Level 6 makes it 2 to 6 % smaller in twice the time and more.
+# Level 6 is 2 to 6% smaller but takes at least twice as long.
 _LEVEL = 1
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerState:
-    """As of the last batch learned. Safe to encode in another thread while learning goes on.
+    """A worker's positions and metrics as of its last batch. Another thread may safely encode it.
 
-    positions: by partition, up to where examples have been counted. examples: learned from, repeats
-    not counted. positions_skipped: those that somebody ruled out. metrics: what
-    ProgressiveMetrics.to_dict gave. event_ts_us, late, retimed, repeated: see worker.ledger.Ledger.
+    positions, examples: How far each partition is counted, and the examples trained on, without replays.
+    positions_skipped: The number of records in skipped ranges.
+    metrics: The result of ProgressiveMetrics.to_dict. For the other fields, see worker.ledger.Ledger.
     """
 
     metrics: Mapping[str, Any]
@@ -51,7 +50,7 @@ class WorkerState:
     repeated: int = 0
 
     def encode(self) -> bytes:
-        """The bytes that decode() reads. Raises WorkerStateError where they are too many."""
+        """Serialize the state. Raises WorkerStateError if it is too large."""
         plain = msgpack.packb(
             {
                 "metrics": self.metrics,
@@ -63,20 +62,21 @@ class WorkerState:
                 "event_ts_us": self.event_ts_us,
                 "late": self.late,
                 "retimed": self.retimed,
-                # Only where there are any: states of jobs that do not ask for it stay as they were.
+                # Omitted if zero, so that jobs without deduplication keep the same bytes.
                 **({"repeated": self.repeated} if self.repeated else {}),
             }
         )
         if len(plain) > _MOST_BYTES:
             raise WorkerStateError(
-                f"the worker's state takes {len(plain):,} bytes, {_MOST_BYTES:,} are allowed; lower "
-                "group_capacity or keep_windows of train.metrics, or group by fewer columns"
+                f"the worker's state takes {len(plain):,} bytes, but at most {_MOST_BYTES:,} are "
+                "allowed; lower group_capacity or keep_windows in train.metrics, or group by fewer "
+                "columns"
             )
         return _HEADER.pack(_VERSION, len(plain)) + zlib.compress(plain, _LEVEL)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """The state that encode() wrote. Raises WorkerStateError for anything else."""
+        """Deserialize the result of encode(). Raises WorkerStateError for any other data."""
         try:
             found = msgpack.unpackb(_inflated(data))
             return cls(
@@ -93,22 +93,24 @@ class WorkerState:
                 repeated=int(found.get("repeated", 0)),
             )
         except (ValueError, TypeError, KeyError, OverflowError, zlib.error, struct.error) as error:
-            raise WorkerStateError(f"not the state of a worker: {error!r}") from error
+            raise WorkerStateError(f"invalid worker state: {error!r}") from error
 
 
 def _inflated(data: bytes) -> bytes:
     version, length = _HEADER.unpack_from(data)
     if version != _VERSION:
         raise WorkerStateError(
-            f"the state of a worker in format {version}, this program reads {_VERSION}; run the "
-            "version that wrote it"
+            f"the worker state has format {version}, but this release reads format {_VERSION}; use the "
+            "release that wrote it"
         )
     if length > _MOST_BYTES:
-        raise ValueError(f"{length} bytes are announced, {_MOST_BYTES} are allowed")
+        raise ValueError(
+            f"the header declares {length} bytes, but at most {_MOST_BYTES} are allowed"
+        )
     stream = zlib.decompressobj()
     plain = stream.decompress(data[_HEADER.size :], length + 1)
     if len(plain) != length or not stream.eof or stream.unused_data:
-        raise ValueError("its length is not the one announced")
+        raise ValueError("the data's length does not match its header")
     return plain
 
 

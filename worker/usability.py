@@ -1,4 +1,4 @@
-"""Whether enough of a stream can be used: one that is mostly quarantined must not pass in silence."""
+"""A check that stops training if too many of a stream's records are quarantined."""
 
 from __future__ import annotations
 
@@ -14,98 +14,108 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import Rejected
 
-# Judged together. A bad beginning of a few thousand records ends no run, a wrong setting does so in a second.
+# The window checked. A few thousand bad records do not stop a run, but a wrong setting soon does.
 WINDOW_RECORDS = 50_000
-# Fewer than these prove nothing at the end of a short stream, as long as something was of use.
+# At the end of a short stream, fewer unusable records are tolerated if any record was usable.
 _LEAST_UNUSABLE = 10
 _MAX_VALUE_CHARS = 80
 
-# A reason of a record, and the settings of the job file that may change it; the first that matches holds.
+# Patterns of quarantine reasons, each with advice for the user. The first match applies.
 _ADVICE: Sequence[tuple[str, str]] = (
-    ("^check", "correct guard.columns if such values are right"),
+    ("^check", "adjust guard.columns if these values are valid"),
     (
         "too far ahead",
-        "set source.order_by to the event time's column if files are not in its order, or train.max_jump",
+        (
+            "set source.order_by to the event time column if the files are not sorted by time, or raise "
+            "train.max_jump"
+        ),
     ),
     (
         "^event time '[^']*' is missing",
-        "name the column that has the time in event_time.column, or leave out records without one",
+        "set event_time.column to the column that holds the time, or remove the records without a time",
     ),
-    ("^event time", "set event_time.unit or event_time.format to how these times are written"),
+    ("^event time", "set event_time.unit or event_time.format to match these times"),
     (
         "^label.* is missing",
-        "leave out records without an outcome, or name another label.column",
+        "remove the records without a label, or set label.column to another column",
     ),
-    ("^label.* is negative", "set label.loss to squared, which takes any number"),
-    ("^label.* is beyond", "give the label in a larger unit"),
+    ("^label.* is negative", "set label.loss to squared, which accepts any number"),
+    ("^label.* is beyond", "convert the label to a larger unit"),
     (
         "^label",
-        'say which values are positive: label.positive_if, such as ">= 4" or "== purchase"',
+        'set label.positive_if to the values that count as positive, such as ">= 4" or "== purchase"',
     ),
-    ("is missing and has no default", "give the feature `missing`, a number to use instead"),
+    ("is missing and has no default", "set the feature's `missing` key to a default number"),
     (
         "two readings",
-        "set source.decimal and source.thousands to how the files write numbers, or write them plain",
+        (
+            "set source.decimal and source.thousands to match the files, or write the numbers without "
+            "separators"
+        ),
     ),
-    ("^computed", "mend the function, or have it return None for such records"),
+    ("^computed", "correct the function, or make it return None for these records"),
     (
         "list that was cut short",
-        "write such lists whole, or name the member that holds the value, as column: user.id",
+        "write the lists in full, or select the member that holds the value, such as column: user.id",
     ),
     (
         "is not a number",
         (
-            "list the texts that mean no value in `missing`, or make the feature categorical; of csv, source.decimal and "
-            "source.thousands say how 1.234,50 is meant"
+            "list the strings that mean no value in `missing`, or make the feature categorical; in CSV "
+            "files, source.decimal and source.thousands define how to read 1.234,50"
         ),
     ),
     ("holds several values", "make the feature multi_valued"),
     (
         "an object, or",
-        "of an object, name the member that holds the value, as column: user.id; write bytes as text",
+        "select the object's member that holds the value, such as column: user.id; write bytes as strings",
     ),
     (
         r"no list of \d+ numbers|value that is no number",
         (
-            "set the feature's size to the length of its vectors, and write each whole, as one list of numbers: NumPy prints only "
-            "a part of a long array, so use tolist(). Of an object, name the member, such as column: picture.values"
+            "set the feature's size to the length of its vectors, and write each vector in full as one "
+            "list of numbers. NumPy abbreviates long arrays, so use tolist(). For an object, select "
+            "the member, such as column: picture.values"
         ),
     ),
-    ("transform|beyond|infinite", "give the feature another transform or scale"),
-    ("encoding|UTF-8|NUL byte", "set source.encoding to that of the file"),
+    ("transform|beyond|infinite", "change the feature's transform or scale"),
+    ("encoding|UTF-8|NUL byte", "set source.encoding to the file's encoding"),
     (
         "fields$",
         (
-            "set source.delimiter, source.quote or source.columns as the file has them, or source.newlines_in_values if quoted "
-            "values span lines"
+            "set source.delimiter, source.quote or source.columns to match the file, or "
+            "source.newlines_in_values if quoted values span lines"
         ),
     ),
-    ("quote|carriage return", "set source.quote (null: none), or source.newlines_in_values"),
+    (
+        "quote|carriage return",
+        "set source.quote (null disables quoting) or source.newlines_in_values",
+    ),
     ("^not JSON", "write each record as one JSON object, as `jq -c` does"),
     ("source.columns says", "correct source.columns"),
-    ("longer than", "set source.max_record_bytes above the longest record"),
+    ("longer than", "set source.max_record_bytes above the size of the longest record"),
     ("gradient", "scale numeric features, or lower the learning rates"),
 )
 
 
 def advice_for(reason: str) -> str:
-    """Which setting may make records usable that were rejected for a reason."""
+    """Return advice on the setting that may fix records rejected for this reason."""
     found = (advice for pattern, advice in _ADVICE if re.search(pattern, reason))
-    return next(found, "look at the records: train.quarantine names a file for them")
+    return next(found, "set train.quarantine to a file and inspect the rejected records there")
 
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """A batch: how many records it had, and why some of them were of no use, with the value to blame."""
+    """One batch's record count, and its unusable records by reason and offending value."""
 
     records: int
     blamed: Counter[tuple[str, str | None]]
 
 
 class Usability:
-    """Judges the latest WINDOW_RECORDS records of a stream.
+    """A monitor of the unusable fraction of a stream's latest WINDOW_RECORDS records.
 
-    max_share: of records that may be of no use; None: any.
+    max_share: The largest allowed fraction, or None for no limit.
     """
 
     def __init__(self, max_share: float | None) -> None:
@@ -115,7 +125,7 @@ class Usability:
         self._unusable = 0
 
     def note(self, records: int, rejected: Sequence[Rejected], dropped: str | None = None) -> None:
-        """A batch was read, of which some records were rejected. dropped: why all others were no use."""
+        """Record a batch and its rejected records. `dropped` is why the rest were unusable, if they were."""
         if self._max_share is None or not records:
             return
         blamed = Counter((one.reason, _cut(one.value)) for one in rejected)
@@ -130,10 +140,10 @@ class Usability:
             self._unusable -= gone.blamed.total()
 
     def check(self, *, has_ended: bool = False, has_learned: bool = True) -> None:
-        """Raise UnusableDataError if too much is of no use.
+        """Raise UnusableDataError if too many records are unusable.
 
-        Before the stream has ended, what is still to come counts as usable. has_learned: whether anything
-        was ever learned: a short stream of which nothing is usable is refused only then.
+        Until the stream ends, the unread rest of the window counts as usable. A very short stream with no
+        usable record fails only if `has_learned` is False.
         """
         if self._max_share is None or not self._unusable:
             return

@@ -1,4 +1,4 @@
-"""The event time of records that have none: that of their arrival."""
+"""Default event times: a record without a time gets its arrival time."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ EVENT_TIME = "event_ts_us"
 
 
 def with_times(records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
-    """The records, each with an event time: now_us where it has none, whatever those beside it have."""
+    """Return the records with each missing event time set to `now_us`."""
     names = records.schema.names
-    if names.count(EVENT_TIME) != 1:  # two of a name are refused where they are stored
+    if names.count(EVENT_TIME) != 1:  # the log rejects duplicate column names
         times = arrow_array(np.full(records.num_rows, now_us))
         return records if names.count(EVENT_TIME) else records.append_column(EVENT_TIME, times)
     place = names.index(EVENT_TIME)
@@ -34,7 +34,7 @@ def with_times(records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
 
 
 def _filled(column: ArrowArray, now_us: int) -> ArrowArray | None:
-    """None: no value is missing, or there is no time among values of this type."""
+    """Fill in missing times. Return None if none is missing or the column's type cannot hold times."""
     kind = column.type
     if pt.is_nested(kind) or pt.is_boolean(kind) or pt.is_duration(kind) or pt.is_time(kind):
         return None

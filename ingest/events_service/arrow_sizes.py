@@ -1,7 +1,7 @@
-"""What an Arrow stream of a client unpacks to, told before it is unpacked.
+"""Limits on the decoded size of a client's Arrow stream, checked before the stream is expanded.
 
-A few bytes may stand for gigabytes: in compressed buffers, in a dictionary or a view whose one long text is meant by many
-rows, in runs, and in a column of nulls, which has no bytes at all.
+A few bytes can expand to gigabytes through compressed buffers, dictionaries or views that repeat a long
+string, run-end encoding, and null columns, which take no bytes at all.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from trilith.ingest.errors import RecordsError
 if TYPE_CHECKING:
     from trilith.model.arrow import Column
 
-# As much as a log takes at once.
+# The largest append that a log accepts.
 MOST_BYTES = 256 << 20
-# Values of all columns together; missing ones count.
+# The limit on values across all columns, including nulls.
 MOST_CELLS = 20_000_000
 
-# Places of fields in the tables of Arrow's Message.fbs.
+# Field numbers in the tables of Arrow's Message.fbs.
 _HEADER, _DICTIONARY_DATA, _BUFFERS, _COMPRESSION = 2, 1, 2, 3
 
 
 def check_buffers(data: bytes) -> None:
-    """Raise RecordsError if the buffers of an IPC stream say that they unpack to more than MOST_BYTES.
+    """Raise RecordsError if an IPC stream's buffers declare more than MOST_BYTES uncompressed.
 
-    Raises ArrowException for what is no such stream.
+    Raises ArrowException if the data is not an IPC stream.
     """
     size = 0
     reader: Any = pa.ipc.MessageReader.open_stream(data)
@@ -40,29 +40,32 @@ def check_buffers(data: bytes) -> None:
             size += _declared_bytes(message)
             if size > MOST_BYTES:
                 raise RecordsError(
-                    f"arrow: compressed buffers of more than {MOST_BYTES:,} bytes; append them in parts"
+                    f"arrow: the buffers decompress to more than {MOST_BYTES:,} bytes; append the "
+                    "records in smaller batches"
                 )
 
 
 def check_batch(batch: pa.RecordBatch) -> None:
-    """Raise RecordsError if a batch, valid and of few bytes, has too many values or stands for too many bytes."""
+    """Raise RecordsError if a valid batch has too many values or expands to too many bytes."""
     if batch.num_rows * batch.num_columns > MOST_CELLS:
         raise RecordsError(
-            f"arrow: {batch.num_rows:,} records of {batch.num_columns} fields at once; append them in parts"
+            f"arrow: {batch.num_rows:,} records of {batch.num_columns} fields are too many for one "
+            "request; append them in smaller batches"
         )
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         size = _text_bytes(column)
         if size > MOST_BYTES:
             raise RecordsError(
-                f"field {name!r} has texts of {size:,} bytes, each counted where it is meant; append them in parts"
+                f"the strings in field {name!r} expand to {size:,} bytes; append the records in smaller "
+                "batches"
             )
 
 
 def _text_bytes(column: Any) -> int:
-    """How many bytes the texts of a column have once each row has its own."""
+    """Return the size of a column's strings after shared values are expanded."""
     kind = column.type
     if pt.is_string_view(kind) or pt.is_binary_view(kind):
-        # Views begin with their lengths, and have 16 bytes each.
+        # Each view is 16 bytes and starts with its length.
         views = np.frombuffer(column.buffers()[1] or b"", np.int32)[::4]
         return int(views[column.offset : column.offset + len(column)].sum(dtype=np.int64))
     if pt.is_dictionary(kind):
@@ -75,10 +78,13 @@ def _text_bytes(column: Any) -> int:
 
 
 def _lengths(values: Column) -> np.ndarray[Any, np.dtype[np.int64]]:
-    """The bytes of each of some values that rows share."""
+    """Return the size in bytes of each shared value."""
     kind = values.type
     if pt.is_nested(kind) or pt.is_dictionary(kind) or pt.is_run_end_encoded(kind):
-        raise RecordsError(f"arrow: {kind} within a dictionary or a run; decode it before")
+        raise RecordsError(
+            f"arrow: {kind} is not supported inside a dictionary or run-end encoding; decode the column "
+            "first"
+        )
     if pt.is_string_view(kind) or pt.is_binary_view(kind):
         return np.frombuffer(values.buffers()[1] or b"", np.int32)[::4].astype(np.int64)  # type: ignore[arg-type]
     if pt.is_primitive(kind) or pt.is_null(kind):
@@ -91,9 +97,9 @@ def _lengths(values: Column) -> np.ndarray[Any, np.dtype[np.int64]]:
 
 
 def _declared_bytes(message: Any) -> int:
-    """The bytes that the buffers of a message unpack to; 0 if they are not compressed.
+    """Return the uncompressed size of a message's buffers, or 0 if they are not compressed.
 
-    Arrow has verified the metadata, a flatbuffer, and does not tell of compression otherwise.
+    Arrow does not expose this size, so it is read from the flatbuffer metadata, which Arrow has verified.
     """
     data, body = memoryview(message.metadata), memoryview(message.body or b"")
     (root,) = struct.unpack_from("<I", data)
@@ -107,13 +113,13 @@ def _declared_bytes(message: Any) -> int:
     size = 0
     for at, length in struct.iter_unpack("<qq", data[buffers + 4 : buffers + 4 + 16 * count]):
         if length >= 8:
-            # A compressed buffer begins with its size; -1: this one is not compressed.
+            # A compressed buffer starts with its size. -1 means that the buffer is not compressed.
             size += max(struct.unpack_from("<q", body, at)[0], 0)
     return size
 
 
 def _field(data: memoryview, table: int, number: int) -> int:
-    """Where a field of a flatbuffer's table lies; 0 if it is absent."""
+    """Return the position of a field in a flatbuffer table, or 0 if the field is absent."""
     (back,) = struct.unpack_from("<i", data, table)
     vtable = table - back
     (size,) = struct.unpack_from("<H", data, vtable)
@@ -124,7 +130,7 @@ def _field(data: memoryview, table: int, number: int) -> int:
 
 
 def _table(data: memoryview, table: int, number: int) -> int:
-    """Where the table or vector lies to which a field refers."""
+    """Return the position of the table or vector that a field refers to."""
     at = _field(data, table, number)
     (offset,) = struct.unpack_from("<I", data, at)
     return at + int(offset)

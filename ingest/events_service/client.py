@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 
 
 class EventsClient:
-    """Appends records to the streams of an events service, each exactly once. For any thread.
+    """A client that appends records to the streams of an events service exactly once. Thread-safe.
 
-    append() returns at once, flush() when all before it are durable. Records are collected while others are
-    on their way. They are lost only where an error says so, or the process ends before flush() or close().
+    append() queues records, which are sent in batches, and flush() waits until they are durable. Records are
+    lost only if an error reports it, or if the process exits before flush() or close().
     """
 
     def __init__(
@@ -48,9 +48,10 @@ class EventsClient:
         clock: Clock | None = None,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
-        """target: host:port; an EventsAddress has token and tls itself. token: itself, or a file with it. tls:
-        None: plain text. new_id: makes names that no
-        other producer has. Raises SpecError for a file that cannot be used.
+        """target: The service's host:port, or an EventsAddress, which has its own token and TLS settings.
+        token, tls: A token or the path of a token file, and TLS settings. Raises SpecError for unusable
+            files.
+        new_id: Returns unique producer names.
         """
         self._settings = settings or SenderSettings()
         self._clock = clock or SystemClock()
@@ -69,12 +70,12 @@ class EventsClient:
         self.close()
 
     def append(self, stream: str, records: Record | Iterable[Record] | pa.RecordBatch) -> None:
-        """Have one or more records appended.
+        """Queue one or more records for appending to a stream.
 
-        Their values are text, numbers, booleans, None, dates, lists of these, and mappings. Without event_ts_us they
-        get the time as of now. Raises RecordsError, which names the field, for other
-        values; StreamNameError; AppendError where earlier records were lost, or too many wait and none was
-        acknowledged within settings.timeout_s. Records that the job can never train on count as lost.
+        Values may be strings, numbers, booleans, None, dates, lists or mappings. Records without event_ts_us
+        get the current time. Raises RecordsError for other values and StreamNameError for an invalid name.
+        Raises AppendError if earlier records were lost, or if the queue stays full for settings.timeout_s.
+        Records that the job can never train on count as lost.
         """
         now_us = self._clock.now_us()
         if isinstance(records, pa.RecordBatch):
@@ -86,7 +87,7 @@ class EventsClient:
         self._sender(stream).put([_timed(plain_record(record), now_us) for record in several])
 
     def answers(self, within_s: float) -> bool:
-        """Whether the service can be reached within so many seconds. Records are taken in any case."""
+        """Return whether the service is reachable within `within_s` seconds. append() queues either way."""
         ready = grpc.channel_ready_future(self._channel)
         try:
             ready.result(within_s)
@@ -96,9 +97,9 @@ class EventsClient:
         return True
 
     def flush(self, timeout_s: float | None = None) -> None:
-        """Return once all records are durable. timeout_s: None: that of the settings.
+        """Wait until all queued records are durable. `timeout_s` defaults to settings.timeout_s.
 
-        Raises AppendError, which says how many were lost, or are still on their way.
+        Raises AppendError with the number of records that were lost or are still in flight.
         """
         timeout_s = self._settings.timeout_s if timeout_s is None else timeout_s
         end_s = self._clock.monotonic_s() + timeout_s
@@ -106,7 +107,7 @@ class EventsClient:
             sender.flush(end_s)
 
     def close(self) -> None:
-        """Flush, and close the connection. Idempotent. Raises what flush() raises."""
+        """Flush and close the connection. Idempotent. Raises the same errors as flush()."""
         with self._lock:
             was_closed, self._is_closed = self._is_closed, True
         try:
@@ -137,7 +138,7 @@ class EventsClient:
 
 
 def _timed(record: dict[str, Any], now_us: int) -> dict[str, Any]:
-    """The record, which may take long to arrive, with the time at which it was given."""
+    """Give a record without an event time the current time, because its delivery may be delayed."""
     if record.get(EVENT_TIME) in (None, ""):
         record[EVENT_TIME] = now_us
     return record

@@ -1,4 +1,4 @@
-"""How clients reach an events service: its address, the token that every call carries, and settings of gRPC."""
+"""Connection settings for clients of an events service: address, token and gRPC options."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tls import Tls
 
 _OPTIONS: tuple[tuple[str, Any], ...] = (
-    # A service that is back is found within a fifth of a second.
+    # Reconnect within 200 ms after the service returns.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 200),
-    # In spite of its name: how long an attempt to connect may take.
+    # Despite its name, this is the timeout of a connection attempt.
     ("grpc.min_reconnect_backoff_ms", 2_000),
-    # A machine that vanishes is noticed within seconds.
+    # Detect a vanished host within seconds.
     ("grpc.keepalive_time_ms", 2_000),
     ("grpc.keepalive_timeout_ms", 2_000),
     ("grpc.http2.ping_timeout_ms", 2_000),
     # A single record may be larger than gRPC's limit of 4 MiB.
     ("grpc.max_receive_message_length", -1),
-    # The client decides what is sent again. No proxy of the environment leads to a service of ours.
+    # The client does its own retries, and ignores proxies set in the environment.
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
 )
 
-# After these the same call would end no better.
+# Status codes for which a retry cannot succeed.
 FINAL = frozenset(
     {
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -48,12 +48,12 @@ FINAL = frozenset(
 
 
 class EventsAddress:
-    """Where a service is, and how its clients are let in."""
+    """The address of an events service, with the credentials to call it."""
 
     def __init__(
         self, target: str, token: str | Path | None = None, tls: Tls | None = None
     ) -> None:
-        """target: host:port. token: itself, or a file with it. tls: None: plain text. Raises SpecError."""
+        """`target` is host:port. `token` is a token or the path of a token file. Raises SpecError."""
         self.target = target
         self._token = OwnToken(token)
         self._tls = tls
@@ -63,18 +63,18 @@ class EventsAddress:
         return self._token.metadata
 
     def open(self) -> grpc.Channel:
-        """A connection of one's own; it is made with the first call. Raises SpecError for a file of TLS."""
+        """Open a new channel, which connects on its first call. Raises SpecError for unusable TLS files."""
         return open_channel(self.target, self._tls, _OPTIONS)
 
 
 def reason_of(call: Any) -> str:
-    """What a failed call says, for people."""
+    """Return a human-readable reason for a failed call."""
     details: str = call.details() or ""
     why = why_unreached(details)
-    return f"no service answers ({why})" if why else f"{call.code().name}: {details}"
+    return f"the service is unreachable ({why})" if why else f"{call.code().name}: {details}"
 
 
 def pushback_s(call: Any) -> float:
-    """How long the service asks to wait."""
+    """Return the retry delay that the service requested, in seconds."""
     said = dict(call.trailing_metadata() or ()).get(RETRY_KEY, "")
     return int(said) / 1_000 if str(said).isdecimal() else 0.0

@@ -1,4 +1,4 @@
-"""The records of one log of an events service as they arrive, received in a thread of its own."""
+"""A background thread that receives the records of one log from an events service."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How long a call lasts, before the next one goes on where it ended.
+# The duration of one Read call. The next call resumes where it ended.
 _CALL_S = 60.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
-# What waits to be taken; the service sends no more meanwhile.
+# The queue limit. While the queue is full, the service sends no more.
 _MOST_WAITING = 16
 
 
 class Received(NamedTuple):
-    """Records from an offset on, or how many there are lost."""
+    """The records that start at an offset, or the number of records lost there."""
 
     offset: int
     records: pa.RecordBatch | None
@@ -34,26 +34,26 @@ class Received(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The offset that comes next."""
+        """The offset of the next record."""
         return self.offset + (self.lost if self.records is None else self.records.num_rows)
 
 
 class ReadCall(Protocol):
-    """Events.Read of a stub, with the token."""
+    """An authenticated Events.Read method."""
 
     def __call__(self, request: pb.ReadRequest, timeout: float) -> Any:
-        """The call: an iterator of responses that can be cancelled."""
+        """Start the call and return a cancelable iterator of responses."""
         ...
 
 
 class LogFeed:
-    """Receives from an offset on until close(), whatever becomes of the service meanwhile.
+    """A receiver of one log's records, which reconnects as needed until close().
 
-    failure: why nothing more will come; None: it may.
+    failure: The permanent error that ended the feed, if any.
     """
 
     def __init__(self, read: ReadCall, begin: pb.ReadRequest, changed: threading.Condition) -> None:
-        """changed: told whenever there is news; feeds may share it."""
+        """changed: Notified of every change. Several feeds may share this condition."""
         self._read = read
         self._begin = begin
         self._changed = changed
@@ -68,28 +68,28 @@ class LogFeed:
 
     @property
     def has_news(self) -> bool:
-        """Whether take() has something to give, or never will again."""
+        """Whether take() has records to return, or the feed has failed."""
         return bool(self._received) or self.failure is not None
 
     @property
     def is_away(self) -> bool:
-        """Whether the service could not be reached when it was last asked."""
+        """Whether the service was unreachable at the last attempt."""
         return self._is_away
 
     @property
     def is_at_end(self) -> bool:
-        """Whether all that the service had was taken."""
+        """Whether all records that the service had were taken."""
         return self._is_at_end and not self._received
 
     @property
     def has_answered(self) -> bool:
-        """Whether the service has said that there is no more, and can be reached since."""
+        """Whether the service reported the end of the log and has been reachable since."""
         return self._is_at_end and not self._is_away
 
     def take(self, timeout_s: float, *, awaits_service: bool = False) -> list[Received]:
-        """What comes next; nothing: there is no more at present, or the service is away, or slow.
+        """Return the next records, or an empty list if there are none or the service is down or slow.
 
-        awaits_service: wait for one that is away as well.
+        awaits_service: Keep waiting while the service is unreachable.
         """
         with self._changed:
             self._changed.wait_for(
@@ -148,7 +148,7 @@ class LogFeed:
         with self._changed:
             if self._is_away:
                 self._is_away = False
-                logger.warning("stream %s is read again", self._begin.stream)
+                logger.warning("reading of stream %s has resumed", self._begin.stream)
             self._is_at_end = records is None and not response.lost
             if not self._is_at_end:
                 self._changed.wait_for(
@@ -163,7 +163,7 @@ class LogFeed:
             if not self._is_away:
                 self._is_away = True
                 logger.warning(
-                    "stream %s cannot be read at present: %s; it is tried again",
+                    "cannot read stream %s: %s; retrying",
                     self._begin.stream,
                     why,
                 )

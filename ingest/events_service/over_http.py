@@ -1,4 +1,4 @@
-"""Events over HTTP: JSON becomes an append of the events service, which says what it says to gRPC."""
+"""The HTTP endpoints for events, which relay JSON to the events service and return its gRPC errors."""
 
 import json
 import math
@@ -33,47 +33,53 @@ from trilith.ingest.events_service.settings import EventsServiceSection
 from trilith.ingest.joiner.spec import UNUSED
 from trilith.model.canonical import text_of
 
-# A call without a deadline waits so long for a service, as while one process takes over from another.
+# How long a request without a deadline waits for the service, such as during a handover.
 _PATIENCE_S = 20.0
 _LIMITS = EventsLimits()
-# What an append has beside its records, at most.
+# The maximum size of an append request apart from its records.
 _FRAME_BYTES = 2_048
 _LONGEST_NAME = 200
 _CLICK = "click"
 _ONCE = {
-    "producer": "With sequence, makes it safe to send a request again: a name that no other sender has.",
-    "sequence": "1 for a producer's first request to a stream, and higher with each. One that is not above the last changes nothing.",
+    "producer": "A unique name for the sender. Together with sequence, it makes retries safe.",
+    "sequence": "The request's number, starting at 1 and increasing for each producer and stream. A request "
+    "whose number is not above the last one has no effect.",
 }
 
 
 class Feedback(Struct, forbid_unknown_fields=True):
-    """What a user did with an item that an answer showed."""
+    """A user's action on an item from a prediction or recommendation response."""
 
-    request_id: Annotated[str | Int64, Meta(description="Of the answer.")]
+    request_id: Annotated[
+        str | Int64, Meta(description="The request_id of the response that contained the item.")
+    ]
     item: Annotated[
         str | Int64 | Double | bool | None,
         Meta(
-            description="As serve.impressions.item identifies it. Required unless action is unused."
+            description="The item, as identified by serve.impressions.item. Required unless action is unused."
         ),
     ] = None
     action: Annotated[
         str,
         Meta(
-            description="unused: the response, or this item of it, was not shown, and yields no example."
+            description="The user's action. The action unused means that the response, or this item, was not "
+            "shown and yields no training example."
         ),
     ] = _CLICK
     value: Double = 1.0
     event_ts_us: Annotated[
-        Int64 | None, Meta(description="Microseconds since the Unix epoch. 0 or null: now.")
+        Int64 | None, Meta(description="Microseconds since the Unix epoch. 0 or null means now.")
     ] = None
 
 
 class Appended(Struct, omit_defaults=True):
-    """The records are durable. `is_repeated`: this producer had sent them before."""
+    """Confirmation that the records are durable. `is_repeated` is true if the request was a retry."""
 
     records: Int64
     is_repeated: bool
-    warning: Annotated[str, Meta(description="Why the job will not train on some of them.")] = ""
+    warning: Annotated[
+        str, Meta(description="Why the job will not train on some of the records.")
+    ] = ""
 
 
 class _AnyObject(Struct, gc=False):
@@ -83,7 +89,9 @@ class _AnyObject(Struct, gc=False):
 _Feedbacks = Feedback | list[Feedback]
 _Records = Annotated[
     dict[str, Any] | list[dict[str, Any]],
-    Meta(description="One record or several; also one on each line. Without event_ts_us: now."),
+    Meta(
+        description="One record, an array of records, or one record per line. event_ts_us defaults to now."
+    ),
 ]
 _FEEDBACKS: "msgspec.json.Decoder[_Feedbacks]" = msgspec.json.Decoder(_Feedbacks)
 _OBJECTS = msgspec.json.Decoder(list[_AnyObject])
@@ -97,37 +105,45 @@ def events_over_http(
     host: str,
     tls: Tls | None,
 ) -> HttpService:
-    """section: None: the job takes no events, and callers are told so. actions: the stream that gets feedback. target: see
-    EventsRelay. host, tls: of the HTTP server. Raises SpecError for token files that cannot be used.
+    """Build the HTTP service for events. Raises SpecError for unusable token files.
+
+    `section` is None if the job accepts no events. `actions` is the stream that receives feedback. `host` and
+    `tls` describe the HTTP server. For `target`, see EventsRelay.
     """
     clock = SystemClock()
     relay = None if section is None else EventsRelay(section, clock, target)
-    # How often a token is said, the events service counts.
+    # The events service enforces each token's rate limit.
     sources = [replace(one, calls_per_s=None) for one in section.tokens] if section else []
     barred = None if section is None else _why_barred(section, host, tls)
 
     def append(call: HttpCall, stream: str, lines_of: Callable[[bytes], bytes]) -> Appended:
         if relay is None:
-            why = "this job takes no events; add the section events to its job file"
+            why = "this job does not accept events; add an events section to its job file"
             raise HttpError("NOT_FOUND", why)
         if barred is not None:
             raise HttpError("PERMISSION_DENIED", barred)
         if call.is_of_page and not sources:
-            why = "any web page could teach the model anything; add events.tokens to take events from browsers"
+            why = (
+                "events from browsers need a token, because any web page could otherwise poison the "
+                "model; add events.tokens"
+            )
             raise HttpError("PERMISSION_DENIED", why)
         if call.is_forwarded and not sources:
-            why = "a proxy forwarded this call, so other machines could teach the model anything; add events.tokens"
+            why = (
+                "events forwarded by a proxy need a token, because other machines could otherwise "
+                "poison the model; add events.tokens"
+            )
             raise HttpError("PERMISSION_DENIED", why)
         request = _request(call, stream, lines_of(call.body))
         left_s = call.time_remaining()
-        # Without tokens, whatever a caller says is of no account.
+        # If no tokens are configured, the caller's token is ignored.
         token = call.token.decode() if sources else ""
         try:
             answer = relay.append(request, _PATIENCE_S if left_s is None else left_s, token)
         except RelayError as error:
             raise HttpError(error.code, str(error), error.retry_after_s) from error
         except SpecError as error:
-            raise HttpError("UNAVAILABLE", f"the events service: {error}") from error
+            raise HttpError("UNAVAILABLE", f"cannot call the events service: {error}") from error
         return Appended(answer.records, answer.is_repeated, answer.warning)
 
     endpoints = (
@@ -135,7 +151,7 @@ def events_over_http(
             "POST",
             "/v1/feedback",
             "Feedback",
-            "Say what users did with what they were shown.",
+            "Report users' actions on the items that they were shown.",
             lambda call: append(call, actions, partial(_feedback_lines, now_us=clock.now_us())),
             Appended,
             _Feedbacks,
@@ -145,7 +161,7 @@ def events_over_http(
             "POST",
             "/v1/events/{stream}",
             "Append",
-            "Append records to a stream, all or none.",
+            "Append records to a stream atomically.",
             lambda call: append(call, call.parameters["stream"], _record_lines),
             Appended,
             _Records,
@@ -164,13 +180,11 @@ def events_over_http(
 
 
 def _why_barred(section: EventsServiceSection, host: str, tls: Tls | None) -> str | None:
-    """Why this port would let somebody in whom the events service keeps out; None: it would not."""
+    """Return why this port is less protected than the events service, or None if it is not."""
     if not section.tokens and not is_loopback(host):
-        return (
-            "other machines reach this port, and could teach the model anything; add events.tokens"
-        )
+        return "other machines can reach this port and could poison the model with events; add events.tokens"
     if section.tls is not None and (tls is None or section.tls.ca not in (None, tls.ca)):
-        return "events.tls asks more of callers than this port does; give serve.tls the same"
+        return "events.tls is stricter than this port's TLS settings; use the same settings in serve.tls"
     return None
 
 
@@ -178,21 +192,23 @@ def _request(call: HttpCall, stream: str, lines: bytes) -> pb.AppendRequest:
     producer, sequence = (call.parameters.get(name, "") for name in _ONCE)
     is_number = sequence.isdecimal() and len(sequence) < 19
     if (producer or sequence) and not (producer and is_number):
-        why = "send producer, a name, together with sequence, a whole number from 1 on"
+        why = "send producer (a name) and sequence (an integer from 1) together"
         raise HttpError("INVALID_ARGUMENT", why)
     if not all(name.isprintable() and len(name) <= _LONGEST_NAME for name in (stream, producer)):
-        why = f"the name of a stream or a producer has at most {_LONGEST_NAME} printable characters"
+        why = f"stream and producer names must have at most {_LONGEST_NAME} printable characters"
         raise HttpError("INVALID_ARGUMENT", why)
     request = pb.AppendRequest(
         stream=stream, producer=producer, sequence=int(sequence or 0), json_lines=lines
     )
     if request.ByteSize() > _LIMITS.max_message_bytes:
-        raise HttpError("INVALID_ARGUMENT", "too many records at once; append them in parts")
+        raise HttpError(
+            "INVALID_ARGUMENT", "too many records in one request; append them in smaller batches"
+        )
     return request
 
 
 def _feedback_lines(body: bytes, now_us: int) -> bytes:
-    """With the time of their arrival here: one that waits for the events service must not miss its window."""
+    """Convert feedback to JSON lines, timestamped now so that a delayed append cannot miss its window."""
     said = decoded_json(_FEEDBACKS, body)
     several = said if isinstance(said, list) else [said]
     for one in several:
@@ -200,7 +216,9 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
         one.action = one.action or _CLICK
         one.event_ts_us = one.event_ts_us or now_us
         if one.request_id == "":
-            raise HttpError("INVALID_ARGUMENT", "`request_id` is empty; send that of the response")
+            raise HttpError(
+                "INVALID_ARGUMENT", "`request_id` is empty; send the request_id of the response"
+            )
         if not math.isfinite(one.value):
             raise HttpError("INVALID_ARGUMENT", f"`value` is {one.value}; send a finite number")
         if isinstance(one.item, float):
@@ -223,7 +241,7 @@ def _record_lines(body: bytes) -> bytes:
             except (msgspec.MsgspecError, ValueError, RecursionError):
                 return body  # JSON lines; the events service reports an invalid one
             records = [body]
-    # JSON has no line end within a string.
+    # JSON strings cannot contain raw newlines.
     return b"\n".join(one.replace(b"\n", b" ") for one in records)
 
 

@@ -1,4 +1,4 @@
-"""The records of an append request as columns, whatever carries them."""
+"""Decoding of an append request's JSON, msgpack or Arrow payload into columns."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from trilith.ingest import events_pb2 as pb
 
 
-# Objects of one request. Half a second of work, in which nobody else's request is read.
+# The limit per request. Decoding this many objects blocks other requests for half a second.
 _MOST_OBJECTS = 1_000_000
-# Each record has a value, if only a missing one, for each field that any record of the request has. So many of them
-# are taken in any case, and so many for each value that was sent: a few bytes must not stand for gigabytes.
+# Sparse records expand to one cell per record and field. To keep a few bytes from expanding to gigabytes, a
+# request may have a fixed number of cells, or a multiple of the values that it sent.
 _CELLS, _CELLS_A_VALUE = 1_000_000, 100
 
 _REFUSALS = (msgspec.MsgspecError, UnicodeError, RecursionError)
@@ -37,10 +37,9 @@ _MAPS = msgspec.msgpack.Decoder(list[dict[str, Any]])
 
 
 def read_records(request: pb.AppendRequest, now_us: int) -> pa.RecordBatch:
-    """The records of a request; one without a time in event_ts_us gets one that says now.
+    """Decode a request's records. Records without event_ts_us get `now_us`.
 
-    Objects have the columns that they would have in a file of JSON lines. Raises RecordsError, which names
-    the field.
+    Objects get the same columns as in a JSON lines file. Raises RecordsError, which names the field.
     """
     match request.WhichOneof("records"):
         case "json_lines":
@@ -56,27 +55,29 @@ def read_records(request: pb.AppendRequest, now_us: int) -> pa.RecordBatch:
                 records = columns_of(_MAPS.decode(request.msgpack))
             except _REFUSALS as error:
                 raise RecordsError(
-                    f"msgpack: no array of maps with text as keys: {error}"
+                    f"msgpack: expected an array of maps with string keys: {error}"
                 ) from error
         case "arrow":
             records = _arrow(request.arrow)
         case _:
-            raise RecordsError("records: missing; set json_lines, msgpack or arrow")
+            raise RecordsError("the request has no records; set json_lines, msgpack or arrow")
     return with_times(records, now_us) if records.num_columns else records
 
 
 def columns_of(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
-    """Objects as columns, one for each member of any of them. Raises RecordsError, which names the field."""
+    """Convert objects to a batch with one column per distinct member. Raises RecordsError."""
     try:
         members = all_members(objects)
         names = dict.fromkeys(members)
         if len(names) > MOST_COLUMNS:
-            raise RecordsError(f"the records have {len(names):,} fields; at most {MOST_COLUMNS:,}")
+            raise RecordsError(
+                f"the records have {len(names):,} fields; at most {MOST_COLUMNS:,} are allowed"
+            )
         cells = len(names) * len(objects)
         if cells > min(MOST_CELLS, max(_CELLS, _CELLS_A_VALUE * len(members))):
             raise RecordsError(
-                f"{len(objects):,} records have {len(names):,} different fields together, most of them missing in "
-                "most records; append records with other fields apart"
+                f"{len(objects):,} records have {len(names):,} different fields, most of them missing "
+                "in most records; append records with different fields separately"
             )
         return pa.RecordBatch.from_pydict(
             {name: _column(name, values) for name, values in objects_as_columns(objects, names)}
@@ -87,11 +88,13 @@ def columns_of(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
 
 def _check_count(objects: int) -> None:
     if objects > _MOST_OBJECTS:
-        raise RecordsError(f"{objects:,} records at once; at most {_MOST_OBJECTS:,}")
+        raise RecordsError(
+            f"the request has {objects:,} records; at most {_MOST_OBJECTS:,} are allowed"
+        )
 
 
 def _array_size(data: bytes) -> int:
-    """How many elements msgpack says that it has; 0 if it is no large array."""
+    """Return the declared length of a msgpack array32, or 0 for any other value."""
     return int.from_bytes(data[1:5], "big") if data[:1] == b"\xdd" else 0
 
 
@@ -99,12 +102,16 @@ def _column(name: str, values: list[Any]) -> Any:
     try:
         column: Any = json_column(values)
     except (pa.ArrowException, ValueError, TypeError, OverflowError) as error:
-        raise RecordsError(f"field {name!r} holds what no column can: {error}") from error
+        raise RecordsError(
+            f"field {name!r} has values that cannot be stored in a column: {error}"
+        ) from error
     kind = column.type
     while pt.is_list(kind):
         kind = kind.value_type
     if not (pt.is_null(kind) or pt.is_boolean(kind) or pt.is_string(kind) or _is_number(kind)):
-        raise RecordsError(f"field {name!r} holds {kind}; send text, numbers, booleans or lists")
+        raise RecordsError(
+            f"field {name!r} has the unsupported type {kind}; send strings, numbers, booleans or lists"
+        )
     return column
 
 
@@ -127,7 +134,7 @@ def _objects(data: bytes) -> list[dict[str, Any]]:
 
 
 def _object(line: bytes) -> dict[str, Any] | str:
-    """The object on a line; or why there is none."""
+    """Return the JSON object on a line, or the reason why the line is invalid."""
     try:
         value: dict[str, Any] = _OBJECTS.decode(line)
     except _REFUSALS:
@@ -142,12 +149,14 @@ def _arrow(data: bytes) -> pa.RecordBatch:
             batches = []
             cells = 0
             for batch in stream:
-                batch.validate(full=True)  # before anything looks into it
+                batch.validate(full=True)  # before any access to the data
                 check_batch(batch)
                 cells += batch.num_rows * batch.num_columns
                 if cells > MOST_CELLS:
-                    raise RecordsError("arrow: too many records at once; append them in parts")
+                    raise RecordsError(
+                        "arrow: too many records in one request; append them in smaller batches"
+                    )
                 batches.append(batch)
             return one_batch(pa.Table.from_batches(batches, stream.schema))
     except _ARROW_ERRORS as error:
-        raise RecordsError(f"arrow: no whole Arrow IPC stream: {error}") from error
+        raise RecordsError(f"arrow: not a complete Arrow IPC stream: {error}") from error

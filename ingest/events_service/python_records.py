@@ -1,4 +1,4 @@
-"""Records as a program has them, with values that a stream can hold."""
+"""Conversion of Python records to values that a stream can store."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def plain_record(record: Any) -> dict[str, Any]:
-    """A copy of a record, which the caller may change meanwhile.
+    """Return a copy of a record with only strings, numbers, booleans, None, lists and mappings.
 
-    Values are text, numbers, booleans, None, and lists and mappings of these; dates, times, decimals, UUIDs and UTF-8 bytes
-    become the text that is the same id (model.canonical), and a time in event_ts_us its microseconds. Raises RecordsError.
+    Dates, times, decimals, UUIDs and UTF-8 bytes become their canonical ID strings (model.canonical). A
+    datetime in event_ts_us becomes microseconds. Raises RecordsError.
     """
     if not isinstance(record, Mapping):
         raise RecordsError(
-            f"a record is a mapping of fields to values, such as {{'user': 7}}; found {type(record).__name__}"
+            f"a record must be a mapping of fields to values, such as {{'user': 7}}; found "
+            f"{type(record).__name__}"
         )
     if not record:
         raise RecordsError("a record has no fields")
@@ -37,8 +38,8 @@ def plain_record(record: Any) -> dict[str, Any]:
             found[_text(name)] = _microseconds(value) if is_time else _plain(value)
         except (TypeError, UnicodeError, RecursionError) as error:
             raise RecordsError(
-                f"field {name!r} holds {type(value).__name__}: {error}; send text, numbers, booleans, dates, lists or "
-                "mappings of these"
+                f"field {name!r} holds {type(value).__name__}: {error}; send strings, numbers, "
+                "booleans, dates, lists or mappings of these"
             ) from error
     return found
 
@@ -57,11 +58,11 @@ def _plain(value: object) -> Any:
             return [_plain(inner) for inner in value]
         case date() | Decimal() | UUID() | bytes():
             return text_of(value)
-    raise TypeError("no value of a record")
+    raise TypeError("unsupported type")
 
 
 def _microseconds(value: datetime) -> int:
-    """Since 1970; without a zone it is in UTC, as everywhere."""
+    """Return microseconds since the Unix epoch. A naive datetime is taken as UTC."""
     at = value if value.tzinfo else value.replace(tzinfo=UTC)
     since = at - _EPOCH
     return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds
@@ -69,7 +70,7 @@ def _microseconds(value: datetime) -> int:
 
 def _text(value: object) -> str:
     if not isinstance(value, str):
-        raise TypeError("the name of a field must be text")
+        raise TypeError("field names must be strings")
     if not value.isascii():
         value.encode()
     return value

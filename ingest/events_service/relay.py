@@ -1,4 +1,4 @@
-"""Appends of a process that does not write the streams itself: they go to the events service, wherever that is at the time."""
+"""A relay that forwards appends to whichever process currently runs the events service."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# In the folder of the streams: host:port of the service that writes them. No stream can have this name.
+# A file in the streams folder with the service's host:port. No stream can have this name.
 SIGNPOST = ".service"
 _AGAIN_S = 0.05
-# Of one try: a service that takes longer hangs, and may have a successor by then.
+# The timeout of one attempt. A slower service is hung and may have been replaced.
 _TRY_S = 5.0
-# Impressions wait so long for a service, as for the lease of a machine that is gone.
+# How long impressions wait for a service, which covers the lease of a lost machine.
 _IMPRESSIONS_S = 90.0
 _MOST_BYTES = 4 << 20
-# The service is gone, or about to be.
+# Status codes of a service that is down or shutting down.
 _AWAY = frozenset(
     {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED}
 )
 
 
 class RelayError(SinkError):
-    """An append failed. code: the name of its gRPC status. retry_after_s: when it may be sent again; None: unknown."""
+    """A relayed append failed. `code` is the gRPC status name, and `retry_after_s` the retry delay."""
 
     def __init__(self, code: str, message: str, retry_after_s: float | None = None) -> None:
         self.code = code
@@ -56,10 +56,10 @@ class RelayError(SinkError):
 
 
 def put_up_signpost(section: EventsServiceSection, address: str) -> None:
-    """Tell who shares the folder where its service listens. address: as EventsServer has it."""
+    """Write the service's address to the streams folder, so that other processes can find it."""
     host, _, port = address.rpartition(":")
     if host != section.listen.rpartition(":")[0]:
-        # It listens on all addresses. Other containers do not know this one's name.
+        # The service listens on all addresses. Other containers cannot resolve this host's name.
         with suppress(OSError, UnicodeError):
             address = joined(socket.gethostbyname(host_of(address)), int(port))
     new = section.folder / f"{SIGNPOST}.new"
@@ -68,7 +68,10 @@ def put_up_signpost(section: EventsServiceSection, address: str) -> None:
         new.write_text(address)
         new.replace(section.folder / SIGNPOST)
     except OSError as error:
-        logger.warning("other processes look for the events service at events.listen: %s", error)
+        logger.warning(
+            "cannot publish the events service's address, so other processes will use events.listen: %s",
+            error,
+        )
 
 
 def _signposted(folder: Path) -> str | None:
@@ -86,27 +89,27 @@ class _Way:
 
 
 class EventsRelay:
-    """Sends each append until a service has taken it, so that it is there once. For any thread."""
+    """A client that retries each append until a service has stored it exactly once. Thread-safe."""
 
     def __init__(
         self, section: EventsServiceSection, clock: Clock, target: str | None = None
     ) -> None:
-        """target: host:port of the service; None: where its folder says, or else its settings."""
+        """target: The service's host:port. Defaults to the address in the folder, then events.listen."""
         self._section = section
         self._clock = clock
         self._target = target
         self._finding = threading.Lock()
         self._way: _Way | None = None
-        # Producers that have no append under way, and the last sequence of each.
+        # The idle producers, each with its last sequence number.
         self._producers: list[tuple[str, int]] = []
         self._closed = threading.Event()
 
     def append(
         self, request: pb.AppendRequest, timeout_s: float, token: str | None = None
     ) -> pb.AppendResponse:
-        """Have a request appended; it is given a producer where it has none. token: None: one of the job's own.
+        """Send an append request, assigning a producer if it has none. `token` defaults to the job's own.
 
-        Raises RelayError, SpecError for files of TLS or tokens that cannot be used.
+        Raises RelayError, or SpecError for unusable TLS or token files.
         """
         if request.producer:
             return self._send(request, timeout_s, token)
@@ -117,15 +120,16 @@ class EventsRelay:
         request.producer, request.sequence = producer, sequence + 1
         try:
             response = self._send(request, timeout_s, token)
-            response.is_repeated = False  # only by this relay, not by the caller
+            response.is_repeated = False  # any retry was the relay's, not the caller's
             return response
         finally:
             self._producers.append((producer, sequence + 1))
 
     def append_records(self, stream: str, records: pa.RecordBatch) -> None:
-        """Append the job's own records, and return once they are durable. Raises as append() does.
+        """Append the job's own records and return once they are durable. Raises as append() does.
 
-        They are not screened: nobody could correct them, and the joiner counts those that it cannot use.
+        The records are not screened, because no sender could correct them. The joiner counts unusable
+        records.
         """
         for part in in_parts(records, _MOST_BYTES):
             request = pb.AppendRequest(
@@ -134,7 +138,7 @@ class EventsRelay:
             self.append(request, _IMPRESSIONS_S)
 
     def close(self) -> None:
-        """End the connection; appends under way fail."""
+        """Close the connection. Appends in flight fail."""
         self._closed.set()
         with self._finding:
             if self._way is not None:
@@ -144,7 +148,7 @@ class EventsRelay:
         self, request: pb.AppendRequest, timeout_s: float, token: str | None
     ) -> pb.AppendResponse:
         until_s = self._clock.monotonic_s() + timeout_s
-        way, why = self._way or self._find(), "the server stops"
+        way, why = self._way or self._find(), "the server is stopping"
         while (left_s := until_s - self._clock.monotonic_s()) > 0 and not self._closed.is_set():
             metadata = way.address.metadata if token is None else credentials(token)
             wait_s = _AGAIN_S
@@ -152,12 +156,12 @@ class EventsRelay:
                 answer: pb.AppendResponse = way.append(
                     request, timeout=min(left_s, _TRY_S), metadata=metadata
                 )
-            except ValueError:  # gRPC's word for a channel that another thread has closed
+            except ValueError:  # gRPC raises this if another thread has closed the channel
                 why = "the service has moved"
             except grpc.RpcError as error:
                 call: Any = error
                 why, wait_s = reason_of(call), max(wait_s, pushback_s(call))
-                # A caller is told at once to slow down; the job's own records wait.
+                # Pass backpressure on to callers immediately. The job's own records wait.
                 is_ours = token is None and pushback_s(call) > 0 and call.code() not in FINAL
                 if call.code() not in _AWAY and not is_ours:
                     raise RelayError(
@@ -169,7 +173,8 @@ class EventsRelay:
             way = self._find()
         raise RelayError(
             "UNAVAILABLE",
-            f"the events service at {way.address.target} has not taken the records within {timeout_s:.3g} s: {why}",
+            f"the events service at {way.address.target} did not accept the records within "
+            f"{timeout_s:.3g} s: {why}",
         )
 
     def _find(self) -> _Way:

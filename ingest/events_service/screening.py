@@ -36,9 +36,9 @@ _IF_INTENDED = "if another program reads this stream, add it to events.other_str
 
 
 class Unusable(NamedTuple):
-    """Records that cannot be used for one reason.
+    """The records of an append that are unusable for the same reason.
 
-    rows: bool[n]. reason: describes the first of them. is_quarantined: the job counts them if they are appended.
+    `rows` is a mask, and `reason` describes the first record. If `is_quarantined`, the job counts them.
     """
 
     rows: Bool
@@ -222,7 +222,7 @@ def _misspelled(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[Un
         right = by_letters.get(folded(name))
         if right is not None and name not in wanted:
             rows = ~_missing(records, name)
-            if right != TIME:  # by now, every record has a time: at the least, that of its arrival
+            if right != TIME:  # every record has at least its arrival time by now
                 rows &= _missing(records, right)
             yield Unusable(rows, f"the job does not read the field {name!r}; name it {right!r}")
 

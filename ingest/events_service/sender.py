@@ -1,4 +1,4 @@
-"""The records of one stream on their way to the events service: in order, one request at a time."""
+"""A background sender of one stream's records, in order and one request at a time."""
 
 from __future__ import annotations
 
@@ -25,26 +25,26 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
 
     Item = dict[str, Any] | pa.RecordBatch
-    # Sends a request within so many seconds. Raises grpc.RpcError.
+    # Sends a request with a timeout in seconds. Raises grpc.RpcError.
     Send = Callable[[pb.AppendRequest, float], pb.AppendResponse]
 
 logger = logging.getLogger(__name__)
 
 _TOO_LARGE = "larger than max"
-# A server that takes longer has gone, and another connection may reach it.
+# The timeout of one attempt. A slower server is presumed gone, and a new connection may work.
 _ATTEMPT_S = 10.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
-# A request is smaller, but for a single record.
+# The maximum size of a request, unless it holds a single record.
 _MOST_BYTES = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class SenderSettings:
-    """What waits, and how long it is tried.
+    """The queue limits and retry timeout of an events client.
 
-    max_waiting: records that were not acknowledged yet; whoever appends waits beyond that. max_batch: records
-    of a request. timeout_s: how long a request is tried, which is longer than machines pause; while this process stands
-    still, it tries nothing.
+    max_waiting: The number of unacknowledged records at which append() blocks.
+    max_batch: The maximum number of records per request.
+    timeout_s: How long a request is retried, excluding pauses of this process. It exceeds typical pauses.
     """
 
     max_waiting: int = 100_000
@@ -53,17 +53,17 @@ class SenderSettings:
 
 
 class _Failure(NamedTuple):
-    """Why a request was given up. is_refusal: it is known that nothing of it was taken."""
+    """Why a request was abandoned. If `is_refusal`, the service certainly stored none of it."""
 
     reason: str
     is_refusal: bool = False
 
 
 class Sender:
-    """Sends what is put, in a thread of its own. For any thread.
+    """A queue whose thread sends records to one stream. Thread-safe.
 
-    Each request bears the next sequence of this sender's producer, also when it is sent again. After one
-    that was given up nobody knows whether it was taken, so that the next is of a new producer.
+    Each request has the producer's next sequence number, and keeps it on retries. An abandoned request may or
+    may not have been stored, so the next request uses a new producer.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class Sender:
         clock: Clock,
         new_id: Callable[[], str],
     ) -> None:
-        """new_id: names that no other producer has."""
+        """new_id: Returns unique producer names."""
         self._stream = stream
         self._send = send
         self._settings = settings
@@ -90,9 +90,9 @@ class Sender:
         self._thread.start()
 
     def put(self, items: Sequence[Item]) -> None:
-        """Send these as well, each a record or a batch of them.
+        """Queue records or record batches.
 
-        Raises AppendError where earlier ones were lost, or no room came free in time.
+        Raises AppendError if earlier records were lost or the queue stays full until the timeout.
         """
         count = sum(map(_count, items))
         with self._changed:
@@ -102,13 +102,15 @@ class Sender:
             )
             self._raise_lost()
             if not has_room:
-                raise AppendError(self._stream, count, "no room came free for them")
+                raise AppendError(
+                    self._stream, count, "the send queue stayed full until the timeout"
+                )
             self._waiting.extend(items)
             self._put += count
             self._changed.notify_all()
 
     def flush(self, end_s: float) -> None:
-        """Return once all that was put is durable. end_s: by the clock. Raises AppendError."""
+        """Wait until all queued records are durable. Raises AppendError at the monotonic time `end_s`."""
         with self._changed:
             target = self._put
             is_done = self._changed.wait_for(
@@ -121,7 +123,7 @@ class Sender:
                 )
 
     def end(self) -> None:
-        """Stop sending; what was not sent is lost."""
+        """Stop sending. Unsent records are lost."""
         self._stopped.set()
         with self._changed:
             self._changed.notify_all()
@@ -140,7 +142,7 @@ class Sender:
             try:
                 lost, why = self._sent(items)
             except Exception as error:
-                logger.exception("records for stream %s are lost", self._stream)
+                logger.exception("records for stream %s were lost", self._stream)
                 lost, why = sum(map(_count, items)), f"{type(error).__name__}: {error}"
             with self._changed:
                 self._done += sum(map(_count, items))
@@ -149,9 +151,9 @@ class Sender:
                 self._changed.notify_all()
 
     def _next_items(self) -> list[Item]:
-        """What becomes one request: some records, or batches with the same columns.
+        """Dequeue the items of one request: either records, or batches with the same columns.
 
-        A request takes milliseconds whatever it holds, so who sent each small batch by itself would fall behind for good.
+        Every request takes milliseconds, so sending small batches one by one would fall behind permanently.
         """
         items = [self._waiting.popleft()] if self._waiting else []
         count, size_bytes = sum(map(_count, items)), sum(map(_bytes, items))
@@ -163,7 +165,7 @@ class Sender:
         return items
 
     def _sent(self, items: Sequence[Item]) -> tuple[int, str]:
-        """Send these; how many were lost, and why."""
+        """Send the items, and return the number of lost records and the reason."""
         if not items:
             return 0, ""
         batches = [one for one in items if isinstance(one, pa.RecordBatch)]
@@ -184,14 +186,14 @@ class Sender:
                 continue
             self._producer, self._sequence = self._new_id(), 0
             if outcome.is_refusal and len(batches) > 1 and part.num_rows == records.num_rows:
-                # Each may be welcome by itself.
+                # Each batch may be accepted on its own.
                 each = [self._sent([batch]) for batch in batches]
                 return sum(count for count, _ in each), max(why for _, why in each)
             lost, why = lost + part.num_rows, outcome.reason
         return lost, why
 
     def _deliver(self, records: pa.RecordBatch) -> pb.AppendResponse | _Failure:
-        """Send one request until it is acknowledged, or is given up."""
+        """Retry one request until it is acknowledged or abandoned."""
         self._sequence += 1
         request = pb.AppendRequest(
             stream=self._stream,
@@ -212,14 +214,14 @@ class Sender:
                 call: Any = error
                 reason = reason_of(call)
                 if before is not None and call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                    reason = before  # the last attempt may have had no time to find out
+                    reason = before  # the last attempt may have been too short to find the cause
                 before = reason
                 if call.code() in FINAL or _TOO_LARGE in reason:
                     return _Failure(reason, is_refusal=is_first)
                 is_first = False
                 pause_s = max(pushback_s(call), random.uniform(0, bound_s))  # noqa: S311  # jitter
                 if pause_s >= left_s:
-                    return _Failure(f"{reason}; tried for {self._settings.timeout_s:g} s")
+                    return _Failure(f"{reason}; retried for {self._settings.timeout_s:g} s")
                 bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
                 self._stopped.wait(pause_s)
             except ValueError:  # the channel was closed

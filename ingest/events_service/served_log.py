@@ -1,4 +1,4 @@
-"""A source over a stream of an events service: what ingest.sources.log_source reads, on any machine."""
+"""A source that reads a stream through an events service: the remote form of LogSource."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How long others wait for a log whose records are slow to come.
+# How long other partitions wait for a slow log.
 _PATIENCE_S = 1.0
-# How long a service may take to answer, and to come back where somebody waits for all that it has.
+# The timeout of a call, and how long to wait for an unreachable service when its data is required.
 _ANSWER_S, _AWAY_S = 5.0, 60.0
 
 
 class ServedLogSource:
-    """A LiveSource, or a finished one that ends with the newest record there is. For any thread.
+    """A source that reads a stream from an events service, live or up to its current end. Thread-safe.
 
-    Its partitions have the names and offsets of a LogSource over the same stream. While the service is away, a
-    live one has nothing new; it goes on once the service does.
+    Partition names and offsets match those of a LogSource over the same stream. While the service is
+    unreachable, a live source is idle, and it resumes when the service returns.
     """
 
     def __init__(
@@ -51,10 +51,10 @@ class ServedLogSource:
         skip_lost: bool = False,
         away_s: float = _AWAY_S,
     ) -> None:
-        """columns, follow, begin, skip_lost: as for LogSource. away_s: how long to wait for the service now, and
-        where there is nothing to do without it.
+        """See LogSource for `columns`, `follow`, `begin` and `skip_lost`.
 
-        Raises SourceError where it does not answer by then, or refuses.
+        away_s: How long to wait for an unreachable service, here and whenever it is required. Raises
+            SourceError after that time, or if the service rejects the request.
         """
         self._address = address
         self._stream = stream
@@ -66,18 +66,18 @@ class ServedLogSource:
         self._stub: Any = pb_grpc.EventsStub(address.open())
         self._names = LogNames()
         self._is_told = False
-        # Guards the feeds, and is told of whatever they receive.
+        # Guards the feeds, and is notified whenever they receive data.
         self._changed = threading.Condition()
         self._feeds: set[LogFeed] = set()
         self._find(away_s)
 
     @property
     def is_live(self) -> bool:
-        """Whether it goes on as records come."""
+        """Whether the source follows new records."""
         return self._follow
 
     def partitions(self) -> Sequence[str]:
-        """One for each log of the stream; those that are known while the service is away."""
+        """Return one partition per log of the stream, or the known partitions if the service is down."""
         if self._follow:
             try:
                 self._find(0.0)
@@ -108,12 +108,12 @@ class ServedLogSource:
             self._stub.Keep(request, timeout=_ANSWER_S, metadata=self._address.metadata)
         except grpc.RpcError as error:
             raise SinkError(
-                f"the events service at {self._address.target} was not told which records of {self._stream} are "
-                f"still needed: {reason_of(error)}"
+                f"could not tell the events service at {self._address.target} which records of "
+                f"{self._stream} are still needed: {reason_of(error)}"
             ) from error
 
     def known_columns(self) -> list[str]:
-        """The columns of recent records; none if there are no records yet. Raises SourceError."""
+        """Return the columns of recent records, if there are any. Raises SourceError."""
         return list(self._describe(self._away_s).columns)
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
@@ -170,7 +170,7 @@ class ServedLogSource:
     def _chunks(
         self, partition: str, begin: int, received: Sequence[Received]
     ) -> Iterator[EventChunk]:
-        """What was received from position `begin` on: records that follow one another as one chunk."""
+        """Yield the received records from position `begin`, merging consecutive records into one chunk."""
         held = []
         for one in received:
             if one.records is not None:
@@ -189,7 +189,7 @@ class ServedLogSource:
         return self._stub.Read(request, timeout=timeout, metadata=self._address.metadata)
 
     def _log(self, partition: str, begin: int) -> tuple[str, int]:
-        """The identity of a partition's log, and which of its records is the partition's first."""
+        """Return the identity of a partition's log, and the log offset of the partition's first record."""
         found = log_of(partition)
         if found is not None and found[0] not in self._names:
             self._find(self._away_s)
@@ -197,13 +197,13 @@ class ServedLogSource:
             raise SourceError(
                 partition,
                 begin,
-                f"the events service at {self._address.target} has no log of this identity; what was left of it is "
-                "lost",
+                f"the events service at {self._address.target} no longer has this log; its unread "
+                "records are lost",
             )
         return found
 
     def _find(self, away_s: float) -> None:
-        """Name the logs that are new."""
+        """Assign partition names to new logs."""
         for log in self._describe(away_s).logs:
             first = log.first if self._begin == "beginning" else log.next
             self._names.add(log.name, log.identity, first)
@@ -211,7 +211,7 @@ class ServedLogSource:
         self._begin = "beginning"
 
     def _describe(self, away_s: float) -> pb.DescribeResponse:
-        """What the service says of the stream. away_s: how long to wait for one that is away."""
+        """Describe the stream, waiting up to `away_s` for an unreachable service."""
         try:
             found: pb.DescribeResponse = self._stub.Describe(
                 pb.DescribeRequest(stream=self._stream),
@@ -230,7 +230,7 @@ class ServedLogSource:
         return found
 
     def _away(self) -> str:
-        return f"the events service at {self._address.target} does not answer; see that it runs"
+        return f"the events service at {self._address.target} does not respond; check that it is running"
 
 
 def _chunk(partition: str, begin: int, held: Sequence[Any]) -> EventChunk:

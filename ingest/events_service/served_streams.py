@@ -1,4 +1,4 @@
-"""The streams of a folder, as the events service has other machines read them."""
+"""The read side of the events service, which serves a folder's streams to other machines."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
-# How soon a reader that waits for records is seen to have gone.
+# How often an idle read checks whether its client has gone.
 _LOOK_S = 0.1
-# A message is smaller, but for a single record.
+# The maximum size of a message, unless it holds a single record.
 _MOST_BYTES = 4 << 20
 
 
 class ServedStreams:
-    """Reads what is durable, whoever writes it. Called by any number of threads."""
+    """A reader of the durable records in a folder of streams, whoever wrote them. Thread-safe."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def describe(self, stream: str) -> pb.DescribeResponse:
-        """The logs of a stream, which begins to exist if it is new.
+        """Describe a stream's logs, creating the stream if it is new.
 
-        Raises StreamNameError, SourceError, CorruptSegmentError, OSError.
+        Raises StreamNameError, SourceError, CorruptSegmentError or OSError.
         """
         source = self._source(stream)
         return pb.DescribeResponse(
@@ -52,16 +52,18 @@ class ServedStreams:
     def read(
         self, request: pb.ReadRequest, is_over: Callable[[], bool]
     ) -> Iterator[pb.ReadResponse]:
-        """The records of a log from an offset on, as they come, until is_over.
+        """Yield a log's records from an offset as they arrive, until is_over() returns True.
 
-        Raises StreamNameError, RecordsError; SourceError where the next record cannot be read.
+        Raises StreamNameError or RecordsError, and SourceError if the next record cannot be read.
         """
         columns = [*dict.fromkeys(request.columns)]
         if len(columns) > MOST_COLUMNS:
-            raise RecordsError(f"columns: {len(columns):,} names; ask for at most {MOST_COLUMNS:,}")
+            raise RecordsError(
+                f"columns: {len(columns):,} names are too many; request at most {MOST_COLUMNS:,}"
+            )
         source = self._source(request.stream, columns, skip_lost=request.skip_lost)
         partition = partition_name(request.stream, request.identity, 0)
-        # A generator, though a source need not say so.
+        # This is a generator, although the Source protocol does not promise that.
         chunks: Any = source.read(partition, request.offset)
         is_told = False
         with closing(chunks):
@@ -82,7 +84,7 @@ class ServedStreams:
                     return
 
     def keep(self, request: pb.KeepRequest) -> None:
-        """Have records stay for a consumer. Raises StreamNameError, SourceError, SinkError, OSError."""
+        """Retain records for a consumer. Raises StreamNameError, SourceError, SinkError or OSError."""
         for log in self._source(request.stream).logs():
             if log.identity in request.offsets:
                 commit_offset(log.folder, request.consumer, request.offsets[log.identity])

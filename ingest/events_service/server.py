@@ -1,4 +1,4 @@
-"""The server of the Events service, over a folder of streams that this process writes."""
+"""The gRPC server of the Events service, which writes a folder of streams."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ logger = logging.getLogger(__name__)
 SERVICE = pb.DESCRIPTOR.services_by_name["Events"].full_name
 
 _GRACE_S = 5.0
-# How often old records are looked for; full segments are looked at at once.
+# How often retention runs. It also runs whenever a segment fills up.
 _RETENTION_S = 60.0
-# How often readers in other processes are told that this one lives.
+# How often readers in other processes are told that this writer is alive.
 _SIGN_EVERY_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class EventsLimits:
-    """What the service takes at once; what is beyond it is refused, to be sent again.
+    """Concurrency and size limits of the events service. Excess requests are rejected for a retry.
 
-    threads: appends that wait for the disk together. readers: streams that are read at once, each in a thread
-    beside those. max_calls: that run or wait. max_pending_bytes: of all requests under way.
+    threads, readers: Concurrent appends and concurrent reads, each of which takes a thread.
+    max_calls, max_pending_bytes: The number and total size of running and queued requests.
     """
 
     threads: int = 64
@@ -55,9 +55,9 @@ class EventsLimits:
 
 
 class EventsServer:
-    """The Events service in this process. Starting and stopping it is one thread's business.
+    """An in-process server of the Events service. Start and stop it from one thread.
 
-    streams: its logs, for what this process appends itself.
+    streams: The server's logs, to which this process can also append directly.
     """
 
     def __init__(
@@ -72,11 +72,11 @@ class EventsServer:
         clock: Clock | None = None,
         rules: StreamRules | None = None,
     ) -> None:
-        """folder: of the streams. listen: host:port; port 0: any that is free. tokens: every call must
-        carry one; needed where other machines reach the service. tls: None: plain text. log: how streams are
-        written, and what is kept. rules: what the job reads from the streams; None: the service belongs to no job.
+        """Configure the server. Raises SpecError for invalid settings.
 
-        Raises SpecError for settings that cannot work.
+        listen: The host:port to listen on. Port 0 picks a free port.
+        tokens: If given, every call needs one. They are required if other machines can reach the service.
+        rules: What the job reads from the streams, or None if the service belongs to no job.
         """
         _check(listen, tokens)
         clock, limits = clock or SystemClock(), limits or EventsLimits()
@@ -114,13 +114,13 @@ class EventsServer:
 
     @property
     def address(self) -> str:
-        """host:port for clients, after start()."""
+        """The host:port for clients, available after start()."""
         return self._server.address
 
     def start(self) -> None:
-        """Listen. A new stream is opened with its first append: others may be written by another process.
+        """Start listening. Raises EventsStartError.
 
-        Raises EventsStartError.
+        A stream is opened on its first append, because another process may write other streams.
         """
         try:
             self._server.start()
@@ -133,7 +133,7 @@ class EventsServer:
         self._server.health.announce(serving=True)
 
     def stop(self, grace_s: float = _GRACE_S) -> None:
-        """Refuse new calls, finish those under way, close the streams. Idempotent."""
+        """Reject new calls, finish the calls in flight, and close the streams. Idempotent."""
         self._stopping.set()
         self._service.end_reads()
         self._server.stop(grace_s)
@@ -147,21 +147,21 @@ class EventsServer:
             try:
                 self.streams.give_signs()
             except SinkError as error:
-                logger.warning("a stream's watermark cannot be written: %s", error)
+                logger.warning("cannot write a stream's watermark: %s", error)
 
     def _retain(self) -> None:
         while not self._stopping.wait(_RETENTION_S):
             try:
                 self.streams.remove_old()
             except SinkError as error:
-                logger.warning("old records stay for now: %s", error)
+                logger.warning("cannot delete old records: %s", error)
 
 
 def _check(listen: str, tokens: Sequence[TokenSource]) -> None:
     if not is_host_port(listen):
-        raise SpecError(f"the events service cannot listen on {listen!r}; give HOST:PORT")
+        raise SpecError(f"the events service cannot listen on {listen!r}; use the form HOST:PORT")
     if not tokens and not is_loopback(host_of(listen)):
         raise SpecError(
-            f"other machines reach the events service on {listen}, and could teach the model anything: "
-            "set a token, or listen on 127.0.0.1"
+            f"other machines can reach the events service on {listen} and could poison the model; set a "
+            "token, or listen on 127.0.0.1"
         )

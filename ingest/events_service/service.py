@@ -1,4 +1,4 @@
-"""The Events service: turns requests into appends and reads, and every error into a gRPC status."""
+"""The Events service, which turns requests into appends and reads, and errors into gRPC statuses."""
 
 from __future__ import annotations
 
@@ -42,24 +42,24 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# After which to try again.
+# The retry delays for a busy server and for a full disk.
 _BUSY_S, _FULL_S = 0.05, 1.0
-# How long a call may read, and how long before its deadline it ends by itself.
+# The maximum duration of a Read call, and how long before its deadline the call ends.
 _LONGEST_READ_S, _LAST_S = 300.0, 0.5
 # The log has one warning for each of this many streams that the job does not read.
 _MOST_WARNINGS = 100
 
 
 class _BusyError(Exception):
-    """More is under way than the server takes at once."""
+    """The server is at its limit of requests in flight."""
 
 
 class _DeadlineError(Exception):
-    """A call would last longer than one may."""
+    """A call's deadline exceeds the maximum."""
 
 
 class EventsService(pb_grpc.EventsServicer):
-    """Appends what callers send, and has them read it. Called by any number of threads."""
+    """The gRPC handlers that append records to streams and read them. Thread-safe."""
 
     def __init__(
         self,
@@ -71,9 +71,9 @@ class EventsService(pb_grpc.EventsServicer):
         rules: StreamRules | None = None,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
-        """most_bytes: of records that are under way at
-        once; at least one request is. most_readers: calls of Read at once. rules: None if the service belongs to no
-        job. new_id: makes ids of logged faults.
+        """most_bytes: The limit on bytes in flight. A single request is always admitted.
+        most_readers: The limit on concurrent Read calls.
+        new_id: Returns incident IDs for logged errors.
         """
         self._rules = rules
         self._unread: set[str] = set()
@@ -88,7 +88,7 @@ class EventsService(pb_grpc.EventsServicer):
         self._is_ending = threading.Event()
 
     def end_reads(self) -> None:
-        """End calls of Read, which would last as long as their clients like."""
+        """End all Read calls, which would otherwise last until their deadlines."""
         self._is_ending.set()
 
     def Append(  # noqa: N802  # gRPC calls this name
@@ -101,21 +101,22 @@ class EventsService(pb_grpc.EventsServicer):
     def Describe(  # noqa: N802
         self, request: pb.DescribeRequest, context: grpc.ServicerContext
     ) -> pb.DescribeResponse:
-        """The logs of a stream, and its columns."""
+        """Describe a stream's logs and columns."""
         with self._answering(context):
             return self._served.describe(request.stream)
 
     def Read(  # noqa: N802
         self, request: pb.ReadRequest, context: grpc.ServicerContext
     ) -> Iterator[pb.ReadResponse]:
-        """The records of a log, until shortly before the deadline of the call.
+        """Stream a log's records until shortly before the call's deadline.
 
-        gRPC ends a call at its deadline, even one whose client has stopped taking records.
+        The deadline lets gRPC end the call even if the client has stopped reading.
         """
         with self._answering(context):
             if context.time_remaining() > _LONGEST_READ_S:
                 raise _DeadlineError(
-                    f"the call needs a deadline of at most {_LONGEST_READ_S:g} s; read on with another one"
+                    f"a Read call needs a deadline of at most {_LONGEST_READ_S:g} s; continue reading "
+                    "with a new call"
                 )
 
             def is_over() -> bool:
@@ -128,14 +129,14 @@ class EventsService(pb_grpc.EventsServicer):
     def Keep(  # noqa: N802
         self, request: pb.KeepRequest, context: grpc.ServicerContext
     ) -> pb.KeepResponse:
-        """Have records stay for a consumer."""
+        """Retain records for a consumer."""
         with self._answering(context):
             self._served.keep(request)
             return pb.KeepResponse()
 
     @contextmanager
     def _answering(self, context: grpc.ServicerContext) -> Iterator[None]:
-        """End the call with the status that an error stands for."""
+        """Convert an exception to the call's gRPC status."""
         try:
             yield
         except (RecordsError, StreamNameError, ConsumerNameError, _DeadlineError) as error:
@@ -158,7 +159,7 @@ class EventsService(pb_grpc.EventsServicer):
             _abort(
                 context,
                 grpc.StatusCode.INTERNAL,
-                f"the server failed; its log has the details under {incident}",
+                f"internal server error; search the server's log for incident {incident}",
             )
 
     def _append(self, request: pb.AppendRequest) -> pb.AppendResponse:
@@ -199,10 +200,10 @@ class EventsService(pb_grpc.EventsServicer):
 
     @contextmanager
     def _room(self, size: int) -> Iterator[None]:
-        """Hold so many bytes of what may be under way. Raises _BusyError."""
+        """Reserve `size` bytes of the in-flight limit. Raises _BusyError."""
         with self._lock:
             if self._bytes and self._bytes + size > self._most_bytes:
-                raise _BusyError("too many records are under way; send them again in a moment")
+                raise _BusyError("too many records are in flight; retry in a moment")
             self._bytes += size
         try:
             yield
@@ -212,9 +213,11 @@ class EventsService(pb_grpc.EventsServicer):
 
     @contextmanager
     def _reader(self) -> Iterator[None]:
-        """Be one of the readers, each of which takes a thread. Raises _BusyError."""
+        """Reserve one of the reader threads. Raises _BusyError."""
         if not self._readers.acquire(blocking=False):
-            raise _BusyError("as many clients read streams as this service bears; try again later")
+            raise _BusyError(
+                "too many clients are reading streams from this service; try again later"
+            )
         try:
             yield
         finally:
@@ -230,4 +233,4 @@ def _abort(
     if retry_s is not None:
         context.set_trailing_metadata(retry_hint(retry_s))
     context.abort(code, shortened(message))
-    raise AssertionError("abort raises")
+    raise AssertionError("context.abort() must raise")

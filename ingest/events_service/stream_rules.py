@@ -13,12 +13,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SourceRules:
-    """The stream that the job trains on.
+    """The requirements for records of the stream that the job trains on.
 
-    required: a record needs a value in one of these columns, such as the labels. Empty: it needs none.
-    features: the columns that features read.
-    columns: all columns that the job reads.
-    event_time: None if the job has no time column.
+    required: A record needs a value in one of these columns, such as the labels. May be empty.
+    features: The columns that features read.
+    columns: All columns that the job reads.
     """
 
     stream: str
@@ -30,12 +29,12 @@ class SourceRules:
 
 @dataclass(frozen=True, slots=True)
 class JoinRules:
-    """The two streams that the job joins.
+    """The requirements for records of the two streams that the job joins.
 
-    label_actions: the actions that labels count.
-    other_actions: further actions, which are stored unchecked.
-    item: how the job's servers identify the items of impressions. None: other programs write the impressions.
-    max_ahead_us: how far an event time may be ahead of the clock.
+    label_actions: The actions that labels count.
+    other_actions: Further actions, which are stored unchecked.
+    item: How the job's servers identify items. None if other programs write the impressions.
+    max_ahead_us: How far an event time may be ahead of the clock.
     """
 
     impressions: str
@@ -48,9 +47,9 @@ class JoinRules:
 
 @dataclass(frozen=True, slots=True)
 class Unjoined:
-    """A stream of feedback that the job does not join. It is rejected until another job's joiner has run on the same folder.
+    """A feedback stream that the job does not join.
 
-    joiner_state: the name of the subfolder that such a joiner creates.
+    It is rejected until another job's joiner has created the subfolder `joiner_state` in the same folder.
     """
 
     stream: str

@@ -1,7 +1,7 @@
-"""What a joiner knows of each key: its impression, the actions on it, and when something is due.
+"""The joiner's in-memory table, with each key's impression, actions and due time.
 
-An entry begins with an impression or with an action, whichever comes first. Entries that have ended stay
-until room is needed; then all are numbered anew.
+An entry is created by its impression or its first action. Ended entries stay until space is needed, and then
+all entries are renumbered.
 """
 
 from __future__ import annotations
@@ -29,30 +29,30 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F64, I32, I64, U8, U32, U64, Int
 
-# Of a key whose impression has not come.
+# The `shown_us` of a key whose impression has not arrived.
 NOT_SHOWN = int(np.iinfo(np.int64).min)
 WAITING, WRITTEN, ENDED = 0, 1, 2
 _FEWEST = 1 << 14
 
 
 class Chosen(NamedTuple):
-    """The action that counts for each of n impressions and k labels, both [n, k]; delay -1: there is none."""
+    """The action selected for each of n impressions and k labels, [n, k]. A delay of -1 means none."""
 
     values: F64
     delays_us: I64
 
     @property
     def found(self) -> npt.NDArray[np.bool_]:
-        """bool[n, k]."""
+        """Whether an action was selected, bool[n, k]."""
         return self.delays_us >= 0
 
 
 class Entries:
-    """Arrays with a row for each entry; one thread's own.
+    """The join table, as parallel arrays with one row per entry. Not thread-safe.
 
-    shown_us: event time of its impression, or NOT_SHOWN. segments, places: where the rest of it is. phase:
-    WAITING for its example, WRITTEN and open to corrections, or ENDED. told: bits of the labels that have
-    been written by corrections; tallied: of those that have been counted.
+    shown_us, segments, places: The impression's event time (or NOT_SHOWN) and where its columns are stored.
+    phase: WAITING for its example, WRITTEN and open to corrections, or ENDED.
+    told, tallied: Bit masks of the labels that were written as corrections, and of those already counted.
     """
 
     def __init__(self) -> None:
@@ -76,12 +76,12 @@ class Entries:
         return self._actions.used
 
     def reserve(self, n: int) -> None:
-        """Make room for n new keys: until so many have come, entries keep their numbers."""
+        """Reserve space so that the next n new keys do not renumber the entries."""
         if self.used + n > len(self.low):
             self._make_room(n)
 
     def find(self, keys: U64) -> I32:
-        """The entries of keys, uint64[n, 2]; those that are new begin here. See reserve()."""
+        """Return the entries for keys, uint64[n, 2], creating any that are missing. See reserve()."""
         self.reserve(len(keys))
         found = np.empty(len(keys), np.int32)
         begin = self.used
@@ -95,35 +95,35 @@ class Entries:
         return found
 
     def add_actions(self, entries: I32, labels: U8, values: F64, times_us: I64) -> None:
-        """Keep actions, each with its entry and the number of its label."""
+        """Store actions, each with its entry and label number."""
         begin = self._actions.add(entries, labels, values, times_us)
         link(self._heads, self._actions.following, self._actions.owners, begin, self.actions)
 
     def set_due(self, entries: I32, times_us: I64) -> None:
-        """Let entries be due, each once, at a time of its own."""
+        """Set each entry's due time, replacing any earlier one."""
         set_due(self.due_us, self._bounds_us, entries, times_us)
 
     def reach_us(self, until_us: int, most: int) -> int:
-        """Up to when about `most` entries are due; at most until_us."""
+        """Return the time by which about `most` entries are due, capped at `until_us`."""
         if count_due(self.due_us, self._bounds_us, self.used, until_us) <= most:
             return until_us
         return int(np.partition(self.due_us[: self.used], most)[most])
 
     def take_due(self, until_us: int) -> I32:
-        """The entries that are due at until_us or before; they are due never then."""
+        """Return the entries that are due by `until_us`, and clear their due times."""
         found = np.empty(self.used, np.int32)
         n = int(take_due(self.due_us, self._bounds_us, self.used, until_us, found))
         return found[:n].copy()
 
     def has_actions(self, entries: I32) -> npt.NDArray[np.bool_]:
-        """bool[n], whether anybody acted on each."""
+        """Return whether each entry has any action, bool[n]."""
         return self._heads[entries] >= 0
 
     def count_actions(self, entries: I32) -> int:
         return int(count_actions(entries, self._heads, self._actions.following))
 
     def choose(self, entries: I32, windows_us: I64, early_us: Int, keeps: U8) -> Chosen:
-        """All entries have an impression."""
+        """Select the action that counts for each entry and label. All entries must have an impression."""
         shape = (len(entries), len(windows_us))
         chosen = Chosen(np.empty(shape, np.float64), np.empty(shape, np.int64))
         actions = self._actions
@@ -144,10 +144,10 @@ class Entries:
         return chosen
 
     def _make_room(self, wanted: int) -> None:
-        """Forget what has ended, and get more memory if that is not enough."""
+        """Drop ended entries, and grow the arrays if that does not free enough space."""
         live = np.flatnonzero(self.phase[: self.used] != ENDED).astype(np.int32)
         size = len(self.low)
-        # A third of the room is free then: all is numbered anew once in so many entries.
+        # Leave a third of the space free, which amortizes the renumbering.
         while 3 * (len(live) + wanted) > 2 * size:
             size += size // 2
         number = np.full(self.used, -1, np.int32)
@@ -174,7 +174,7 @@ class Entries:
 
 
 class _Actions:
-    """Actions in the order in which they came, each in the list of its entry."""
+    """Actions in arrival order, linked into one list per entry."""
 
     def __init__(self) -> None:
         self.used = 0
@@ -185,7 +185,7 @@ class _Actions:
         self.times_us: I64 = np.empty(_FEWEST, np.int64)
 
     def add(self, owners: I32, labels: U8, values: F64, times_us: I64) -> int:
-        """The number of the first one."""
+        """Append actions and return the index of the first."""
         begin, self.used = self.used, self.used + len(owners)
         if self.used > len(self.owners):
             self._resize(slice(0, begin), self.used + self.used // 2)
@@ -197,7 +197,7 @@ class _Actions:
         return begin
 
     def renumber(self, number: I32) -> None:
-        """Give entries other numbers; -1: its actions go."""
+        """Renumber the owning entries, and drop the actions of entries numbered -1."""
         owners = number[self.owners[: self.used]]
         kept = np.flatnonzero(owners >= 0)
         self.owners[: self.used] = owners
@@ -210,7 +210,7 @@ class _Actions:
 
 
 def _kept(values: npt.NDArray[Any], kept: Any, size: int) -> npt.NDArray[Any]:
-    """Some values at the beginning of an array of another size."""
+    """Return a new array of `size` that starts with the kept values."""
     chosen = values[kept]
     resized = np.empty(size, values.dtype)
     resized[: len(chosen)] = chosen

@@ -1,4 +1,4 @@
-"""Examples: the columns of impressions with those of their labels, in the order in which they were due."""
+"""Construction of training examples from impressions and labels, ordered by due time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 def examples_of(
     impressions: pa.RecordBatch, spec: JoinSpec, chosen: Chosen, told: Bool, *, corrects: bool
 ) -> pa.RecordBatch:
-    """Impressions with their labels; told: bool[n, k], those of which something is said, the others are null."""
+    """Add label columns to impressions. Labels are null where `told`, bool[n, k], is False."""
     rows = impressions
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     for number, label in enumerate(spec.labels):
@@ -48,8 +48,9 @@ def examples_of(
 def tallies_of(
     impressions: pa.RecordBatch, spec: JoinSpec, chosen: Chosen, at_us: I64, *, shown: bool
 ) -> Due:
-    """Records that are only counted, of what happened at these times, int64[n]. chosen: the actions on them that are new. shown:
-    whether it is that they were shown.
+    """Build count-only records, which update statistics but are not trained on.
+
+    They record impressions if `shown`, and otherwise the new actions in `chosen`, at the times `at_us`.
     """
     names = [name for name in impressions.schema.names if name in (spec.tallied or ())]
     told = np.ones(chosen.delays_us.shape, np.bool_)
@@ -61,14 +62,14 @@ def tallies_of(
 
 
 class Due(NamedTuple):
-    """Examples, and when each was due: int64[n], ascending but for corrections."""
+    """Examples with their due times, int64[n], which ascend except for corrections."""
 
     rows: pa.RecordBatch
     at_us: I64
 
 
 def in_order(found: Sequence[Due]) -> pa.RecordBatch | None:
-    """All examples by the time at which they were due; None if there are none."""
+    """Merge examples in order of due time. Return None if there are none."""
     if not found:
         return None
     rows = concatenated([each.rows for each in found])
@@ -79,7 +80,7 @@ def in_order(found: Sequence[Due]) -> pa.RecordBatch | None:
 
 
 def _weights(columns: Mapping[str, Column], *, corrects: bool) -> Column:
-    """What examples count; see JoinSpec. An impression may have a weight already."""
+    """Return the example weights (see JoinSpec), including any weight that the impressions have."""
     own = columns.get(WEIGHT)
     weights = np.ones(len(columns[SCORE])) if own is None else numbers_of(own).values
     if corrects:

@@ -1,8 +1,8 @@
-"""Several streams read side by side, whoever is behind in event time first, and how far they have come.
+"""The joiner's input: several streams read in event-time order, with a watermark.
 
-How far that is, the streams say, and not a clock: a process that stood still must not take what it has not read for what never
-came. A partition that has nothing more vouches for what had been taken when it was asked, and for nothing after that. Only the
-time counts in which it was asked again and again.
+Progress comes from the streams, not from a clock, so a paused process never mistakes unread records for
+absent ones. An idle partition vouches only for the event time that had been read when it was polled. Only
+time during which it was polled continuously counts as idle time.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk, Source
     from trilith.ps.stream import Positions
 
-# Chunks of a partition that are read ahead.
+# The number of chunks to prefetch per partition.
 _DEPTH = 2
-# How long a source is waited for that has nothing new.
+# How long to wait for an idle source.
 _WAIT_S = 0.02
-# How often a source is asked for new partitions.
+# How often to check a source for new partitions.
 _LOOK_EVERY_S = 5.0
-# How long a partition that is behind the others and has more is waited for.
+# How long to wait for a lagging partition that has more records.
 _PATIENCE_S = 0.05
-# A partition without anything new answers many times a second. What is more between two answers is a pause: of this
-# process, of the one that has the log, or of the network.
+# An idle partition responds many times a second. A longer gap is a pause of this process, of the log's
+# process, or of the network.
 _MOMENT_S = 1.0
-# Whoever could not deliver during a pause tries again within so long.
+# Producers that could not deliver during a pause retry within this time.
 _AGAIN_S = 10.0
 
 
@@ -53,14 +53,14 @@ class SharedSource(Protocol):
 
 
 class Taken(NamedTuple):
-    """Records of a stream."""
+    """A chunk of records and the name of its stream."""
 
     stream: str
     chunk: EventChunk
 
 
 class _Answer(NamedTuple):
-    """What a partition had for us, at answered_s. taken_us: the newest event time that had been taken when it was asked."""
+    """The result of polling a partition. `taken_us` is the latest event time read before the poll."""
 
     chunk: EventChunk
     answered_s: float
@@ -69,10 +69,10 @@ class _Answer(NamedTuple):
 
 @dataclass(slots=True)
 class _Pause:
-    """A time in which a partition did not answer.
+    """A period in which a partition did not respond, so records may arrive up to `length_us` late.
 
-    length_us: what was on its way meanwhile may come as much later. past_us: an event time after it. until_s: when all that has
-    come, in seconds listened; None: not before what had piled up is read.
+    past_us: An event time after the pause.
+    until_s: The listening time by which delayed records have arrived. None until the backlog is read.
     """
 
     length_us: int
@@ -82,10 +82,10 @@ class _Pause:
 
 @dataclass(slots=True)
 class _Partition:
-    """newest_us: largest believed event time taken. answered_s: when its latest answer came.
+    """The read state of one partition.
 
-    listened_s: seconds so far in which it answered, without its pauses; quiet_from_s: of these, since when it has had
-    nothing more; None: it has. vouched_us: up to which event time it had nothing more when it was asked last.
+    newest_us, vouched_us: The latest trusted event time read, and the time vouched for by the last idle poll.
+    listened_s, quiet_from_s: The listening time, which excludes pauses, and its value when idling began.
     """
 
     stream: str
@@ -103,17 +103,17 @@ class _Partition:
 
     @property
     def quiet_s(self) -> float:
-        """For how long it has said that it has nothing more."""
+        """How long the partition has been idle, in seconds."""
         return 0.0 if self.quiet_from_s is None else self.listened_s - self.quiet_from_s
 
     def reached_us(self, idle_s: float) -> int:
-        """Up to which event time it has been read, but for what comes late."""
+        """Return the event time up to which the partition has been read, apart from late records."""
         is_idle = self.quiet_s >= idle_s
         reached_us = max(self.newest_us, self.vouched_us) if is_idle else self.newest_us
         return reached_us - sum(pause.length_us for pause in self.pauses)
 
     def hear(self, answer: _Answer) -> None:
-        """Take down when it answered, and whether it has more."""
+        """Record a poll's time and whether it returned records."""
         passed_s, self.answered_s = answer.answered_s - self.answered_s, answer.answered_s
         self.listened_s += min(passed_s, _MOMENT_S)
         if passed_s > _MOMENT_S:
@@ -136,12 +136,12 @@ class _Partition:
 
 
 class Inputs:
-    """The partitions of some streams; one thread's own.
+    """A reader that merges the partitions of several streams and tracks their watermark. Not thread-safe.
 
-    The watermark is the event time up to which all of them have been read, less the lateness. A partition
-    that has had nothing new for idle_s holds it back no further than to what had been taken when it was asked last. Where none
-    has anything new, it goes on with the clock, so that nothing waits for ever. After a pause it stays behind by as much, until
-    whatever was held up had time to come.
+    The watermark is the event time up to which all partitions have been read, minus the lateness. A partition
+    that has been idle for `idle_s` counts as read up to the latest event time at its last poll. If all are
+    idle, the watermark advances with the clock. After a pause, the watermark lags by the length of the pause
+    until delayed records have had time to arrive.
     """
 
     def __init__(
@@ -156,8 +156,9 @@ class Inputs:
         max_ahead_us: int,
         away_us: int = 0,
     ) -> None:
-        """positions: by stream, where to begin. newest_us: the largest event time before that. max_ahead_us: no true event
-        time is further ahead of the clock when it is appended, or where nobody knows when that was, read. away_us: how long nobody has read them before.
+        """positions, newest_us: The start positions by stream, and the latest event time before them.
+        max_ahead_us: How far a valid event time may be ahead of the append time, or else of the read time.
+        away_us: How long the streams went unread before this start.
         """
         self._sources = sources
         self._shared = {name: one for name, one in sources.items() if isinstance(one, SharedSource)}
@@ -178,22 +179,22 @@ class Inputs:
 
     @property
     def positions(self) -> dict[str, Positions]:
-        """By stream, the first offset of each partition that was not taken."""
+        """The next unread offset of each partition, by stream."""
         return {name: dict(positions) for name, positions in self._positions.items()}
 
     @property
     def have_ended(self) -> bool:
-        """Whether there will be no more records."""
+        """Whether all partitions have ended."""
         return all(one.has_ended and one.next is None for one in self._partitions.values())
 
     @property
     def latest_us(self) -> int:
-        """The latest event time that can be true."""
+        """The latest event time that is currently valid."""
         return self._clock.now_us() + self._max_ahead_us
 
     @property
     def held_back_s(self) -> float:
-        """By how much pauses hold the watermark back, at the partition that had the longest."""
+        """The largest delay that pauses add to any partition's watermark, in seconds."""
         held = (sum(pause.length_us for pause in one.pauses) for one in self._partitions.values())
         return max(held, default=0) / 1e6
 
@@ -203,12 +204,9 @@ class Inputs:
             one.chunks.close()
 
     def take(self, timeout_s: float) -> Taken | None:
-        """The next records, or None if there are none within timeout_s.
-
-        Raises ingest.errors.SourceError where a partition cannot be read.
-        """
+        """Return the next chunk, or None on timeout. Raises SourceError if a partition is unreadable."""
         found = self._next(self._clock.monotonic_s() + timeout_s)
-        # Afterwards: what came during a pause must not be taken before partitions that came then are known.
+        # Check afterwards, so that partitions created during a pause are known before its records are used.
         is_due = self._clock.monotonic_s() >= self._looked_at_s + _LOOK_EVERY_S
         if is_due or any(one.has_new_partitions for one in self._shared.values()):
             self._look()
@@ -223,7 +221,7 @@ class Inputs:
         )
         for one in by_age:
             if one.next is None and one.quiet_from_s is None:
-                # It is behind the others, and is being read.
+                # This partition lags the others and is still being read.
                 self._fill(one, _PATIENCE_S)
             if one.next is not None:
                 return self._taken(one, one.next)
@@ -234,7 +232,7 @@ class Inputs:
         return None
 
     def watermark_us(self) -> int:
-        """No record is expected any more whose event time is before."""
+        """Return the event time before which no more records are expected."""
         going = [one for one in self._partitions.values() if not one.has_ended]
         if not going:
             return AFTER_ALL
@@ -244,7 +242,7 @@ class Inputs:
         return reached_us + passed_us - self._lateness_us
 
     def _look(self) -> None:
-        """Begin to read partitions that are new."""
+        """Start reading new partitions."""
         self._looked_at_s = self._clock.monotonic_s()
         for stream, source in self._sources.items():
             for name in source.partitions():
@@ -258,7 +256,7 @@ class Inputs:
                     )
 
     def _fill(self, one: _Partition, timeout_s: float) -> None:
-        """See whether a partition has more."""
+        """Poll a partition for its next chunk."""
         if one.next is not None or one.has_ended:
             return
         try:
@@ -273,7 +271,7 @@ class Inputs:
     def _taken(self, one: _Partition, chunk: EventChunk) -> Taken:
         one.next = None
         if chunk.written_us is not None:
-            # What was too far ahead when it came is no better for being read later.
+            # A time that was too far ahead when it was written stays invalid, however late it is read.
             latest_us = chunk.written_us + self._max_ahead_us
             chunk = replace(chunk, columns=without_times_after(chunk.columns, latest_us))
         self._positions[one.stream][one.name] = chunk.span.end
@@ -287,11 +285,11 @@ class Inputs:
         return Taken(one.stream, chunk if shared is None else shared.own(chunk))
 
     def _answers(self, source: Source, partition: str, begin: int) -> Iterator[_Answer]:
-        """The chunks of a partition; a live source is asked again once it may have more. For a thread of its own."""
+        """Yield a partition's chunks, polling a live source as needed. Runs in a prefetch thread."""
         taken_us = self.newest_us
         for chunk in source.read(partition, begin):
             if self._is_closed:
-                return  # a silent source yields nothing at which its thread could be stopped
+                return  # a silent source never yields, so its thread must stop here
             if not chunk.is_silent:
                 yield _Answer(chunk, self._clock.monotonic_s(), taken_us)
             if chunk.is_quiet:

@@ -1,10 +1,10 @@
-"""The joiner itself: from impressions and actions to examples, without clock or I/O.
+"""The join logic, which turns impressions and actions into examples without a clock or I/O.
 
-Law: each impression gives exactly one example (and, where the policy corrects, at most one correction a label),
-with the labels that its actions within their windows say, in whatever order and however often records come.
-Only between actions of the same event time does their order decide which is the first or the last.
-It holds for records that come before event time has gone on by JoinSpec.remember_us; what comes later is
-counted and left out. Nothing more is written for an impression once the client has reported it as unused.
+Each impression yields exactly one example, plus at most one correction per label if the policy corrects. The
+labels reflect the actions within their windows, however the records are ordered or duplicated. Arrival order
+only breaks ties between actions with the same event time. This holds for records that are at most
+JoinSpec.remember_us late, and later records are counted and dropped. Nothing more is written for an
+impression once the client has reported it as unused.
 """
 
 from __future__ import annotations
@@ -41,18 +41,18 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I32, I64, Bool
     from trilith.ingest.joiner.spec import JoinSpec
 
-# So many examples are written in a step at most, not counting those of the same instant.
+# The limit on examples per step, apart from those due at the same instant.
 MOST_EXAMPLES = 1 << 14
 _KEEPS = {"occurred": FIRST, "first": FIRST, "last": LAST, "largest": LARGEST}
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """What a step came to.
+    """The result of one joiner step.
 
-    examples: each with the columns of its impression and those of the labels, in the order in which one would
-    have written them who looks at every instant: many corrections in a row would mislead who learns. rows: the
-    columns of the impressions in `shown`. gone: segments of which nothing is needed any more.
+    examples: Impressions with their labels, in due order, because a run of corrections would bias training.
+    rows: The columns of the impressions in `shown`.
+    gone: The segments that are no longer needed.
     """
 
     examples: pa.RecordBatch | None
@@ -63,7 +63,7 @@ class Joined:
 
 
 class Joiner:
-    """Joins one part of the requests. One thread's own."""
+    """A join of impressions with actions, for one part of the requests. Not thread-safe."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class Joiner:
         part: int = 0,
         parts: int = 1,
     ) -> None:
-        """segments: where impressions wait. part: which of several joiners this is, from 0 on."""
+        """`segments` stores the waiting impressions. `part` is this joiner's index among `parts`."""
         self.spec = spec
         self.counts = JoinCounts()
         self.watermark_us = BEFORE_ALL
@@ -87,7 +87,7 @@ class Joiner:
         self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
         self._keeps = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
         self._bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
-        # Of other labels nobody knows what they say before the example is written.
+        # The values of other labels are unknown until the example is written.
         self._is_known_at_once = np.array([label.keep == "occurred" for label in spec.labels])
         self._latest_us = AFTER_ALL - 1
         self.waiting = 0
@@ -99,11 +99,11 @@ class Joiner:
         watermark_us: int,
         latest_us: int = AFTER_ALL - 1,
     ) -> Joined:
-        """Take new records, then write what is due.
+        """Ingest new records, and return the examples that are due.
 
-        watermark_us: no record is expected any more whose event time is before. AFTER_ALL at the end of both
-        streams. These records themselves may well be from before it. Where that ends very many windows,
-        self.watermark_us gets there in several steps. latest_us: a record with a later event time is unusable.
+        watermark_us: The event time before which no further records are expected, or AFTER_ALL once both
+            streams have ended. If it closes many windows, self.watermark_us takes several steps to reach it.
+        latest_us: Records with a later event time are unusable.
         """
         self._latest_us = latest_us
         n = impressions.num_rows if impressions is not None else 0
@@ -133,10 +133,9 @@ class Joiner:
         )
 
     def restore_shown(self, shown: Shown, written: Bool, ended: Bool) -> None:
-        """Know impressions again, the whole of a segment in order; before restore_acted() and any step.
+        """Restore one whole segment of impressions. Call this after setting the watermark, before all else.
 
-        written, ended: bool[n], whose example was written, and of which nothing will come any more. The
-        watermark is set already.
+        written, ended: Masks of the impressions whose example was written, and of those that are finished.
         """
         table, spec = self._entries, self.spec
         ended = ended | (written & (not spec.corrects))
@@ -151,7 +150,7 @@ class Joiner:
         self.segments.restore(shown.segment, int(np.count_nonzero(~ended)))
 
     def restore_acted(self, acted: Acted) -> None:
-        """Know actions again; after all impressions."""
+        """Restore saved actions. Call this after all impressions are restored."""
         is_report = acted.labels >= UNUSED_ITEM
         self._note_unused(acted.where(is_report))
         acted = acted.where(~is_report)
@@ -160,7 +159,7 @@ class Joiner:
         self._link(entries[open_still], acted.where(open_still))
 
     def restore_told(self) -> None:
-        """Know again which actions were counted, written or given up; after all of them."""
+        """Recompute which actions were counted, written or expired. Call this after restore_acted()."""
         table = self._entries
         if self.spec.tallied is not None:
             self._new_actions(np.flatnonzero(table.phase[: table.used] != ENDED).astype(np.int32))
@@ -177,11 +176,11 @@ class Joiner:
 
     @property
     def oldest_us(self) -> int:
-        """Impressions that were shown until then are not known any more."""
+        """The event time up to which impressions have been forgotten."""
         return self.watermark_us - self.spec.close_us - self.spec.remember_us
 
     def _show(self, records: pa.RecordBatch) -> tuple[Shown | None, pa.RecordBatch | None, I32]:
-        """Take impressions in; those that are new, and their entries."""
+        """Ingest impressions, and return the new ones with their entries."""
         keys, good = keys_of(records)
         if self._parts > 1:
             own = in_part(keys, self._part, self._parts)
@@ -211,16 +210,16 @@ class Joiner:
         return shown, new, entries
 
     def _first_of_each(self, entries: I32) -> I64:
-        """Numbers of the entries that have no impression yet, each once."""
+        """Return the index of the first occurrence of each entry that has no impression yet."""
         new = np.flatnonzero(self._entries.shown_us[entries] == NOT_SHOWN)
         own, places = entries[new], self._entries.places
-        # Of several values for one place the last one stays.
+        # With repeated indices, NumPy keeps the last value assigned.
         places[own[::-1]] = new[::-1]
         first: I64 = new[places[own] == new]
         return first
 
     def _place(self, entries: I32, shown: Shown, begin: int) -> None:
-        """Let entries wait whose impressions lie in their segment from row `begin` on."""
+        """Schedule entries whose impressions are stored in their segment from row `begin`."""
         table = self._entries
         table.shown_us[entries] = shown.shown_us
         table.segments[entries] = shown.segment
@@ -231,7 +230,7 @@ class Joiner:
         self.waiting += len(entries)
 
     def _act(self, records: pa.RecordBatch) -> tuple[Acted | None, I32]:
-        """Take actions in; the entries of those that may count."""
+        """Ingest actions, and return those that may count with their entries."""
         found = self._usable_actions(records)
         entries = self._entries.find(found.keys)
         late = self._entries.phase[entries] == ENDED
@@ -243,7 +242,7 @@ class Joiner:
         return (found if len(entries) else None), entries
 
     def _link(self, entries: I32, found: Acted) -> None:
-        """Keep actions with their entries; without an impression they wait for it."""
+        """Attach actions to their entries. An action without an impression waits for it."""
         table = self._entries
         table.add_actions(entries, found.labels, found.values, found.times_us)
         alone = np.flatnonzero(table.shown_us[entries] == NOT_SHOWN)
@@ -256,7 +255,7 @@ class Joiner:
             )
 
     def _usable_actions(self, records: pa.RecordBatch) -> Acted:
-        """The actions that some label wants, once for each."""
+        """Return the usable actions, once for each label that counts them."""
         return self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
 
     def _take_unused(self, records: pa.RecordBatch, acted: Acted | None) -> Acted | None:
@@ -284,7 +283,7 @@ class Joiner:
         return found.where(own & usable)
 
     def _tally(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[Due]:
-        """What is to be counted at once: new impressions, with their entries, and new actions, of entries that were touched."""
+        """Return count-only records for new impressions and for the new actions of `touched` entries."""
         table, tallies = self._entries, []
         is_used = ~self._is_unused(new)
         if rows is not None and is_used.any():
@@ -298,7 +297,7 @@ class Joiner:
         return tallies + self._outcomes(*self._new_actions(entries))
 
     def _new_actions(self, entries: I32) -> tuple[I32, Chosen, Bool]:
-        """Of some entries those with actions, these, and bool[n, k], which of them are to be counted now, and were not before."""
+        """Return the entries that have actions, those actions, and a mask of the ones to count now."""
         table = self._entries
         is_shown = table.shown_us[entries] != NOT_SHOWN
         entries = entries[is_shown & table.has_actions(entries)]
@@ -309,7 +308,7 @@ class Joiner:
         return entries, chosen, new
 
     def _outcomes(self, entries: I32, chosen: Chosen, new: Bool) -> list[Due]:
-        """A record to be counted for each action that is new: bool[n, k]."""
+        """Return a count-only record for each action in the mask `new`, bool[n, k]."""
         table, (at, labels) = self._entries, np.nonzero(new)
         if not len(at):
             return []
@@ -323,9 +322,9 @@ class Joiner:
         return [tallies_of(rows, self.spec, one, at_us, shown=False)]
 
     def _write_due(self) -> tuple[list[Due], list[I32]]:
-        """Examples and corrections that are due by now, and the entries of the examples."""
+        """Return the examples and corrections that are due, and the entries of the examples."""
         table, examples, written = self._entries, [], []
-        # What was written may be due again, to be corrected or forgotten.
+        # A written entry may become due again, to be corrected or forgotten.
         while len(due := table.take_due(self.watermark_us)):
             is_shown = table.shown_us[due] != NOT_SHOWN
             alone, due = due[~is_shown], due[is_shown]
@@ -372,7 +371,7 @@ class Joiner:
         return found
 
     def _correct(self, entries: I32) -> list[Due]:
-        """What is to be said now of examples that were written."""
+        """Return the corrections that are due for examples already written."""
         table = self._entries
         entries = entries[(table.phase[entries] == WRITTEN) & table.has_actions(entries)]
         entries = entries[~self._is_unused(entries)]
@@ -403,13 +402,13 @@ class Joiner:
     def _examples(
         self, entries: I32, chosen: Chosen, told: Bool, *, corrects: bool
     ) -> pa.RecordBatch:
-        """The impressions of entries with labels; null for those that are not told."""
+        """Return the entries' impressions with their labels, which are null where `told` is False."""
         table = self._entries
         rows = self.segments.take(table.segments[entries], table.places[entries])
         return examples_of(rows, self.spec, chosen, told, corrects=corrects)
 
     def _end(self, entries: I32) -> None:
-        """Nothing comes of these impressions any more."""
+        """Mark impressions as finished, and release their rows."""
         table = self._entries
         table.phase[entries] = ENDED
         self._written.add(table.low[entries], table.shown_us[entries])

@@ -1,8 +1,7 @@
-"""Keys of 128 bits by which impressions and actions find each other.
+"""The 128-bit keys that match actions to impressions.
 
-A request id is hashed by XXH3 to 128 bits, so that two requests never share a key in practice: among 10^12 the
-chance is below 10^-14. Items are told apart by their identity as a feature (model.fids), so a clicked "12" is the
-shown 12.
+Request IDs are hashed with XXH3, so the chance of any collision among 10^12 requests is below 10^-14. Items
+are compared by their feature identity (model.fids), so a clicked "12" matches a shown 12.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from trilith.model.values import identifiers, texts
 if TYPE_CHECKING:
     from trilith.base.arrays import U64, Bool
 
-# Odd, so that the items of a request keep keys of their own.
+# An odd multiplier keeps the keys of a request's items distinct.
 _SPREAD = np.uint64(0x9E3779B97F4A7C15)
 
 
 def keys_of(records: pa.RecordBatch) -> tuple[U64, Bool]:
-    """uint64[n, 2], the key of each record, and bool[n], whether it has a request id.
+    """Return each record's key, uint64[n, 2], and whether it has a request ID, bool[n].
 
-    Without an item a record is about the request as a whole. The second half is the request's alone.
+    A record without an item refers to the whole request. The key's second half depends only on the request.
     """
     keys, has_request = hashes_of(records, REQUEST)
     if ITEM in records.schema.names and records.num_rows:
@@ -51,6 +50,6 @@ def hashes_of(records: pa.RecordBatch, column: str) -> tuple[U64, Bool]:
 
 
 def in_part(keys: U64, part: int, parts: int) -> Bool:
-    """bool[n], the keys that belong to one of several joiners. All items of a request share a part."""
+    """Return a mask of the keys that belong to one joiner. All items of a request share a joiner."""
     own: Bool = keys[:, 1] % np.uint64(parts) == np.uint64(part)
     return own

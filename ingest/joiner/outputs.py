@@ -47,7 +47,7 @@ class Outputs:
 
     @property
     def last_sequence(self) -> int:
-        """The highest sequence that any sink has."""
+        """The highest sequence number of any sink."""
         return max(sink.last_sequence for sink in self._sinks)
 
     def append(self, examples: pa.RecordBatch, sequence: int, partitions: int, column: str) -> None:

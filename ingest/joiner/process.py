@@ -1,13 +1,12 @@
-"""A joiner as a process: reads both streams, writes examples, and may be killed at any instant.
+"""The joiner process, which reads both streams, writes examples, and may be killed at any time.
 
-1. Take records in and find what is due; so far only memory has changed.
-2. Commit the state, the positions up to which records were taken, and the examples under the next sequence,
-   in one transaction.
-3. Append the examples to their partitions under that sequence.
+1. Ingest records and find the examples that are due. Only memory has changed so far.
+2. Commit the state, the read positions and the examples, with the next sequence number, in one transaction.
+3. Append the examples to their partitions with that sequence number.
 
-A crash before 2 leaves the last commit: the same records are read again. After a crash between 2 and 3 the
-next start appends the examples that were committed; after 3 it does so in vain, since the partitions have their
-sequence. The commit also records how the examples are split, which a restart may change. So every example is written once, whatever the chunks in which records come the second time.
+After a crash before step 2, the same records are read again. After a later crash, the next start appends the
+committed examples, and partitions that already have the sequence number ignore them. The commit also records
+how the examples are split, which a restart may change. So every example is written exactly once.
 """
 
 from __future__ import annotations
@@ -46,23 +45,22 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 IMPRESSIONS, ACTIONS = "impressions", "actions"
-# What waits for a commit at most: records taken in, and bytes of examples.
+# Commit early once this many records, or bytes of examples, are pending.
 _MOST_UNSAVED, _MOST_UNWRITTEN_BYTES = 1 << 17, 32 << 20
-# How often streams are told what is needed of them.
+# How often the streams are told which records to retain.
 _KEEP_EVERY_S = 10.0
 _TAKE_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class JoinPlan:
-    """What to join, and how.
+    """The inputs, outputs and settings of a joiner process.
 
-    folder: for the state, of this part alone. memory_bytes: how much the columns of waiting impressions may
-    take in memory; the others are read from the folder when they are due. commit_every_s: how long an
-    example waits at most to be written. lateness_us, idle_s, max_ahead_us: see Inputs.
-
-    sink, more_sinks: one for each partition of the examples. partitioned_by: examples with the same value in this
-    column share a partition. partitioner: see JoinState; if it is set, both sources are SharedSources.
+    folder: The state folder, which must not be shared with other joiners.
+    memory_bytes: The memory limit for waiting impressions. The rest are read from the folder when due.
+    commit_every_s: The longest time that a due example waits to be written.
+    sink, more_sinks, partitioned_by: One sink per output partition, and the column that selects the sink.
+    partitioner: See JoinState. If set, both sources must be SharedSources. For other timings, see Inputs.
     """
 
     spec: JoinSpec
@@ -83,26 +81,26 @@ class JoinPlan:
 
     @property
     def consumer(self) -> str:
-        """The name by which streams know who reads them, and sinks who writes."""
+        """The joiner's name as a consumer of its sources and a producer to its sinks."""
         return consumer_of(self.part, self.parts)
 
 
 def run_joiner(plan: JoinPlan, stop: threading.Event, clock: Clock | None = None) -> JoinCounts:
-    """Join until told to stop, or until both streams have ended. Raises what JoinerProcess raises."""
+    """Join until `stop` is set or both streams have ended. Raises as JoinerProcess does."""
     with JoinerProcess(plan, clock) as process:
         return process.run(stop)
 
 
 def consumer_of(part: int, parts: int) -> str:
-    """See JoinPlan.consumer."""
+    """Return the consumer name of joiner `part` of `parts`."""
     return "joiner" if parts == 1 else f"joiner-{part}-of-{parts}"
 
 
 class JoinerProcess:
-    """Joins from where the folder says; a context manager. One thread's own."""
+    """A joiner that resumes from its state folder. Use it as a context manager, from one thread."""
 
     def __init__(self, plan: JoinPlan, clock: Clock | None = None) -> None:
-        """Raises JoinStoreError if the folder is in use, or behind what was written."""
+        """Raises JoinStoreError if the folder is in use, or is older than the examples already written."""
         self._plan = plan
         self._clock = SystemClock() if clock is None else clock
         self._store = JoinStore(plan.folder)
@@ -142,12 +140,12 @@ class JoinerProcess:
 
     @property
     def waiting(self) -> int:
-        """How many impressions wait for their example."""
+        """The number of impressions whose example has not been written yet."""
         return self._joiner.waiting
 
     @property
     def watermark_us(self) -> int:
-        """The event time up to which it has joined."""
+        """The event time up to which the join is complete."""
         return self._joiner.watermark_us
 
     @property
@@ -155,9 +153,9 @@ class JoinerProcess:
         return self._inputs.held_back_s
 
     def run(self, stop: threading.Event, tell: Callable[[], object] | None = None) -> JoinCounts:
-        """Join until told to stop, or until both streams have ended. tell: called now and then.
+        """Join until `stop` is set or both streams have ended, calling `tell` after each step.
 
-        Raises ingest.errors.SourceError, SinkError and JoinStoreError; a new start goes on from there.
+        Raises SourceError, SinkError or JoinStoreError. A restart resumes from the last commit.
         """
         while not stop.is_set() and self.advance():
             if tell is not None:
@@ -168,7 +166,7 @@ class JoinerProcess:
         return self.counts
 
     def advance(self) -> bool:
-        """Take what comes next, and commit if it is time; False: both streams have ended."""
+        """Process the next chunk and commit if due. Return False once both streams have ended."""
         taken = self._inputs.take(_TAKE_S)
         records = {} if taken is None else {taken.stream: taken.chunk.columns}
         watermark_us = self._inputs.watermark_us()
@@ -190,7 +188,7 @@ class JoinerProcess:
         return not self._inputs.have_ended or self._joiner.watermark_us < AFTER_ALL
 
     def commit(self) -> None:
-        """Save what was taken in, and write what is due. After an error only close() is of use."""
+        """Save the state and write the due examples. After an error, only close() works."""
         changes, joiner = self._changes, self._joiner
         examples = concatenated(changes.examples) if changes.examples else None
         era = replace(self._state.eras[-1], watermark_us=joiner.watermark_us)
@@ -225,7 +223,7 @@ class JoinerProcess:
         self._outputs.append(examples, state.sequence, state.partitions, state.partitioned_by)
 
     def _keep(self) -> None:
-        """Let streams delete what is not needed any more."""
+        """Let the streams delete the records that are no longer needed."""
         self._kept_s = self._clock.monotonic_s()
         for name, source in self._sources.items():
             keeper = retained(source)
@@ -233,37 +231,40 @@ class JoinerProcess:
                 keeper.keep(self._plan.consumer, self._state.positions.get(name, {}))
 
     def close(self) -> None:
-        """Stop reading and give the folder back; what was not committed is taken in again next time."""
+        """Stop reading and release the folder. Uncommitted records are read again on the next start."""
         self._inputs.close()
         self._outputs.close()
         self._store.close()
 
     def _away_us(self) -> int:
-        """Since the last commit, and by how much a pause before that still held windows open."""
+        """Return the time since the last commit, plus any watermark delay that was pending then."""
         state, away_us = self._state, max(0, self._clock.now_us() - self._store.written_us)
         if state.watermark_us == BEFORE_ALL:
             return away_us
         return away_us + max(0, state.newest_us - state.watermark_us - self._plan.lateness_us)
 
     def _recover(self) -> tuple[JoinState, Joiner]:
-        """The state as of the last commit, whose examples are in the sink then."""
+        """Restore the last commit, and make sure that its examples are in the sinks."""
         plan, saved = self._plan, self._store.state()
         state = JoinState(partitioner=plan.partitioner) if saved is None else saved
         examples, outputs = self._store.examples(), self._outputs
         if state.partitioner != plan.partitioner:
             raise JoinStoreError(
-                f"{plan.folder} shares requests between joiners by {state.partitioner or 'xxh3'}, not by "
-                f"{plan.partitioner or 'xxh3'}; restore join.kafka.partitioner, or join into a new stream"
+                f"the joiner state in {plan.folder} assigns requests to joiners by "
+                f"{state.partitioner or 'xxh3'}, not by {plan.partitioner or 'xxh3'}; restore "
+                "join.kafka.partitioner, or join into a new stream"
             )
         if state.partitions > len(outputs):
             raise JoinStoreError(
-                f"{plan.folder} wrote {state.partitions} partitions of examples, but only {len(outputs)} are open; "
-                "restore the missing ones, or join into a new stream"
+                f"the joiner with state in {plan.folder} wrote {state.partitions} partitions of "
+                f"examples, but only {len(outputs)} are open; restore the missing partitions, or join "
+                "into a new stream"
             )
         if outputs.last_sequence > state.sequence:
             raise JoinStoreError(
-                f"{plan.folder} is behind the examples: these have sequence {outputs.last_sequence}, the state "
-                f"{state.sequence}. Give the joiner the folder it had, or a new stream for its examples"
+                f"the joiner state in {plan.folder} is behind the examples: the examples have sequence "
+                f"{outputs.last_sequence}, but the state has {state.sequence}. Give the joiner its "
+                "previous folder, or a new stream for its examples"
             )
         if examples is not None:
             self._append(examples, state)
@@ -275,12 +276,12 @@ class JoinerProcess:
 
 
 def restored(spec: JoinSpec, state: JoinState, store: JoinStore, part: int, parts: int) -> Joiner:
-    """A joiner that goes on from a state. Windows may have changed since: what was written stays so."""
+    """Rebuild a joiner from its saved state. Changed windows do not affect examples already written."""
     joiner = Joiner(spec, Segments(store.payload), part=part, parts=parts)
     joiner.counts, joiner.watermark_us = replace(state.counts), state.watermark_us
     acted = []
     for number, shown, actions in store.segments():
-        # Those of which it is a part; it came in the first one.
+        # The eras that the segment lived through. It was created in the first.
         eras = [era for era in state.eras if era.covers(number)]
         written = np.logical_or.reduce([era.written(shown.shown_us) for era in eras])
         ended = np.logical_or.reduce([era.ended(shown.shown_us) for era in eras])
@@ -293,7 +294,7 @@ def restored(spec: JoinSpec, state: JoinState, store: JoinStore, part: int, part
 
 
 def _renumbered(actions: Acted, labels: Sequence[str], spec: JoinSpec) -> Acted:
-    """Actions by the numbers that their labels have now; those of labels that are gone go as well."""
+    """Map actions to their labels' current numbers, and drop the actions of removed labels."""
     names = [label.name for label in spec.labels]
     if names == [*labels]:
         return actions
@@ -305,7 +306,7 @@ def _renumbered(actions: Acted, labels: Sequence[str], spec: JoinSpec) -> Acted:
 
 
 def with_era(state: JoinState, spec: JoinSpec, segment: int) -> JoinState:
-    """A state to go on from with these windows and labels. segment: the first new one."""
+    """Return the state with a new era from `segment` on, if the windows or labels have changed."""
     labels = tuple(label.name for label in spec.labels)
     new = Era(spec.write_us, spec.close_us, labels, state.watermark_us)
     if state.eras and replace(state.eras[-1], watermark_us=state.watermark_us) == new:

@@ -28,9 +28,9 @@ class RecentTimes:
         self._times: I64 = np.empty(0, np.int64)
 
     def newest(self, times: I64, reached_us: int | None, now_us: int) -> int:
-        """Add the partition's next event times, and return the largest that is believed; BEFORE_ALL if there is none.
+        """Add the partition's next event times, and return the latest trusted one, or BEFORE_ALL.
 
-        reached_us: the newest believed time of all partitions, which stands in for missing neighbours; None: it is not reliable yet.
+        reached_us: The latest trusted time of all partitions, if reliable. It replaces missing neighbors.
         """
         if not len(times):
             return BEFORE_ALL

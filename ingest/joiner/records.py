@@ -1,4 +1,4 @@
-"""Records as a joiner reads them: columns of any type, and what is wrong with them."""
+"""Extraction of keys, times and values from the joiner's input records, and counts of their outcomes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, U8, U64, Bool
     from trilith.ingest.joiner.spec import LabelSpec
 
-# Far enough from the ends of 64 bits that a window can be added.
+# Far enough from the int64 limits that adding a window cannot overflow.
 BEFORE_ALL, AFTER_ALL = -(1 << 61), 1 << 61
 # Stands in Acted.labels for the action UNUSED of one item, or of a whole request. Real labels have lower numbers.
 UNUSED_ITEM, UNUSED_REQUEST = 254, 255
@@ -30,12 +30,12 @@ UNUSED_ITEM, UNUSED_REQUEST = 254, 255
 
 @dataclass(slots=True)
 class JoinCounts:
-    """What became of every record.
+    """A joiner's counts of impressions and actions by outcome, excluding those of other joiners.
 
-    impressions = examples + duplicates + too_late + unusable_impressions + discarded + those that wait.
-    discarded: impressions of responses that the client reported as unused. actions: those that
-    a label wants, once for each label; late: their impression had ended; alone: none came for them, or it ended
-    before a restart and is not known any more. What belongs to other parts is not counted.
+    impressions = examples + duplicates + too_late + unusable_impressions + discarded + waiting. `discarded`
+    counts impressions that the client reported as unused. `actions` counts an action once per matching label.
+    A late action arrived after its impression ended. An action is alone if its impression never arrived, or
+    ended before a restart.
     """
 
     impressions: int = 0
@@ -52,13 +52,13 @@ class JoinCounts:
 
     @property
     def waiting(self) -> int:
-        """Impressions that wait for what becomes of them."""
+        """The number of impressions whose outcome is still open."""
         ended = self.examples + self.duplicates + self.too_late + self.unusable_impressions
         return self.impressions - ended - self.discarded
 
 
 class Shown(NamedTuple):
-    """New impressions: the segment they were added to, their keys, uint64[n, 2], and times."""
+    """New impressions, with their segment number, keys (uint64[n, 2]) and event times."""
 
     segment: int
     keys: U64
@@ -66,7 +66,7 @@ class Shown(NamedTuple):
 
 
 class Acted(NamedTuple):
-    """Actions that may count: keys, uint64[n, 2], numbers of labels, values and times."""
+    """Actions that may count, with their keys (uint64[n, 2]), label numbers, values and event times."""
 
     keys: U64
     labels: U8
@@ -74,11 +74,11 @@ class Acted(NamedTuple):
     times_us: I64
 
     def where(self, mask: Bool) -> Acted:
-        """Some of them, bool[n]."""
+        """Return the actions selected by a mask."""
         return Acted(self.keys[mask], self.labels[mask], self.values[mask], self.times_us[mask])
 
     def followed_by(self, more: Acted) -> Acted:
-        """Concatenate these actions and more."""
+        """Return these actions followed by `more`."""
         return Acted(
             np.concatenate([self.keys, more.keys]),
             np.concatenate([self.labels, more.labels]),
@@ -90,8 +90,8 @@ class Acted(NamedTuple):
 def actions_for(
     records: pa.RecordBatch, labels: Sequence[LabelSpec], latest_us: int
 ) -> tuple[Acted, Bool]:
-    """The actions that labels want, once for each label, and bool[n], which can be used."""
-    # Of those that do not say what they are, each counts as one that cannot be used.
+    """Return the actions, once per matching label, and a mask of the usable ones."""
+    # Without an action column, every record counts as unusable.
     wanted = [np.arange(records.num_rows)]
     if ACTION in records.schema.names:
         names = texts(records[ACTION])[0]
@@ -126,7 +126,7 @@ def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[Acted, Bool] | N
 
 
 def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:
-    """The records, without the event time of each that is after its latest_us, int64[n]: it cannot be used."""
+    """Return the records with each event time that is after its `latest_us`, int64[n], set to null."""
     times_us, known = event_times(records, AFTER_ALL)
     absurd = known & (times_us > latest_us)
     if not absurd.any():
@@ -138,7 +138,7 @@ def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBat
 
 
 def event_times(records: pa.RecordBatch, latest_us: int) -> tuple[I64, Bool]:
-    """int64[n], event times, and bool[n], which can be used: none is after latest_us."""
+    """Return the event times, int64[n], and a mask of those that are present and not after `latest_us`."""
     if TIME not in records.schema.names:
         return np.zeros(records.num_rows, np.int64), np.zeros(records.num_rows, np.bool_)
     column = records[TIME]
@@ -152,7 +152,7 @@ def event_times(records: pa.RecordBatch, latest_us: int) -> tuple[I64, Bool]:
 
 
 def _equal(texts: Any, text: str) -> Bool:
-    """bool[n]; null equals nothing."""
+    """Return a mask of the strings that equal `text`. Nulls never match."""
     equal: Any = pc.equal(texts, pa.scalar(text))
     mask: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return mask

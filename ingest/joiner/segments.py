@@ -1,7 +1,7 @@
-"""The columns of impressions that wait, in segments, in the order in which they came.
+"""Storage for the columns of waiting impressions, in segments ordered by arrival.
 
-A segment is in memory, or only where it was saved: whoever saves them says how one is loaded again. The
-oldest ones are needed first, so the newest ones leave memory first.
+A saved segment may be evicted from memory and reloaded through a callback. The oldest segments are needed
+first, so the newest are evicted first.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I32
 
-# A segment with so many rows is full, or with so many bytes: whoever sends impressions chooses how long their texts are.
+# A segment is full at this many rows or bytes. The byte limit guards against long strings.
 SEGMENT_ROWS = 8_192
 SEGMENT_BYTES = 16 << 20
 
 
 @dataclass(slots=True)
 class _Segment:
-    """parts: its rows; none while it is not in memory. waiting: how many are still needed."""
+    """`parts` is empty while the segment is evicted. `waiting` counts the rows still needed."""
 
     parts: list[pa.RecordBatch] = field(default_factory=list)
     rows: int = 0
@@ -36,19 +36,19 @@ class _Segment:
 
 
 class Segments:
-    """Rows by the number of their segment and their place in it; one thread's own."""
+    """Impression rows, addressed by segment number and row index. Not thread-safe."""
 
     def __init__(self, load: Callable[[int], pa.RecordBatch] | None = None) -> None:
-        """load: the whole of a segment that was forgotten."""
+        """load: Loads a whole evicted segment."""
         self._load = load
         self._segments: dict[int, _Segment] = {}
         self._gone: list[int] = []
         self.newest = 0
-        # Of the segments in memory.
+        # The size of the segments in memory.
         self.n_bytes = 0
 
     def add(self, rows: pa.RecordBatch) -> tuple[int, int]:
-        """Keep rows, which must own their memory: the number of their segment, and the place of the first."""
+        """Store rows, which must own their memory. Return their segment number and first row index."""
         segment = self._segments.get(self.newest)
         if segment is not None and (
             segment.rows >= SEGMENT_ROWS or segment.n_bytes >= SEGMENT_BYTES
@@ -67,13 +67,13 @@ class Segments:
         return self.newest, begin
 
     def restore(self, number: int, waiting: int) -> None:
-        """Know a segment again that was saved, with so many rows that are still needed."""
+        """Register a saved segment of which `waiting` rows are still needed."""
         self._segments[number] = _Segment(rows=SEGMENT_ROWS, waiting=waiting)
         self.newest = max(self.newest, number + 1)
         self._drop_if_done(number)
 
     def take(self, segments: I32, places: I32) -> pa.RecordBatch:
-        """Some rows, at least one, in the order asked for. A column that a segment lacks is null there."""
+        """Return one or more rows in the requested order. Columns that a segment lacks are null."""
         if segments[0] == segments[-1] and (segments == segments[0]).all():
             return _taken(self.whole(int(segments[0])), places)
         order = np.argsort(segments, kind="stable")
@@ -92,25 +92,25 @@ class Segments:
         return taken.take(arrow_array(back))
 
     def release(self, segments: I32) -> None:
-        """Rows of these segments are needed no more; each number once a row."""
+        """Release one row for each segment number in `segments`."""
         numbers, counts = np.unique(segments, return_counts=True)
         for number, count in zip(numbers.tolist(), counts.tolist(), strict=True):
             self._segments[number].waiting -= count
             self._drop_if_done(number)
 
     def take_gone(self) -> list[int]:
-        """The segments of which nothing is needed any more, each told once."""
+        """Return the segments that have become unneeded since the last call."""
         gone, self._gone = self._gone, []
         return gone
 
     def full(self, since: int) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Segments from number `since` on to which nothing will be added."""
+        """Yield the full segments from number `since` on."""
         for number in range(since, self.newest):
             if number in self._segments:
                 yield number, self.whole(number)
 
     def forget(self, most_bytes: int) -> None:
-        """Let full segments leave memory until it holds no more than most_bytes; all must have been saved."""
+        """Evict full segments until memory use is at most `most_bytes`. All must have been saved."""
         for number in sorted(self._segments, reverse=True):
             if self.n_bytes <= most_bytes:
                 return
@@ -120,13 +120,13 @@ class Segments:
                 segment.parts, segment.n_bytes = [], 0
 
     def _drop_if_done(self, number: int) -> None:
-        # More rows may come to the newest one.
+        # The newest segment may still receive rows.
         if self._segments[number].waiting == 0 and number != self.newest:
             self.n_bytes -= self._segments.pop(number).n_bytes
             self._gone.append(number)
 
     def whole(self, number: int) -> pa.RecordBatch:
-        """All rows of a segment, loaded if it is not in memory."""
+        """Return all rows of a segment, loading it if it was evicted."""
         segment = self._segments[number]
         if len(segment.parts) != 1:
             if segment.parts:

@@ -1,4 +1,4 @@
-"""What a joiner makes of impressions and actions: labels, their windows, and when an example is written."""
+"""The join specification: labels, their attribution windows, and when examples are written."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ from typing import Literal
 
 from trilith.ingest.errors import JoinSpecError
 
-# The columns by which records of the loop are joined.
+# The columns by which impressions and actions are joined.
 REQUEST, ITEM, ACTION, VALUE, TIME = "request_id", "item", "action", "value", "event_ts_us"
-# Whether an example corrects one that was written before; what it counts, by the score of its impression.
+# The columns that mark a correction, weight an example, and hold the impression's model score.
 CORRECTS, WEIGHT, SCORE = "corrects", "weight", "score"
 # The action by which a client reports that it did not use a response, unless a label has this action.
 UNUSED = "unused"
-# A second example counts for no more than that, however sure the model was.
+# The cap on a correction's weight, however confident the model was.
 MOST_WEIGHT = 100.0
 
 Policy = Literal["wait", "drop", "fake_negatives", "two_windows"]
 Keep = Literal["occurred", "first", "last", "largest"]
 
-# As many as a label has bits for in the state of an impression.
+# An entry's bit masks have one bit per label.
 _MOST_LABELS = 32
 
 
 @dataclass(frozen=True, slots=True)
 class LabelSpec:
-    """A column of the examples that actions decide.
+    """A label column whose value the joiner derives from actions.
 
-    action: the actions that count. window_us: how long after its impression one counts. keep: "occurred":
-    the label is 1 if there was one, else 0; otherwise the value of the first, the last or the largest,
-    null if there was none. delay: whether the column NAME_delay_us says how long it took.
+    action, window_us: The action that counts, and for how long after the impression it counts.
+    keep: "occurred" gives 1 or 0. The others give the first, last or largest action value, or null.
+    delay: Whether to add the column NAME_delay_us with the time from impression to action.
     """
 
     name: str
@@ -45,26 +45,21 @@ class LabelSpec:
 
 @dataclass(frozen=True, slots=True)
 class JoinSpec:
-    """How examples are made.
+    """The labels that a joiner computes and its policy for delayed feedback.
 
-    policy, for labels that come late:
-    - wait: an example is written when the longest window has ended, with all its labels.
-    - drop: it is written first_us after its impression; labels that come later are lost.
-    - fake_negatives: it is written at once with labels 0, and once more for each label that comes (Ktena
-      et al. 2019). The learner has to weight for it.
-    - two_windows: it is written first_us after its impression, and once more when the longest window has
-      ended if a label has changed.
+    - wait: Write the example with all labels when the longest window ends.
+    - drop: Write the example `first_us` after its impression. Later labels are lost.
+    - fake_negatives: Write the example immediately with labels of 0, and again for each label that arrives
+      (Ktena et al. 2019). Training must weight the examples accordingly.
+    - two_windows: Write the example after `first_us`, and again after the longest window if a label changed.
 
-    Where an example may be written again, the column "weight" makes up for it if impressions have the model's
-    "score" p: a positive counts 1 / (1 - p) times where it was a negative before, since the negative moved the
-    logit by -p and the positive moves it by 1 - p, and together they are to move it by 1 - p.
+    If impressions have the model's "score" p, the column "weight" gives a correction the weight 1 / (1 - p).
+    The earlier negative moved the logit by -p, so both together move it by 1 - p, as a single positive would.
 
-    remember_us: how long after its example an impression is known, and how long an action waits for its
-    impression, both in event time.
-
-    tallied: with it, records that are only counted go with the examples: one when an impression comes, and one when an action on it
-    comes for a label that says whether there was one; for others with the example. They have these columns of the impression, and
-    the event time of what happened. None: there are none.
+    remember_us: How long, in event time, impressions are kept for deduplication and actions wait for them.
+    tallied: If set, count-only records with these impression columns accompany the examples. One is written
+        when an impression arrives, and one per action: on arrival for "occurred" labels, and otherwise with
+        the example. Each has the event time of its impression or action.
     """
 
     labels: tuple[LabelSpec, ...]
@@ -75,29 +70,39 @@ class JoinSpec:
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.labels) <= _MOST_LABELS:
-            raise JoinSpecError(f"{len(self.labels)} labels; give 1 to {_MOST_LABELS}")
+            raise JoinSpecError(
+                f"the join has {len(self.labels)} labels; define 1 to {_MOST_LABELS}"
+            )
         made = [column for label in self.labels for column in label.columns]
         for name in made:
             if made.count(name) > 1 or name in (REQUEST, ITEM, TIME, CORRECTS, WEIGHT):
-                raise JoinSpecError(f"column {name!r} is made twice; give the label another name")
+                raise JoinSpecError(
+                    f"the join would create the column {name!r} twice; rename the label"
+                )
         for label in self.labels:
             if label.window_us <= 0:
-                raise JoinSpecError(f"the window of {label.name!r} is empty; give it some time")
+                raise JoinSpecError(
+                    f"the window of label {label.name!r} is empty; set a positive duration"
+                )
             if self.policy == "fake_negatives" and label.keep != "occurred":
                 raise JoinSpecError(
-                    f"{label.name!r} keeps a value, which no fake negative stands for; choose another policy, "
-                    "or let the label say whether the action occurred"
+                    f"label {label.name!r} keeps an action's value, which the fake_negatives policy "
+                    "does not support; choose another policy, or set keep to occurred"
                 )
         has_first = self.policy in ("drop", "two_windows")
         if has_first != (self.first_us is not None):
-            advice = "needs a first window" if has_first else "has no first window; leave it out"
+            advice = (
+                "needs a first window" if has_first else "has no first window; remove that setting"
+            )
             raise JoinSpecError(f"policy {self.policy} {advice}")
         if self.first_us is not None and not 0 < self.first_us < self.longest_us:
             raise JoinSpecError(
-                "the first window must be longer than 0 and shorter than the longest window of a label"
+                "the first window must be longer than 0 and shorter than the longest label window"
             )
         if self.remember_us <= 0:
-            raise JoinSpecError("keys must be remembered for some time; else duplicates pass")
+            raise JoinSpecError(
+                "the time to remember keys must be positive, or duplicates cannot be detected"
+            )
 
     @property
     def longest_us(self) -> int:
@@ -105,17 +110,17 @@ class JoinSpec:
 
     @property
     def close_us(self) -> int:
-        """How long after an impression nothing is written for it any more."""
+        """The time after an impression at which its last output is written."""
         return self.longest_us if self.policy != "drop" else self.first_us or 0
 
     @property
     def write_us(self) -> int | None:
-        """How long after an impression its example is written; None: at once, as it comes in."""
+        """The time after an impression at which its example is written, or None for immediately."""
         if self.policy == "fake_negatives":
             return None
         return self.first_us if self.first_us is not None else self.longest_us
 
     @property
     def corrects(self) -> bool:
-        """Whether an example may be written again."""
+        """Whether an example may later be followed by a correction."""
         return self.policy in ("fake_negatives", "two_windows")

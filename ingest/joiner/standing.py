@@ -1,4 +1,4 @@
-"""How a joiner stands: whether it gets on, as others are told who cannot look into its streams."""
+"""A joiner's status and stall detection, for observers that cannot see its streams."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ _STEP_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class JoinStanding:
-    """counts: None before anything was joined. fault: why it joins nothing now; "": it does, or has nothing to join.
-    stalled_s: for how long it has not got on: with a step, or with time while impressions wait; 0.0: it does.
+    """A joiner's status. `fault` is the error that stopped it, and `counts` is None before its first step.
+
+    stalled_s: How long a step has hung, or the watermark has stalled while impressions wait.
     """
 
     counts: JoinCounts | None = None
@@ -25,10 +26,9 @@ class JoinStanding:
 
 
 class JoinWatch:
-    """Told by the joiner's thread between any two steps, and asked by others.
+    """A stall detector that the joiner's thread updates between steps and other threads read.
 
-    Time passes for a joiner with its watermark. That rests while a partition is waited for that may have more, and after a
-    pause for as long as that was.
+    The watermark may stand still while a partition is awaited, and after a pause for the length of the pause.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -41,19 +41,19 @@ class JoinWatch:
         self._stepped_s = self._held_back_s = 0.0
 
     def begin(self, patience_s: float) -> None:
-        """It joins from now on. patience_s: for how long its watermark may rest."""
+        """Record that joining has started. `patience_s` is how long the watermark may stand still."""
         self._fault, self._patience_s = "", patience_s
         self._moved_s = self._stepped_s = self._clock.monotonic_s()
 
     def note(self, counts: JoinCounts, watermark_us: int, held_back_s: float = 0.0) -> None:
-        """It has taken a step. held_back_s: see Inputs."""
+        """Record a completed step. For `held_back_s`, see Inputs."""
         self._held_back_s = held_back_s
         self._counts, self._stepped_s = counts, self._clock.monotonic_s()
         if watermark_us != self._watermark_us or not counts.waiting:
             self._watermark_us, self._moved_s = watermark_us, self._stepped_s
 
     def fail(self, fault: str) -> None:
-        """It joins nothing until it begins again."""
+        """Record that joining has stopped with an error, until the next begin()."""
         self._fault, self._moved_s = fault, None
 
     @property

@@ -1,8 +1,8 @@
-"""What a joiner must not forget, in LMDB: each commit is one transaction, durable when it returns.
+"""The joiner's durable state in LMDB. Each commit is one transaction.
 
-By segment there are the columns of impressions ("p", Arrow IPC), their keys and times ("k"), and the actions
-that came meanwhile ("a"). A commit adds a part to each; when a segment is full its parts become one. Besides,
-there is one state ("s"), and the examples that were written last ("x").
+Each segment has impression columns ("p", Arrow IPC), their keys and times ("k"), and the actions that arrived
+while it was open ("a"). A commit adds a part to each, and the parts are merged when the segment is full. The
+store also holds the state ("s") and the latest examples ("x").
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ _COMPRESSED = pa.ipc.IpcWriteOptions(compression="lz4")
 
 @dataclass(frozen=True, slots=True)
 class Era:
-    """How long impressions waited that came before segment `end`, and the watermark when that changed.
+    """A period with fixed join settings, which applied to the segments before `end` (None if current).
 
-    write_us, close_us: see JoinSpec. labels: their names, by the numbers that actions were saved with. end: None:
-    nothing has changed since.
+    write_us, close_us, labels: See JoinSpec. Saved actions refer to labels by their index here.
+    watermark_us: The watermark at the end of the period.
     """
 
     write_us: int | None
@@ -62,28 +62,28 @@ class Era:
     end: int | None = None
 
     def covers(self, segment: int) -> bool:
-        """Whether the impressions of a segment came by then."""
+        """Return whether a segment was created before this era ended."""
         return self.end is None or segment < self.end
 
     def written(self, shown_us: I64) -> Bool:
-        """bool[n], of which impressions the example was written."""
+        """Return a mask of the impressions whose example was written in this era."""
         if self.write_us is None:
             return np.ones(len(shown_us), np.bool_)
         return shown_us + self.write_us <= self.watermark_us
 
     def ended(self, shown_us: I64) -> Bool:
-        """bool[n], for which impressions nothing more was to come."""
+        """Return a mask of the impressions that had ended by the end of this era."""
         return shown_us + self.close_us <= self.watermark_us
 
 
 @dataclass(frozen=True, slots=True)
 class JoinState:
-    """As of a commit. positions: by stream, the first offset of each partition that was not taken in.
-    newest_us: the largest event time of all records.
+    """A joiner's state as of a commit.
 
-    sequence: that of the newest examples; 0: there were none. eras: the last one is that of this state.
-    partitions, partitioned_by: over how many partitions the newest examples are split, and by which column.
-    partitioner: the hash of Kafka that assigns requests to several joiners; None: ingest.joiner.keys.in_part does.
+    positions, newest_us: The next unread offsets by stream and partition, and the latest event time read.
+    sequence: The sequence number of the latest examples, or 0 if there were none.
+    partitions, partitioned_by: Over how many partitions the latest examples are split, and by which column.
+    partitioner: The Kafka hash that assigns requests to joiners. None means ingest.joiner.keys.in_part.
     """
 
     positions: dict[str, Positions] = field(default_factory=dict)
@@ -102,12 +102,12 @@ class JoinState:
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """Raises JoinStoreError for the state of another version."""
+        """Deserialize a state. Raises JoinStoreError for an unsupported format version."""
         found = msgpack.unpackb(data)
         if found.pop("version") not in _READABLE:
             raise JoinStoreError(
-                "the joiner's state was written by another version; run that one until its streams have "
-                "ended, or begin with an empty folder"
+                "the joiner's state was written by another version of Trilith; run that version until "
+                "its streams have ended, or start with an empty folder"
             )
         return cls(
             **{
@@ -121,7 +121,7 @@ class JoinState:
 
 
 class SavedSegment(NamedTuple):
-    """The impressions of a segment in order, without their columns, and the actions that came meanwhile."""
+    """A saved segment's impression keys, in order, and the actions that arrived while it was open."""
 
     number: int
     shown: Shown
@@ -129,7 +129,7 @@ class SavedSegment(NamedTuple):
 
 
 class Changes:
-    """What steps have changed since the last commit."""
+    """The changes that steps have made since the last commit."""
 
     def __init__(self) -> None:
         self.shown: list[tuple[Shown, pa.RecordBatch]] = []
@@ -138,7 +138,7 @@ class Changes:
         self.examples: list[pa.RecordBatch] = []
 
     def add(self, joined: Joined) -> None:
-        """Take note of a step."""
+        """Add the changes of one step."""
         if joined.shown is not None and joined.rows is not None:
             self.shown.append((joined.shown, joined.rows))
         self.acted += [] if joined.acted is None else [joined.acted]
@@ -147,27 +147,30 @@ class Changes:
 
 
 class JoinStore:
-    """A folder with the state of one joiner, and the right to write there. One thread at a time."""
+    """One joiner's state folder, locked for exclusive use. Not thread-safe."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises JoinStoreError if another process holds it, or it cannot be used."""
+        """Lock and open the folder. Raises JoinStoreError if it is in use or unusable."""
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._lock = (folder / "lock").open("w")
         except OSError as error:
-            raise JoinStoreError(f"{folder}: {error.strerror}; name another folder") from error
+            raise JoinStoreError(
+                f"cannot use {folder} for the joiner's state: {error.strerror}; choose another folder"
+            ) from error
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             self._lock.close()
             raise JoinStoreError(
-                f"{folder} is in use by another joiner; stop that one, or give each a part of its own"
+                f"{folder} is in use by another joiner; stop that joiner, or give each joiner its own "
+                "part"
             ) from error
         self._folder = folder
         data = folder / _DATA
-        # When something was last committed, by the wall clock; where nothing ever was: after all others.
+        # The wall-clock time of the last commit, or AFTER_ALL if there was none.
         self.written_us = data.stat().st_mtime_ns // 1_000 if data.exists() else AFTER_ALL
-        # The lock is ours: LMDB needs none of its own.
+        # This process holds the folder's lock, so LMDB needs no lock of its own.
         try:
             self._environment: Any = lmdb.open(
                 str(folder), map_size=_FIRST_MAP_BYTES, lock=False, readahead=False
@@ -175,18 +178,18 @@ class JoinStore:
         except lmdb.Error as error:
             self._lock.close()
             raise self._unreadable(error) from error
-        # The newest event time among the keys and among the actions of a segment.
+        # The latest event time among each segment's keys, and among its actions.
         self._newest_us: dict[tuple[bytes, int], int] = {}
         self._part = 0
 
     def close(self) -> None:
-        """Give the folder back."""
+        """Close the store and release the folder's lock."""
         self._environment.close()
         self._lock.close()
 
     @contextmanager
     def _reading(self) -> Iterator[Any]:
-        """A transaction that changes nothing. Raises JoinStoreError where the data is damaged."""
+        """Yield a read-only transaction. Raises JoinStoreError if the data is corrupt."""
         try:
             with self._environment.begin() as transaction:
                 yield transaction
@@ -203,35 +206,35 @@ class JoinStore:
         if isinstance(error, lmdb.MemoryError):
             return self._unmappable()
         return JoinStoreError(
-            f"{self._folder} cannot be read: {error}. Look at its disk; where the data is lost, join into a new "
-            "stream of examples"
+            f"{self._folder} cannot be read: {error}. Check its disk; if the data is lost, join into a "
+            "new stream of examples"
         )
 
     def state(self) -> JoinState | None:
-        """As of the last commit; None: there was none."""
+        """Return the state as of the last commit, or None if there was no commit."""
         with self._reading() as transaction:
             data = transaction.get(_STATE)
         return None if data is None else JoinState.decode(data)
 
     def examples(self) -> pa.RecordBatch | None:
-        """Those of the newest sequence, if they may not be in the sink."""
+        """Return the latest examples, unless they are known to be in the sinks."""
         with self._reading() as transaction:
             data = transaction.get(_EXAMPLES)
         return None if data is None else _decoded(data)
 
     def settle(self) -> None:
-        """Forget the newest examples: they are in the sink, which may not know their sequence for ever."""
+        """Delete the latest examples once they are in the sinks, which may later forget their sequence."""
         self._write(lambda transaction: transaction.delete(_EXAMPLES))
 
     def payload(self, segment: int) -> pa.RecordBatch:
-        """The columns of a segment's impressions."""
+        """Load the columns of a segment's impressions."""
         with self._reading() as transaction:
             return concatenated(
                 [_decoded(data) for _, data in _parts(transaction, _PAYLOAD, segment)]
             )
 
     def segments(self) -> Iterator[SavedSegment]:
-        """All that are needed, in order."""
+        """Yield all saved segments in order."""
         with self._reading() as transaction:
             numbers = {
                 _number(key) for kind in (_KEYS, _ACTIONS) for key in _keys(transaction, kind)
@@ -270,10 +273,10 @@ class JoinStore:
         full: Sequence[tuple[int, pa.RecordBatch]],
         oldest_us: int,
     ) -> None:
-        """Save what has changed; all of it or, after an error, nothing.
+        """Save the changes atomically. Raises JoinStoreError.
 
-        newest: the segment that is being filled. full: those that have become full, with their columns.
-        oldest_us: keys and actions that are older are needed no more. Raises JoinStoreError.
+        newest, full: The segment that is being filled, and the newly full segments with their columns.
+        oldest_us: Older keys and actions are deleted.
         """
         self._part += 1
 
@@ -324,8 +327,8 @@ class JoinStore:
             raise self._unmappable() from error
         except lmdb.Error as error:
             raise JoinStoreError(
-                f"{self._folder} cannot be written: {error}; free space on its disk, then start the joiner "
-                "again: it goes on where it was"
+                f"{self._folder} cannot be written: {error}; free space on its disk, then restart the "
+                "joiner, which resumes from its last commit"
             ) from error
 
     def _save_payload(self, transaction: Any, changes: Changes, full: dict[int, Any]) -> None:
@@ -354,7 +357,7 @@ class JoinStore:
         )
 
     def _older(self, oldest_us: int, newest: int) -> list[tuple[bytes, int]]:
-        """Keys and actions that can be forgotten. More may come to those of the newest segment."""
+        """Return the expired keys and actions, except those of the newest segment, which may grow."""
         return [
             place
             for place, newest_us in self._newest_us.items()
@@ -388,7 +391,7 @@ def _keys(transaction: Any, kind: bytes) -> Iterator[bytes]:
 
 
 def _parts(transaction: Any, kind: bytes, segment: int) -> list[tuple[bytes, bytes]]:
-    """The parts of a segment, in order."""
+    """Return the parts of a segment, in order."""
     cursor = transaction.cursor()
     found = []
     if cursor.set_range(_key(kind, segment, 0)):

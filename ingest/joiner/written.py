@@ -1,7 +1,7 @@
-"""The keys of impressions that have ended, so that one which comes again is known.
+"""The keys of ended impressions, kept to detect duplicates.
 
-A repeated impression has the event time of the first one, so only those with the same time are looked
-through, and only for impressions that come after their own end.
+A duplicate has the same event time as the original, so only keys from that time are searched, and only for
+impressions that arrive after their windows have closed.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ import numpy as np
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64, Bool
 
-# Keys are forgotten by the eighth of the time for which they are remembered.
+# Keys expire in buckets, each an eighth of the retention time.
 _PARTS = 8
 
 
 class WrittenKeys:
-    """Halves of keys, 8 bytes each, by event time; one thread's own."""
+    """A set of 8-byte key halves, bucketed by event time. Not thread-safe."""
 
     def __init__(self, remember_us: int) -> None:
         self._part_us = max(1, remember_us // _PARTS)
-        # By part of the time: sorted arrays, each less than half as long as the one before it.
+        # For each bucket, sorted arrays that are each at most half as long as the previous one.
         self._runs: dict[int, list[U64]] = {}
 
     def add(self, keys: U64, shown_us: I64) -> None:
-        """Remember keys, uint64[n], of impressions shown at shown_us, int64[n]."""
+        """Add the keys, uint64[n], of impressions shown at `shown_us`, int64[n]."""
         parts = shown_us // self._part_us
         for part in np.unique(parts).tolist():
             runs = self._runs.setdefault(part, [])
@@ -36,7 +36,7 @@ class WrittenKeys:
             runs.append(run)
 
     def contains(self, keys: U64, shown_us: I64) -> Bool:
-        """bool[n], which keys were added with that time."""
+        """Return a mask of the keys that were added with these times."""
         found = np.zeros(len(keys), np.bool_)
         parts = shown_us // self._part_us
         for part in np.unique(parts).tolist():
@@ -46,7 +46,7 @@ class WrittenKeys:
         return found
 
     def contains_ever(self, keys: U64) -> Bool:
-        """Return bool[n], which keys were added with any time."""
+        """Return a mask of the keys that were added with any time."""
         found = np.zeros(len(keys), np.bool_)
         for runs in self._runs.values():
             for run in runs:
@@ -54,7 +54,7 @@ class WrittenKeys:
         return found
 
     def forget(self, shown_before_us: int) -> None:
-        """Forget the keys of impressions that were shown before a time, at least all but an eighth."""
+        """Drop the buckets whose impressions were all shown before the given time."""
         for part in [p for p in self._runs if (p + 1) * self._part_us <= shown_before_us]:
             del self._runs[part]
 

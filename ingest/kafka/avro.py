@@ -1,8 +1,8 @@
-"""Messages of Avro as records, read by fastavro.
+"""Decoding of Avro messages into records with fastavro.
 
-fastavro believes what a message says: a count of items that take no bytes, or a record within itself, is followed until
-memory or stack are used up. So it gets another schema for the same bytes, in which these cannot be. That schema has no
-logical types either: a date that Python cannot hold is to cost a record only where the job needs it.
+fastavro trusts its input, so a huge count of zero-byte items or a recursive record can exhaust memory or the
+stack. It is therefore given an equivalent schema that rules these out. That schema has no logical types, so a
+date that Python cannot represent rejects a record only if the job needs that date.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 _MISFIT = "not Avro of the schema that it names"
 _PRIMITIVES = frozenset(["null", "boolean", "int", "long", "float", "double", "bytes", "string"])
-# What no message is long enough for.
+# A type that no message is long enough to contain.
 _NEVER = {"type": "fixed", "name": "never", "size": (1 << 31) - 1}
-# Records that are mostly nulls and other records can be of any size at no cost to whoever writes them.
+# Records of nulls and nested records could otherwise expand without limit from a few bytes.
 _MOST_VALUES_A_BYTE = 256
 _UUID_BYTES, _DURATION_BYTES = 16, 12
 _TIMES: Mapping[tuple[str, str], Convert] = {
@@ -47,10 +47,10 @@ _TIMES: Mapping[tuple[str, str], Convert] = {
 
 
 class AvroDecoder:
-    """See ingest.kafka.decoding.Decoder."""
+    """A Decoder for the messages of one Avro schema."""
 
     def __init__(self, schema: Schema, members: Collection[str] | None) -> None:
-        """members: of the outermost record, that somebody asks for; None: all. Raises BadSchemaError."""
+        """members: The top-level fields to convert, or None for all. Raises BadSchemaError."""
         try:
             types = _Types(schema.references, members)
             root = types.of(json.loads(schema.text), "", 0)
@@ -63,7 +63,7 @@ class AvroDecoder:
         self._shape = root.shape
 
     def decode(self, message: bytes, at: int, room: Room) -> dict[str, Any]:
-        del room  # every value has taken a part of a byte at least
+        del room  # every value takes at least a fraction of a byte
         stream = BytesIO(message)
         stream.seek(at)
         try:
@@ -83,9 +83,9 @@ class AvroDecoder:
 
 
 class _Type(NamedTuple):
-    """schema: for fastavro. convert: what is done with its values; None: nothing.
+    """A schema for fastavro, with the conversion of its values, if any.
 
-    least_bytes, values: what the shortest one takes in a message, and is made into.
+    least_bytes, values: The encoded size of the shortest value, and how many values it decodes to.
     """
 
     schema: Any
@@ -96,7 +96,7 @@ class _Type(NamedTuple):
 
 
 class _Types:
-    """The types of a schema; a record is another one at each depth."""
+    """The rewritten types of a schema. A record gets a separate type at each nesting depth."""
 
     def __init__(self, references: Mapping[str, str], members: Collection[str] | None) -> None:
         self._members = members
@@ -108,7 +108,7 @@ class _Types:
             self._note(json.loads(text), "")
 
     def of(self, schema: Any, namespace: str, depth: int) -> _Type:
-        """depth: how many records are around it."""
+        """Rewrite a type that is nested in `depth` records."""
         if not depth:
             self._note(schema, namespace)
         if isinstance(schema, list):
@@ -134,13 +134,13 @@ class _Types:
             shape = Shape(is_open=schema.get("logicalType") == "duration")
             return _Type(self._name(type=kind, size=size), _conversion(schema), shape, size)
         if isinstance(kind, str) and kind in _PRIMITIVES:
-            # A text may be an object.
+            # A string may contain a JSON object.
             shape = Shape(is_open=kind == "string")
             return _Type(kind, _conversion(schema), shape, int(kind != "null"))
         return self.of(kind, namespace, depth)
 
     def written(self, schema: Any) -> Any:
-        """As Avro wants it: a type with a name is said once, and called by it from then on."""
+        """Return the schema as Avro requires it, with each named type defined once and then referenced."""
         if isinstance(schema, list):
             return list(map(self.written, schema))
         if isinstance(schema, str):
@@ -156,7 +156,7 @@ class _Types:
         return {**schema, **inner}
 
     def _note(self, schema: Any, namespace: str) -> None:
-        """Remember the types that have a name."""
+        """Register the named types of a schema."""
         if isinstance(schema, list):
             for one in schema:
                 self._note(one, namespace)
@@ -171,7 +171,9 @@ class _Types:
     def _found(self, name: str, namespace: str) -> tuple[Any, str]:
         found = self._named.get(f"{namespace}.{name}") or self._named.get(name)
         if found is None:
-            raise BadSchemaError(f"it uses a type {name}, which neither it nor its references have")
+            raise BadSchemaError(
+                f"the schema uses the type {name}, which neither it nor its references define"
+            )
         return found
 
     def _name(self, **schema: Any) -> dict[str, Any]:
@@ -187,7 +189,9 @@ class _Types:
         least_bytes = sum(one.least_bytes for one in fields.values())
         values = 1 + sum(one.values for one in fields.values())
         if values > _MOST_VALUES_A_BYTE * (least_bytes + 1):
-            raise BadSchemaError(f"{schema['name']} makes {values:,} values of {least_bytes} bytes")
+            raise BadSchemaError(
+                f"record {schema['name']} expands to {values:,} values from {least_bytes} bytes"
+            )
         wanted = fields if depth or self._members is None else self._members
         steps = [
             (name, one.convert) for name, one in fields.items() if one.convert and name in wanted
@@ -216,7 +220,7 @@ class _Types:
         if len(present) == 1:
             only: Any = present[0].convert
             return _Type(schemas, lambda value: None if value is None else only(value), shape)
-        # A value does not tell which branch it is of. A record around it does, and takes no bytes.
+        # A value does not reveal its union branch. A wrapper record does, and takes no bytes.
         steps = {f"b{i}": one.convert for i, one in enumerate(branches)}
         boxes = [
             self._name(type="record", fields=[{"name": name, "type": schema}])
@@ -234,7 +238,7 @@ class _Types:
 def _array(item: _Type) -> _Type:
     schema = {"type": "array", "items": item.schema if item.least_bytes else _NEVER}
     step = item.convert
-    # Its items may be the entries of a map, each a key and a value.
+    # The items may be the key-value entries of a map.
     shape = Shape(is_open="value" in item.shape.members, others=[item.shape])
     if step is decoding.short_float:
         return _Type(schema, decoding.short_floats, shape)
@@ -251,7 +255,7 @@ def _map(value: _Type) -> _Type:
 
 
 def _conversion(schema: Mapping[str, Any]) -> Convert | None:
-    """Of a primitive or fixed type. A logical type that does not fit is none, as Avro's specification says."""
+    """Return the conversion of a primitive or fixed type. Invalid logical types are ignored, per spec."""
     kind, logical = schema["type"], schema.get("logicalType", "")
     if kind == "float":
         return decoding.short_float

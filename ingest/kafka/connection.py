@@ -1,4 +1,4 @@
-"""How a broker is reached, and what its errors mean to an operator."""
+"""Kafka client settings, and the classification and logging of client errors."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A broker that has records answers at once; without any it answers after so long. Staleness is at least that
-# where somebody begins to listen just then.
+# A broker without records responds after this time, which bounds the delay for a new reader.
 _FETCH_WAIT_MS = 20
-# Where enough has been fetched, the client looks after so long whether there is room again. Its own default is a
-# second, which a job that catches up would wait each time.
+# How soon the client rechecks a full fetch queue. Its default of one second would slow down a job that is
+# catching up.
 _FETCH_AGAIN_MS = 10
 _ROOM_S = 0.1
 _TOLD_EVERY_S = 60.0
@@ -31,16 +30,16 @@ _TOLD_EVERY_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class KafkaTopic:
-    """A topic of a cluster. settings: of librdkafka, passwords among them, so they are never shown."""
+    """A Kafka topic with its connection settings, which may hold passwords and are never printed."""
 
     servers: str
     topic: str
     settings: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     def client_settings(self, errors: ClientErrors | None = None, **own: Any) -> dict[str, Any]:
-        """For a client of confluent_kafka. own: with underscores instead of dots; settings of the user win.
+        """Return the settings for a confluent_kafka client. `errors` receives its background errors.
 
-        errors: who hears of what no call fails of.
+        own: Defaults, spelled with underscores for dots. The user's settings override them.
         """
         return {
             "bootstrap.servers": self.servers,
@@ -52,7 +51,7 @@ class KafkaTopic:
         }
 
     def consumer_settings(self, errors: ClientErrors | None = None) -> dict[str, Any]:
-        """For a consumer that is told where to read, and keeps no positions at the broker. errors: as above."""
+        """Return the settings for a consumer with manual assignment that commits no offsets."""
         return {
             "fetch.wait.max.ms": _FETCH_WAIT_MS,
             "fetch.queue.backoff.ms": _FETCH_AGAIN_MS,
@@ -67,29 +66,30 @@ class KafkaTopic:
 
 
 def library() -> Any:
-    """The module confluent_kafka. Raises SourceSpecError where it is not installed."""
+    """Import and return confluent_kafka. Raises SourceSpecError if it is not installed."""
     try:
         import confluent_kafka
     except ImportError as error:
         raise SourceSpecError(
-            "Kafka needs a package that is not installed: pip install 'trilith[kafka]'"
+            "Kafka needs the confluent-kafka package, which is not installed; install the extra "
+            "trilith[kafka]"
         ) from error
     return confluent_kafka
 
 
 def client(kind: Literal["Consumer", "Producer"], settings: Mapping[str, Any]) -> Any:
-    """A client of confluent_kafka. Raises SourceSpecError for settings that cannot be."""
+    """Create a confluent_kafka client. Raises SourceSpecError for invalid settings."""
     kafka = library()
     try:
         return getattr(kafka, kind)(settings)
     except kafka.KafkaException as error:
         raise SourceSpecError(
-            f"Kafka's client refuses its settings: {error.args[0].str()}; check tls, sasl and settings"
+            f"the Kafka client rejects its settings: {error.args[0].str()}; check tls, sasl and settings"
         ) from error
 
 
 def produce(producer: Any, topic: str, value: bytes, **message: Any) -> None:
-    """Hand a message to a confluent_kafka.Producer, as soon as its queue has room."""
+    """Queue a message on a confluent_kafka.Producer, waiting while its queue is full."""
     while True:
         try:
             producer.produce(topic, value, **message)
@@ -100,7 +100,7 @@ def produce(producer: Any, topic: str, value: bytes, **message: Any) -> None:
 
 
 def is_passing(error: KafkaError) -> bool:
-    """Whether a client recovers from this by itself: a broker is away, or elects a leader."""
+    """Return whether an error is transient, such as an unreachable broker or a leader election."""
     codes = library().KafkaError
     return not error.fatal() and (
         error.retriable()
@@ -119,9 +119,9 @@ def is_passing(error: KafkaError) -> bool:
 
 
 class ClientErrors:
-    """Hears what no call failed of, from a client's own thread, and tells each kind once a minute.
+    """A callback for a Kafka client's background errors, which logs each kind once a minute.
 
-    newest: the last error that says more than that no broker answers. down_s: when it was last said that none does.
+    newest, down_s: The last error other than "all brokers down", and when that error was last reported.
     """
 
     def __init__(self, clock: Clock | None = None) -> None:
@@ -140,7 +140,7 @@ class ClientErrors:
         if now_s < self._told_s.get(code, -math.inf) + _TOLD_EVERY_S:
             return
         if is_down:
-            logger.warning("no Kafka broker answers; waiting for one")
+            logger.warning("no Kafka broker is reachable; waiting for a broker")
         elif not is_passing(error):
             logger.error("Kafka: %s", error.str())
         else:

@@ -1,4 +1,4 @@
-"""One consumer for all partitions of a topic that are being read; messages wait by partition."""
+"""A single Kafka consumer for all open partitions of a topic, with one queue per partition."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How many messages are taken from the client at a time.
+# The number of messages to take from the client in one call.
 _AT_ONCE = 10_000
-# A partition is paused while more than so many of its messages, or of their bytes, wait for whoever reads it.
+# A partition is paused while its queue exceeds this many messages or bytes.
 _MOST_WAITING, _MOST_WAITING_BYTES = 50_000, 64 << 20
-# How long others wait for a partition of which nothing was heard, once that has been so for as long.
+# take() stops waiting for a partition that has been silent for this long.
 _PATIENCE_S, _FETCH_S = 1.0, 0.05
-# The client says so in words alone, in one error with offsets that are gone.
+# The client reports log truncation only in the text of its offset-out-of-range error.
 _CUT_OFF = re.compile(r"log truncation .* broker end offset is ([0-9]+)", re.DOTALL)
 
 
 @dataclass(slots=True, eq=False)
 class Reading:
-    """A partition that is read.
+    """The read state of one open partition.
 
-    next: the offset after what was taken, or waits to be. heard_s: when something came of it, in seconds listened. n_bytes: of the messages'
-    values. is_at_end: all there is has been fetched, up to offset `end`. is_gone: the next message is not there. is_paused: enough of it waits, and
-    no more is fetched. fault: the broker's last answer, if it was an error. cut_off_at: where the log ended before it grew
-    again, if that is below what was read. thread: the one that last took its messages.
-    is_replaced: the partition was closed or opened again.
+    next, heard_s: The offset after the last queued message, and the listening time of the last response.
+    is_at_end, is_gone: All messages up to `end` were fetched, or the next message does not exist.
+    is_paused, is_replaced: The queue is full, or the partition was closed or reopened.
+    fault, thread: The broker's last response if it was an error, and the thread that last took messages.
+    cut_off_at: The offset at which the log was truncated, if that is below the read position.
     """
 
     next: int
@@ -59,17 +59,16 @@ class Reading:
 
 
 class TopicConsumer:
-    """Hands out the messages of partitions that are opened at an offset. For any thread; it closes itself.
+    """A thread-safe consumer of partitions that are opened at an offset. It needs no explicit cleanup.
 
-    The client goes on by itself after all errors but one, so an error never ends a reading: fault() tells of it. What
-    the client has fetched and not given out is dropped with the assignment of its partition. So a partition is paused
-    by taking it back, and goes on with a new assignment at the offset that comes next. After an error the client may go
-    back to an offset that it has given out; such messages are dropped.
+    The client recovers from all non-fatal errors, so they never end a read, and fault() reports them. A
+    partition is paused by unassigning it, which drops the client's prefetched messages, and is resumed by
+    reassigning it at the next offset. Messages that the client redelivers after an error are dropped.
     """
 
     def __init__(self, topic: KafkaTopic, clock: Clock | None = None) -> None:
         self._topic = topic
-        # A process that stood still has given no broker the time to answer.
+        # Pauses of this process must not count as broker silence.
         self._attention = Attention(SystemClock() if clock is None else clock, _FETCH_S * 2)
         self._kafka = library()
         self._errors = ClientErrors()
@@ -79,7 +78,7 @@ class TopicConsumer:
         self._fatal: str | None = None
 
     def open(self, partition: int, offset: int) -> Reading:
-        """Read a partition from an offset on. Whoever had it open reads it no more."""
+        """Start reading a partition at an offset, replacing any earlier reader of it."""
         with self._lock:
             self._drop(partition)
             own = self._readings[partition] = Reading(offset, self._attention.look())
@@ -87,7 +86,7 @@ class TopicConsumer:
             return own
 
     def close(self, partition: int, opened: Reading | None = None) -> None:
-        """Stop reading a partition. opened: only if it has not been opened again since."""
+        """Stop reading a partition. If `opened` is given, do so only if it is still the current read."""
         with self._lock:
             if opened is None or self._readings.get(partition) is opened:
                 self._drop(partition)
@@ -111,30 +110,30 @@ class TopicConsumer:
                 own.heard_s = self._attention.look()
                 if own.is_paused:
                     own.is_paused = False
-                    # With the epoch the broker sees whether the log was cut off below this offset meanwhile.
+                    # The leader epoch lets the broker detect whether the log was truncated below this offset.
                     epoch = messages[-1].leader_epoch()
                     self._consumer.incremental_assign([self._at(partition, own.next, epoch)])
             else:
-                # Whoever asks again wants to know what has come since.
+                # Fetch now, so that the next call sees new messages.
                 self._fetch(0.0)
             if self._fatal is not None and not messages:
                 raise SourceError(f"{self._topic.topic}/{partition}", own.next, self._fatal)
             return messages
 
     def is_gone(self, partition: int) -> bool:
-        """Whether the offset to be read next is not there, as far as the broker that was asked knows."""
+        """Return whether the broker reported that the next offset does not exist."""
         own = self._readings[partition]
         return own.is_gone and not own.messages
 
     def is_at_end(self, partition: int) -> bool:
-        """Whether all messages that there are have been taken."""
+        """Return whether all available messages have been taken."""
         own = self._readings[partition]
         return own.is_at_end and not own.messages
 
     def is_still_at_end(self, partition: int, timeout_s: float) -> bool:
-        """Whether the broker says now, within timeout_s, that there are no messages but those that were taken.
+        """Return whether the broker confirms, within `timeout_s`, that all messages have been taken.
 
-        The client tells once that an end was reached; a broker that went away since looks no different.
+        The client reports the end only once, so an idle partition looks the same as an unreachable broker.
         """
         own = self._readings[partition]
         try:
@@ -144,12 +143,12 @@ class TopicConsumer:
         return own.is_at_end and not own.messages and end <= own.end
 
     def fault(self, partition: int) -> str | None:
-        """What is wrong, in the broker's words, where nothing came since."""
+        """Return the partition's unresolved broker error, or else the client's latest error."""
         own = self._readings.get(partition)
         return (own and own.fault) or self._errors.newest
 
     def is_down(self, answered_s: float) -> bool:
-        """Whether no broker answers, as far as is known. answered_s: when one last answered somebody else."""
+        """Return whether all brokers seem down. `answered_s` is when another client last got a response."""
         down_s = self._errors.down_s
         heard_s = max((own.heard_s for own in list(self._readings.values())), default=answered_s)
         return down_s is not None and down_s > max(heard_s, answered_s)
@@ -163,32 +162,32 @@ class TopicConsumer:
                 self._fetch(timeout_s)
 
     def bounds(self, partition: int, timeout_s: float) -> tuple[int, int]:
-        """The oldest offset there is, and the one after the newest. Raises KafkaException."""
+        """Return a partition's oldest offset and its end offset. Raises KafkaException."""
         low, high = self._consumer.get_watermark_offsets(self._at(partition), timeout=timeout_s)
         return int(low), int(high)
 
     def partitions(self, timeout_s: float) -> list[int]:
-        """The numbers of the topic's partitions; none: there is no such topic.
+        """Return the topic's partition numbers, or an empty list if the topic does not exist.
 
-        Raises KafkaException where no broker answers, SourceError where it refuses the topic.
+        Raises KafkaException if no broker responds, and SourceError if access to the topic is denied.
         """
         try:
             found = self._consumer.list_topics(self._topic.topic, timeout=timeout_s)
         except self._kafka.KafkaException:
-            # Only then does the client call back with what it knows of the reason.
+            # The client reports the cause through its callback only when it is polled.
             with self._lock:
                 self._fetch(0.0)
             raise
         topic = found.topics[self._topic.topic]
         error = topic.error
         if error and error.code() == self._kafka.KafkaError.TOPIC_AUTHORIZATION_FAILED:
-            reason = f"the broker refuses it: {error.str()}; check source.topic, tls and sasl"
+            reason = f"the broker denies access to the topic: {error.str()}; check source.topic, tls and sasl"
             raise SourceError(self._topic.topic, 0, reason)
         return sorted(topic.partitions)
 
     @property
     def newest_error(self) -> str | None:
-        """Why no broker can be reached, as far as the client knows."""
+        """The client's latest connection error, if any."""
         return self._errors.newest
 
     def _at(self, partition: int, offset: int = 0, epoch: int | None = -1) -> object:
@@ -202,7 +201,7 @@ class TopicConsumer:
                 self._consumer.incremental_unassign([self._at(partition)])
 
     def _fetch(self, timeout_s: float) -> None:
-        """Sort what the client has by partition."""
+        """Move the client's messages into the queues of their partitions."""
         try:
             if timeout_s > 0:
                 first = self._consumer.poll(timeout_s)
@@ -210,8 +209,8 @@ class TopicConsumer:
                     self._sort([first])
             self._sort(self._consumer.consume(_AT_ONCE, 0.0))
         except self._kafka.KafkaException as error:
-            # The client raises what is fatal, and nothing else.
-            self._fatal = f"the client cannot go on: {error.args[0].str()}; start again"
+            # The client raises only fatal errors.
+            self._fatal = f"the Kafka client failed fatally: {error.args[0].str()}; restart the job"
 
     def _sort(self, messages: Sequence[Message]) -> None:
         readings = self._readings
@@ -233,10 +232,10 @@ class TopicConsumer:
                     self._consumer.incremental_unassign([self._at(partition)])
 
     def _note(self, error: KafkaError, own: Reading | None, offset: int = 0) -> None:
-        """Take note of an error; own: of this partition alone, at an offset."""
+        """Record an error that a partition reported at an offset."""
         codes, code = self._kafka.KafkaError, error.code()
         if own is None:
-            return  # of a partition that was closed meanwhile
+            return  # the partition has been closed
         if code == codes._PARTITION_EOF:  # noqa: SLF001
             own.is_at_end, own.end = True, offset
             own.fault, own.heard_s = None, self._attention.look()
@@ -247,6 +246,6 @@ class TopicConsumer:
         else:
             if own.fault is None:
                 logger.warning(
-                    "%s: the broker answers: %s; it is asked again", self._topic.topic, error.str()
+                    "%s: the broker returned an error: %s; retrying", self._topic.topic, error.str()
                 )
             own.fault = error.str()

@@ -1,7 +1,7 @@
-"""What decoders of Avro and Protobuf share: their contract, and values as JSON would have them.
+"""The interface and value conversions shared by the Avro and Protobuf decoders.
 
-A decoder gives what a JSON parser does, so that a value is the same id in all three. Only timestamps keep a type, since
-as text they would be read in event_time.zone, and bytes that are no text.
+Decoders return the same values as a JSON parser, so a value maps to the same ID in all three formats. The
+exceptions are non-UTF-8 bytes and timestamps, which as strings would be read in event_time.zone.
 """
 
 from __future__ import annotations
@@ -20,38 +20,38 @@ from trilith.model.canonical import text_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# Records within records. Decoders recurse, and one of them on the stack of C.
+# The limit on nested records. Decoders recurse, one of them on the C stack.
 MOST_DEPTH = 32
-# Values that a message may be made into: two bytes of Protobuf are a record with all of its defaults.
+# The limit on values per message. Two bytes of Protobuf expand to a record with all its defaults.
 MOST_VALUES = 1_000_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DAY_US = 86_400_000_000
-# Turning bytes into digits takes time by the square of their number. No database has longer decimals.
+# Converting bytes to digits takes quadratic time. No database has longer decimals.
 _MOST_DECIMAL_BYTES, _MOST_SCALE = 512, 1_000
-# From here on Arrow prints floats faster than NumPy does.
+# From this many floats on, Arrow formats them faster than NumPy.
 _MANY = 16
 
 
 class UndecodableError(WorkerError):
-    """A message is no record. Its text is the reason: one of few, so that they can be counted."""
+    """A message cannot be decoded. The error text is one of a few countable quarantine reasons."""
 
 
 class BadSchemaError(WorkerError):
-    """No message can be read by a schema; its text says why."""
+    """A schema is invalid, so none of its messages can be decoded."""
 
 
 class NotCompiledError(BadSchemaError):
-    """A registry gave the text of a .proto file, though it was asked for the compiled one."""
+    """A registry returned the text of a .proto file instead of the requested compiled form."""
 
 
 @dataclass(slots=True)
 class Room:
-    """Counts the values that one message is made into."""
+    """A count of the values decoded from one message."""
 
     taken: int = 0
 
     def take(self, values: int) -> None:
-        """Raises UndecodableError where they are too many."""
+        """Count decoded values. Raises UndecodableError above MOST_VALUES."""
         self.taken += values
         if self.taken > MOST_VALUES:
             raise UndecodableError(f"a message of more than {MOST_VALUES:,} values")
@@ -59,14 +59,14 @@ class Room:
 
 @dataclass(slots=True, eq=False)
 class Shape:
-    """The names within a value, as its schema tells them. is_open: there may be any, as in a map. others: what else it may be."""
+    """The member names that a schema declares for a value. If `is_open`, any name may occur, as in a map."""
 
     members: dict[str, Shape] = field(default_factory=dict)
     is_open: bool = False
     others: Sequence[Shape] = ()
 
     def has(self, name: str) -> bool:
-        """Whether there may be a column "user.id"."""
+        """Return whether a dotted column such as "user.id" can exist, here or in an alternative shape."""
         first, dot, rest = name.partition(".")
         inner = self.members.get(first)
         if self.is_open or (inner is not None and (not dot or inner.has(rest))):
@@ -75,19 +75,19 @@ class Shape:
 
 
 class Decoder(Protocol):
-    """Reads the messages of one schema. For any thread."""
+    """A thread-safe decoder for the messages of one schema."""
 
     def decode(self, message: bytes, at: int, room: Room) -> dict[str, Any]:
-        """The record that begins at a byte; members that nobody asked for may be left out. Raises UndecodableError."""
+        """Decode the record at byte `at`. Unrequested members may be omitted. Raises UndecodableError."""
         ...
 
     def declares(self, column: str) -> bool:
-        """Whether its records may have this column."""
+        """Return whether the schema's records can have this column."""
         ...
 
 
 def instant(since_epoch_us: int) -> datetime | str:
-    """A timestamp. One beyond the year 9999 is a text that is no time: it costs its record only where it has to be one."""
+    """Return a UTC datetime. A value beyond the year 9999 becomes a string, which fails only as a time."""
     try:
         return _EPOCH + timedelta(0, 0, since_epoch_us)
     except OverflowError:
@@ -95,22 +95,22 @@ def instant(since_epoch_us: int) -> datetime | str:
 
 
 def microseconds(at: datetime) -> int:
-    """What instant() makes a timestamp of."""
+    """Convert a datetime to microseconds since the Unix epoch."""
     return (at - _EPOCH) // timedelta(microseconds=1)
 
 
 def clock_time(since_epoch_us: int) -> str | None:
-    """A date with a time of day, in no zone."""
+    """Format a timestamp without a time zone."""
     return text_of(instant(since_epoch_us))
 
 
 def day(since_epoch_days: int) -> str | None:
-    """A date."""
+    """Format days since the Unix epoch as a date."""
     return clock_time(since_epoch_days * _DAY_US)
 
 
 def calendar_day(year: int, month: int, day_of_month: int) -> str:
-    """A date, of which parts may be 0."""
+    """Format a date whose parts may be 0."""
     try:
         return date(year, month, day_of_month).isoformat()
     except ValueError:
@@ -118,14 +118,14 @@ def calendar_day(year: int, month: int, day_of_month: int) -> str:
 
 
 def time_of_day(since_midnight_us: int) -> str:
-    """As model.values has it: 10:11:12.5."""
+    """Format a time of day as model.values does, such as 10:11:12.5."""
     seconds, fraction = divmod(since_midnight_us, 1_000_000)
     whole = f"{seconds // 3_600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
     return f"{whole}.{fraction:06}".rstrip("0") if fraction else whole
 
 
 def decimal_number(unscaled: bytes, scale: int) -> int | float:
-    """The number that JSON with these digits is. unscaled: big-endian, signed. Raises UndecodableError."""
+    """Decode a signed big-endian decimal as a JSON parser would read it. Raises UndecodableError."""
     if len(unscaled) > _MOST_DECIMAL_BYTES or abs(scale) > _MOST_SCALE:
         raise UndecodableError("a number of too many digits")
     digits = int.from_bytes(unscaled, "big", signed=True)
@@ -134,19 +134,19 @@ def decimal_number(unscaled: bytes, scale: int) -> int | float:
 
 
 def short_float(value: float) -> float:
-    """A float of 32 bits as it is printed: 0.1, and not 0.10000000149."""
+    """Round a 32-bit float to its shortest decimal form, such as 0.1 instead of 0.10000000149."""
     return float(str(np.float32(value)))
 
 
 def short_floats(values: Sequence[float]) -> list[Any]:
-    """short_float() of each."""
+    """Apply short_float() to each value."""
     if len(values) < _MANY:
         return list(map(short_float, values))
     return pa.array(list(values), pa.float32()).cast(pa.string()).cast(pa.float64()).to_pylist()
 
 
 def text_or_bytes(value: bytes) -> str | bytes:
-    """The text that bytes are, if they are UTF-8."""
+    """Decode bytes as UTF-8, or return them unchanged if that fails."""
     try:
         return value.decode()
     except UnicodeDecodeError:

@@ -1,4 +1,4 @@
-"""Whether a topic is still the one that it was: one that is deleted and made again has another id."""
+"""Detection of a topic that was deleted and recreated, which changes its topic ID."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ingest.kafka.connection import KafkaTopic
 
-# How often the broker is asked, and how long it has to answer.
+# The interval and the timeout of requests to the broker.
 _EVERY_S, _ANSWER_S = 1.0, 10.0
 
 
 class TopicIdentity:
-    """The id of a topic, which brokers have since Kafka 2.8. For any thread; it never waits.
+    """A non-blocking, thread-safe monitor of a topic's ID, which brokers have since Kafka 2.8.
 
-    is_another: whether it has changed. answered_s: when the broker last answered.
+    is_another, answered_s: Whether the ID has changed, and when the broker last responded.
     """
 
     def __init__(self, topic: KafkaTopic, clock: Clock) -> None:
@@ -34,14 +34,14 @@ class TopicIdentity:
 
     @property
     def is_known(self) -> bool:
-        """Whether the broker has told the id."""
+        """Whether the broker has reported the ID."""
         return self._id is not None
 
     def look(self) -> None:
-        """Take the broker's last answer, and ask again now and then."""
+        """Process the broker's last response, and send a new request if one is due."""
         with self._lock:
             if self._asked is not None and self._asked.done():
-                # No answer, or none about an id: the consumer tells what is wrong with the topic.
+                # Ignore errors here, because the consumer reports problems with the topic.
                 if self._asked.exception() is None:
                     self.answered_s = self._clock.monotonic_s()
                     if found := self._asked.result().topic_id:
@@ -57,7 +57,7 @@ class TopicIdentity:
         from confluent_kafka.admin import AdminClient
 
         if self._admin is None:
-            # The consumer hears of the same errors.
+            # The consumer receives the same errors.
             settings: Any = {**self._topic.client_settings(), "error_cb": lambda _: None}
             self._admin = AdminClient(settings)
         name = self._topic.topic

@@ -1,7 +1,7 @@
-"""The records in the messages of a partition, by position.
+"""Conversion of Kafka messages to records with stream positions.
 
-A position counts from the message at which the partition was begun. A message with a batch of Arrow has room for
-ROWS_A_MESSAGE of them; positions without a record are skipped, as are offsets that hold no message.
+Positions count from the message at which reading of the partition began. An Arrow message takes
+ROWS_A_MESSAGE positions. Positions without a record, and offsets without a message, are skipped.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ PayloadFormat = Literal["json", "msgpack", "arrow"]
 ROWS_A_MESSAGE = 4_096
 _OFFSET: Callable[[Message], int] = methodcaller("offset")
 _VALUE: Callable[[Message], bytes | None] = methodcaller("value")
-# Columns of the message itself, beside those of its payload.
+# Columns that come from the message's metadata instead of its payload.
 KEY, TIMESTAMP, HEADER = "kafka.key", "kafka.timestamp_ms", "kafka.headers."
-# What serializers of schema registries write before a message's own bytes: by the first byte, how many there may be.
-# Confluent's: a zero and four bytes of the schema's id. Apicurio's: a zero and eight bytes. That of AWS Glue: a three, the
-# compression, and sixteen bytes. No JSON text begins with one of these.
+# The possible lengths of a schema registry's message prefix, by first byte. Confluent: 0 and a 4-byte schema
+# ID. Apicurio: 0 and 8 bytes. AWS Glue: 3, a compression byte and 16 bytes. JSON never starts with these
+# bytes.
 _HEADS = {b"\x00": (5, 9), b"\x03": (18,)}
 _BINARY = (
     "Avro or Protobuf behind the id of a schema registry, not JSON; set payload: avro or payload: protobuf, and "
@@ -44,7 +44,7 @@ _BINARY = (
 
 
 class Payload(Protocol):
-    """Makes records of messages. stride: positions that a message takes. columns: those that were asked for."""
+    """A converter of messages to records. `stride` is the number of positions per message."""
 
     stride: int
     columns: tuple[str, ...]
@@ -52,15 +52,15 @@ class Payload(Protocol):
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
-        """The records of messages that follow one another, gapless from position begin on.
+        """Yield the records of consecutive messages, covering every position from `begin`.
 
-        first: the offset of the message at position 0.
+        first: The offset of the message at position 0.
         """
         ...
 
 
 def payload_of(kind: PayloadFormat, columns: Sequence[str] | None) -> Payload:
-    """How messages of a kind are read. columns: to read; None: all of the payload, and none of the message."""
+    """Return the Payload for a format. If `columns` is None, it reads all payload columns only."""
     own, meta = parted(columns)
     if kind == "arrow":
         return _ArrowPayload(own, meta)
@@ -68,13 +68,13 @@ def payload_of(kind: PayloadFormat, columns: Sequence[str] | None) -> Payload:
 
 
 def parted(columns: Sequence[str] | None) -> tuple[Sequence[str] | None, Sequence[str]]:
-    """Columns of the payload, and those of the message itself."""
+    """Split column names into payload columns and message metadata columns."""
     own = None if columns is None else [name for name in columns if not is_of_message(name)]
     return own, () if columns is None else tuple(filter(is_of_message, columns))
 
 
 class _ObjectPayload:
-    """A message is a record, an object of JSON or msgpack."""
+    """A payload format in which each message is one JSON or msgpack object."""
 
     stride = 1
 
@@ -98,7 +98,7 @@ class _ObjectPayload:
             yield from lost_chunks(partition, begin, start, self.columns)
             values: Any = list(map(_VALUE, part))
             if None in values:
-                # Tombstones say that a key is gone, and are no records.
+                # Tombstones mark deleted keys and are not records.
                 part = [one for one, value in zip(part, values, strict=True) if value is not None]
                 values = list(map(_VALUE, part))
             offsets = np.fromiter(map(_OFFSET, part), np.int64, len(part)) - first
@@ -113,7 +113,7 @@ class _ObjectPayload:
             begin = end
 
     def _parsed(self, span: Span, offsets: I64, values: Sequence[bytes]) -> EventChunk:
-        """The records of messages, also where the id of a schema comes before them."""
+        """Parse messages, removing any schema ID prefix."""
         if not self._is_json:
             return self._parser.parse(span, offsets, values)
         if values and _has_head(values[0]):
@@ -132,7 +132,7 @@ class _ObjectPayload:
 
 
 class _ArrowPayload:
-    """A message is a stream or file of Arrow IPC, each row of it a record."""
+    """A payload format in which each message is an Arrow IPC stream or file of records."""
 
     stride = ROWS_A_MESSAGE
 
@@ -169,7 +169,7 @@ class _ArrowPayload:
                 reason = str(error) if isinstance(error, _TooManyRowsError) else "not Arrow IPC"
                 rejected.append(Rejected(partition, begin, reason, ""))
             else:
-                # Whoever reads on within a message has had its first rows.
+                # When resuming within a message, skip the rows that were already read.
                 records = records.slice(begin - at)
                 if records.num_rows:
                     held.append(with_meta(records, self._meta, [message] * records.num_rows))
@@ -202,27 +202,27 @@ class _ArrowPayload:
 
 
 class _TooManyRowsError(ValueError):
-    """A message has more rows than there are positions for."""
+    """A message has more than ROWS_A_MESSAGE rows."""
 
 
 def is_of_message(name: str) -> bool:
-    """Whether a column is of the message itself, not of its payload."""
+    """Return whether a column comes from the message's metadata instead of its payload."""
     return name in (KEY, TIMESTAMP) or name.startswith(HEADER)
 
 
 def with_meta(
     columns: pa.RecordBatch, names: Sequence[str], messages: Sequence[Message]
 ) -> pa.RecordBatch:
-    """With columns of the messages that the rows are of."""
+    """Add metadata columns, given the message of each row."""
     values: Any = ([_meta(one, name) for one in messages] for name in names)
     added: Any = map(pa.array, values)
     return pa.RecordBatch.from_arrays([*columns.columns, *added], [*columns.schema.names, *names])
 
 
 def time_ms_of(message: Message) -> int | None:
-    """When a message was written, since the Unix epoch; None: it does not say."""
+    """Return a message's timestamp in milliseconds since the Unix epoch, or None if it has none."""
     kind, at_ms = message.timestamp()
-    # A producer that knows no time writes -1.
+    # A producer writes -1 if it has no timestamp.
     return at_ms if kind and at_ms != -1 else None
 
 
@@ -242,12 +242,12 @@ def _nothing(columns: Sequence[str]) -> pa.RecordBatch:
 
 
 def _has_head(value: bytes) -> bool:
-    """Whether a message begins with what a schema registry needs."""
+    """Return whether a message starts with a schema registry prefix."""
     return value[:1] in _HEADS
 
 
 def _without_head(value: bytes) -> bytes:
-    """The JSON object of a message; the message as it is where it holds none behind such bytes."""
+    """Remove a schema registry prefix if a JSON object follows it."""
     for length in _HEADS.get(value[:1], ()):
         if value[length : length + 1] == b"{":
             return value[length:]

@@ -1,6 +1,6 @@
-"""Append records to a topic at least once, partitioned by a key column. The reader must recognize duplicates.
+"""An at-least-once Kafka producer that partitions records by a key column.
 
-An impression is known by request and item, so one that comes twice counts once. What must not come twice goes through
+The reader must detect duplicates, as the joiner does by request and item. For exactly-once delivery, use
 ingest.kafka.sink.
 """
 
@@ -40,7 +40,7 @@ _ANY_PARTITION = -1
 
 
 class _Message(NamedTuple):
-    """The records that it holds, and they as bytes."""
+    """A message to produce, with the records that it encodes."""
 
     records: pa.RecordBatch
     value: bytes
@@ -49,9 +49,9 @@ class _Message(NamedTuple):
 
 
 class TopicProducer:
-    """Appends records; from any thread. payload: what a message holds, as the reader of the topic expects it.
+    """A thread-safe producer of records to a topic, in the payload format that its reader expects.
 
-    too_large: how many records no message could hold.
+    too_large: The number of records that were dropped because they exceed the message size limit.
     """
 
     def __init__(
@@ -79,11 +79,11 @@ class TopicProducer:
         self.too_large = 0
 
     def append(self, records: pa.RecordBatch) -> None:
-        """Return once the broker has them. Raises SinkError, after which some may be there.
+        """Send records and wait for the broker. Raises SinkError, after which some may have been stored.
 
-        What is too large for the topic is split; a record that is so by itself is left out, told and counted.
+        An oversized message is split. A single oversized record is dropped, logged and counted.
         """
-        with self._appending:  # else another thread would hear what became of these
+        with self._appending:  # otherwise another thread could receive these delivery reports
             self._send(list(self._messages(records)))
 
     def _messages(self, records: pa.RecordBatch) -> Iterator[_Message]:
@@ -115,7 +115,7 @@ class TopicProducer:
                 found = self._producer.list_topics(name, timeout=_ANSWER_S).topics[name]
             except self._kafka.KafkaException as error:
                 reason = error.args[0].str()
-                raise SinkError(f"topic {name} did not take records: {reason}") from error
+                raise SinkError(f"cannot write records to topic {name}: {reason}") from error
             if found.partitions:
                 self._partitions = len(found.partitions)
                 self._partitions_until_s = now_s + _METADATA_S
@@ -139,12 +139,12 @@ class TopicProducer:
         size = self._kafka.KafkaError.MSG_SIZE_TOO_LARGE
         others = [error.str() for _, error in failures if error.code() != size]
         if left or others:
-            reason = others[0] if others else f"no answer for {_ANSWER_S:g} s"
-            raise SinkError(f"topic {self._topic.topic} did not take records: {reason}")
+            reason = others[0] if others else f"no response for {_ANSWER_S:g} s"
+            raise SinkError(f"cannot write records to topic {self._topic.topic}: {reason}")
         for message, _ in failures:
             count = message.records.num_rows
             if len(messages) > 1:
-                # The broker refuses a whole batch of messages, of which each may fit by itself.
+                # The broker rejects a whole batch of messages, although each may fit on its own.
                 self._send([message])
             elif count > 1:
                 halves = message.records.slice(0, count // 2), message.records.slice(count // 2)
@@ -152,8 +152,9 @@ class TopicProducer:
             else:
                 self.too_large += 1
                 logger.error(
-                    "topic %s: a record of %d bytes is larger than a message may be, and is left out (%d so far); "
-                    "raise max.message.bytes of the topic, and message.max.bytes in join.kafka.settings",
+                    "topic %s: dropped a record of %d bytes that exceeds the message size limit (%d so "
+                    "far); raise the topic's max.message.bytes, and message.max.bytes in "
+                    "join.kafka.settings",
                     self._topic.topic,
                     len(message.value),
                     self.too_large,

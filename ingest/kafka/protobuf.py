@@ -1,7 +1,7 @@
-"""Messages of Protobuf as records, with fields as the .proto file calls them.
+"""Decoding of Protobuf messages into records, with the field names of the .proto file.
 
-A field that is not set is missing where Protobuf can tell so (optional, oneof, a message). Elsewhere it has its default: a
-producer cannot send a 0 in any other way.
+An unset field is missing if it tracks presence (optional, oneof or a message). Other unset fields get their
+default, because a producer has no other way to send a 0.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
     from trilith.ingest.kafka.decoding import Room
     from trilith.ingest.kafka.registry import Schema
 
-    # Of a value, with the room of its message and the number of records around it.
+    # Converts a value, given its message's value count and its nesting depth.
     Convert = Callable[[Any, Room, int], Any]
 
 _MISFIT = "not Protobuf of the schema that it names"
 _NO_SUCH_TYPE = "of a type of message that its schema does not have"
-# Files that a registry does not keep, since every client has them.
+# Files that registries do not store, because every client has them.
 _BUILT_IN = re.compile(r"(google/protobuf|google/type|confluent(?:/types?)?)/(\w+)\.proto")
-# Releases of Confluent's client differ in where they have theirs.
+# The location of Confluent's own files differs between releases of its client.
 _CONFLUENT = [f"confluent_kafka.schema_registry.confluent{end}" for end in ("", ".type", ".types")]
 _WRAPPER = re.compile(r"google\.protobuf\.(Double|Float|U?Int(32|64)|Bool|String|Bytes)Value")
 _FREE_FORM = ("google.protobuf.Struct", "google.protobuf.Value", "google.protobuf.ListValue")
@@ -55,17 +55,17 @@ _WELL_KNOWN: Mapping[str, Callable[[Any], Any]] = {
     "confluent.type.Decimal": lambda number: decoding.decimal_number(number.value, number.scale),
 }
 _ZEROS = re.compile(r"(-?[0-9]{1,400}\.[0-9]{0,400}[1-9])0{1,400}")
-# A number of the message index has seven bits a byte; no schema has more types than three of them count.
+# Message indexes are varints with 7 bits per byte. Three bytes suffice for any schema.
 _MORE, _MOST_SHIFT = 0x80, 21
 
 
 class ProtobufDecoder:
-    """See ingest.kafka.decoding.Decoder. A record begins with its message index: which of the schema's types it is of."""
+    """A Decoder for one Protobuf schema. Each message starts with an index that selects its type."""
 
     def __init__(self, schema: Schema, members: Collection[str] | None) -> None:
-        """members: of the outermost record, that somebody asks for; None: all. Raises BadSchemaError."""
+        """members: The top-level fields to convert, or None for all. Raises BadSchemaError."""
         self._members = members
-        # Of its own: another version has the same names.
+        # Use a private pool, because other versions of the schema have the same names.
         self._pool: Any = descriptor_pool.DescriptorPool()
         self._files: dict[str, Any] = {}
         file = _compiled(schema.text)
@@ -94,7 +94,7 @@ class ProtobufDecoder:
         return any(one.has(column) for one in self._roots)
 
     def _add(self, name: str, file: Any, references: Mapping[str, str]) -> None:
-        """Add a file after those that it imports."""
+        """Add a file to the pool, after the files that it imports."""
         self._files[name] = file
         for other in file.dependency:
             if other not in self._files:
@@ -111,7 +111,7 @@ class ProtobufDecoder:
         # The pool has rejected cycles of imports.
         while not file.message_type and len(file.public_dependency) == 1:
             if not 0 <= file.public_dependency[0] < len(file.dependency):
-                raise BadSchemaError("its public import is not among its imports")
+                raise BadSchemaError("the schema's public import is not among its imports")
             file = self._files[file.dependency[file.public_dependency[0]]]
         return file
 
@@ -152,10 +152,10 @@ class ProtobufDecoder:
         return convert
 
     def _field(self, field: Any) -> Convert | None:
-        """None: its value is taken as it is."""
+        """Return a field's conversion, or None if its value needs none."""
         if _is_map(field):
             value = self._value(field.message_type.fields_by_name["value"]) or _same
-            # In order: that of the library differs from process to process.
+            # Sort the keys, because the library's order differs between processes.
             return lambda found, room, depth: {
                 text_of(key): value(found[key], room, depth) for key in sorted(found, key=str)
             }
@@ -169,9 +169,9 @@ class ProtobufDecoder:
         return lambda items, room, depth: [step(one, room, depth) for one in items]
 
     def _value(self, field: Any) -> Convert | None:
-        """Of one value of a field."""
+        """Return the conversion of a single value of a field."""
         if field.enum_type is not None:
-            # Of two names for a number the first counts; a number that the schema lacks stays one.
+            # If a number has two names, the first wins. An unknown number stays a number.
             names = {one.number: one.name for one in reversed(list(field.enum_type.values))}
             return lambda number, _room, _depth: names.get(number, number)
         if field.type == FieldDescriptor.TYPE_FLOAT:
@@ -191,7 +191,7 @@ class ProtobufDecoder:
             return lambda box, room, depth: step(box.value, room, depth)
 
         def convert(message: Any, room: Room, depth: int) -> Any:
-            # Not before there is one: a type may hold itself.
+            # Build this lazily, because a type may be recursive.
             if name not in self._converts:
                 self._converts[name] = self._record(kind, None)
             return self._converts[name](message, room, depth)
@@ -203,7 +203,7 @@ class ProtobufDecoder:
             shape = self._shapes[kind.full_name] = Shape(is_open=kind.full_name in _FREE_FORM)
             for one in () if kind.full_name in _WELL_KNOWN else kind.fields:
                 inner = one.message_type
-                # A text may be an object; a list may hold the entries of a map, each a key and a value.
+                # A string may contain a JSON object, and a list may hold the key-value entries of a map.
                 is_open = one.type == FieldDescriptor.TYPE_STRING or (
                     inner is not None and one.is_repeated and "value" in inner.fields_by_name
                 )
@@ -213,7 +213,7 @@ class ProtobufDecoder:
 
 
 def _index(message: bytes, at: int) -> tuple[tuple[int, ...], int]:
-    """The places of a type within its file and the types around it, and the byte after them."""
+    """Parse a message index, which is the path to a nested type. Return it and the next position."""
     count, at = _number(message, at)
     if count > MOST_DEPTH:
         raise UndecodableError(_NO_SUCH_TYPE)
@@ -225,7 +225,7 @@ def _index(message: bytes, at: int) -> tuple[tuple[int, ...], int]:
 
 
 def _number(message: bytes, at: int) -> tuple[int, int]:
-    """One in zigzag that is not negative, and the byte after it."""
+    """Parse a non-negative zigzag varint. Return it and the next position."""
     found = 0
     for shift, byte in zip(range(0, _MOST_SHIFT, 7), message[at : at + 3], strict=False):
         found |= (byte & ~_MORE) << shift
@@ -239,13 +239,15 @@ def _compiled(text: str) -> Any:
     try:
         return descriptor_pb2.FileDescriptorProto.FromString(base64.b64decode(text, validate=True))
     except ValueError as error:
-        raise NotCompiledError("it is the text of a .proto file") from error
+        raise NotCompiledError(
+            "the schema is the text of a .proto file, not a compiled descriptor"
+        ) from error
     except DecodeError as error:
         raise BadSchemaError(str(error)) from error
 
 
 def _built_in(name: str) -> Any:
-    """The file of that name among those of the libraries."""
+    """Return the descriptor of a .proto file that ships with the installed libraries."""
     found = _BUILT_IN.fullmatch(name)
     modules = []
     if found is not None:
@@ -258,14 +260,14 @@ def _built_in(name: str) -> Any:
         except ImportError:
             continue
         if file.name != name:
-            # It has two names, and a schema may import it by both.
+            # The file has two names, and a schema may import it by both.
             return descriptor_pb2.FileDescriptorProto(dependency=[file.name], public_dependency=[0])
         return descriptor_pb2.FileDescriptorProto.FromString(file.serialized_pb)
-    raise BadSchemaError(f"it imports {name}, which is not among its references")
+    raise BadSchemaError(f"the schema imports {name}, which is not among its references")
 
 
 def _free_form(message: Any, room: Room, depth: int) -> Any:
-    """A Struct, a ListValue or a Value as the JSON that it stands for."""
+    """Convert a Struct, ListValue or Value to its JSON equivalent."""
     _descend(room, depth, 1)
     name = message.DESCRIPTOR.name
     if name == "Struct":
@@ -286,7 +288,7 @@ def _descend(room: Room, depth: int, values: int) -> None:
 
 
 def _may_lack(field: Any) -> bool:
-    """Whether it has no value where it is not set. One of proto2 may say a default of its own."""
+    """Return whether an unset field is missing. A proto2 field may declare a default instead."""
     return bool(field.containing_oneof or (field.has_presence and not field.has_default_value))
 
 
@@ -295,7 +297,7 @@ def _is_map(field: Any) -> bool:
 
 
 def _without_zeros(number: str) -> str:
-    """12.50 as 12.5: a text, unlike a number, would be another id with them."""
+    """Strip trailing zeros, as in 12.50 to 12.5, so that the string gives the same ID as the number."""
     found = _ZEROS.fullmatch(number)
     return number if found is None else found[1]
 

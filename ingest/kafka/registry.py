@@ -1,4 +1,4 @@
-"""How a schema registry is reached and asked, and what its errors mean to an operator."""
+"""A schema registry client that translates failures into actionable errors."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 SchemaFormat = Literal["avro", "protobuf"]
-# Four bytes before a message, or a UUID in one of its headers.
+# A 4-byte prefix of the message, or a UUID in one of its headers.
 SchemaId = int | UUID
 
 NOT_INSTALLED = (
-    "Avro and Protobuf need packages that are not installed: pip install 'trilith[registry]'"
+    "Avro and Protobuf need packages that are not installed; install the extra trilith[registry]"
 )
 _ANSWER_S = 10.0
-# Of a registry that says so itself. Any other 404 may be of a server that is none.
+# The registry's error code for an unknown schema. Any other 404 may come from a wrong server.
 _NO_SUCH_SCHEMA = 40403
 _LATER = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 _NOT_ALLOWED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-# References of a schema, theirs included.
+# The limit on a schema's references, including indirect ones.
 _MOST_REFERENCES = 1_000
 _SHOWN_CHARS = 200
 # A subject outside the default context starts with the context's name: ":.eu:clicks-value".
@@ -36,7 +36,7 @@ _CONTEXT = re.compile(r":\.[^:]*:")
 
 
 class RegistryError(WorkerError):
-    """A registry gave no schema, and no message is to blame. is_passing: it is away; else something has to be changed."""
+    """A schema could not be fetched. If `is_passing`, the failure is transient and a retry may work."""
 
     def __init__(self, reason: str, *, is_passing: bool, status: int | None = None) -> None:
         self.reason = reason
@@ -47,9 +47,9 @@ class RegistryError(WorkerError):
 
 @dataclass(frozen=True, slots=True)
 class Registry:
-    """A schema registry. settings: of Confluent's client, passwords among them, so they are never shown.
+    """A schema registry with its client settings, which may hold passwords and are never printed.
 
-    place: of its keys in the job file, for messages. max_record_bytes: a longer message is not decoded.
+    place, max_record_bytes: Its key in the job file, for errors, and the size limit for decoding a message.
     """
 
     url: str
@@ -62,7 +62,7 @@ class Registry:
 
 
 class Schema(NamedTuple):
-    """What messages were written by. kind: avro, protobuf or json. references: the texts of those that it needs, by name."""
+    """A writer schema of `kind` avro, protobuf or json, with the texts of its references by name."""
 
     kind: str
     text: str
@@ -70,7 +70,7 @@ class Schema(NamedTuple):
 
 
 class RegistryClient:
-    """Asks a registry once for each call, and waits for its answer. For any thread."""
+    """A blocking, thread-safe schema registry client that does not retry."""
 
     def __init__(self, registry: Registry, kind: SchemaFormat, topic: str) -> None:
         """Raises SourceSpecError if the library is not installed or rejects the settings."""
@@ -82,7 +82,7 @@ class RegistryClient:
         self._kind = kind
         # An ID is unique only within a context. The registry finds the context by the subject.
         self._subject = f"{topic}-value"
-        # Compiled, so that nothing here has to read the language of .proto files.
+        # Request compiled descriptors, so that no .proto parser is needed.
         self._form = "serialized" if kind == "protobuf" else None
         self._refusal = SchemaRegistryError
         settings = {"url": registry.url, "timeout": _ANSWER_S, "max.retries": 0}
@@ -90,12 +90,12 @@ class RegistryClient:
             self._client: Any = SchemaRegistryClient({**settings, **registry.settings})
         except (ValueError, TypeError, OSError) as error:
             raise SourceSpecError(
-                f"the client of the schema registry refuses its settings: {self._told(error)}; check "
+                f"the schema registry client rejects its settings: {self._told(error)}; check "
                 f"{registry.place}.tls and settings"
             ) from None
 
     def greet(self) -> None:
-        """Raises RegistryError where nobody answers, or who asks is not let in."""
+        """Check the connection. Raises RegistryError if the registry is unreachable or denies access."""
         self._optional(self._client.get_schema_types)
 
     def schema(self, schema_id: SchemaId) -> Schema | None:
@@ -162,33 +162,36 @@ class RegistryClient:
 
     def _text(self, schema: Any) -> str:
         if not isinstance(schema.schema_str, str):
-            raise self._stranger("without a schema")
+            raise self._stranger("no schema text")
         return schema.schema_str
 
     def _answer(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
-        """None: there is no such schema. No error has a cause: those of the library may hold secrets."""
+        """Call the registry. Return None for an unknown schema. Causes are dropped to hide secrets."""
         place = self._registry.place
         try:
             return ask(*arguments, **named)
         except self._refusal as error:
             status, code = error.http_status_code, error.error_code
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise self._stranger("what no registry does") from None
+            raise self._stranger("a response that is not from a schema registry") from None
         except Exception as error:  # noqa: BLE001  # of whichever library speaks HTTP for Confluent's
             if _is_of_tls(error):
-                reason = f"there is no TLS with {self._registry} ({self._told(error)}); check {place}.url and tls"
+                reason = (
+                    f"cannot establish TLS with {self._registry} ({self._told(error)}); check "
+                    f"{place}.url and tls"
+                )
                 raise RegistryError(reason, is_passing=False) from None
-            reason = f"{self._registry} does not answer ({self._told(error)}); check {place}"
+            reason = f"{self._registry} does not respond ({self._told(error)}); check {place}"
             raise RegistryError(reason, is_passing=True) from None
         if code == _NO_SUCH_SCHEMA:
             return None
         if status in _LATER or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-            reason = f"{self._registry} cannot answer now (HTTP {status}); see its log"
+            reason = f"{self._registry} is temporarily unavailable (HTTP {status}); check its log"
             raise RegistryError(reason, is_passing=True, status=status)
         if status in _NOT_ALLOWED:
             reason = (
-                f"{self._registry} refuses this job (HTTP {status}); check {place}.username and password, or token, "
-                "and that they may read schemas"
+                f"{self._registry} denies access (HTTP {status}); check {place}.username and password, "
+                "or token, and their permission to read schemas"
             )
             raise RegistryError(reason, is_passing=False, status=status)
         if status == HTTPStatus.NOT_FOUND and str(code) in ("40401", "40402"):
@@ -196,7 +199,7 @@ class RegistryClient:
         raise self._stranger(f"HTTP {status}", status)
 
     def _stranger(self, what: str, status: int | None = None) -> RegistryError:
-        reason = f"{self._registry} answers {what}; check {self._registry.place}.url"
+        reason = f"{self._registry} returned {what}; check {self._registry.place}.url"
         return RegistryError(reason, is_passing=False, status=status)
 
     def _told(self, error: Exception) -> str:
@@ -215,7 +218,7 @@ def _context_of(subject: object) -> str:
 
 
 def _is_of_tls(error: BaseException | None) -> bool:
-    """Whether both sides cannot agree; not where one of them only went away."""
+    """Return whether an error is a TLS negotiation failure, as opposed to a dropped connection."""
     while error is not None:
         if isinstance(error, ssl.SSLError):
             return type(error) in (ssl.SSLError, ssl.SSLCertVerificationError)

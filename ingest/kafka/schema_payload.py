@@ -1,7 +1,7 @@
-"""The records in messages of Avro or Protobuf, each of which names its schema as Confluent's serializers do.
+"""Conversion of Avro and Protobuf messages in Confluent's wire format to records.
 
-That is a zero and four bytes of an id before the record, or a one and a UUID in a header. A message that is a JSON object is
-read as well: Trilith writes what was shown so, and a topic may have begun with them.
+The schema ID is a zero and 4 bytes before the record, or a one and a UUID in a header. Plain JSON objects are
+also accepted, because Trilith writes impressions as JSON and a topic may have started with JSON.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
 
 _HEADER = "__value_schema_id"
-# By the first byte, where the id ends.
+# The end of the schema ID, by the message's first byte.
 _ID_ENDS = {b"\x00": 5, b"\x01": 17}
 _NO_ID = "without the id of a schema, as Confluent's serializers write it"
-# A chunk ends once its messages have so many bytes and values: a byte may become an object of two hundred.
+# A chunk ends at this many bytes plus values, because one byte may decode to a 200-byte object.
 _CHUNK_WEIGHT = MOST_VALUES
 
 
 class _NotYetError(Exception):
-    """Nobody can tell yet what a message is."""
+    """A message's schema is not available yet."""
 
 
 class SchemaPayload:
-    """A ingest.kafka.payload.Payload. Its chunks end before a message whose schema is not there yet.
+    """A Payload for registry-encoded messages. Its chunks end before a message whose schema is pending.
 
-    Where that is the first one, and the registry is at fault, it raises RegistryError.
+    Raises RegistryError if the registry fails for the first message.
     """
 
     stride = 1
@@ -58,19 +58,19 @@ class SchemaPayload:
         most_bytes: int,
         counted_us: str | None,
     ) -> None:
-        """columns: as of payload_of(). most_bytes: a longer message is rejected. counted_us: as of KafkaView."""
+        """Messages over `most_bytes` are rejected. See payload_of() and KafkaView for the rest."""
         own, self._meta = parted(columns)
         self.columns = (*(own or ()), *self._meta)
         self._parser = ObjectParser(own)
         self._schemas = schemas
         self._most_bytes = most_bytes
         self._counted_us = counted_us
-        # By the bytes that name a schema.
+        # Keyed by the bytes of the schema ID.
         self._decoders: dict[bytes, Decoder] = {}
         self._unusable: dict[bytes, Unusable] = {}
 
     def declares(self, column: str) -> bool:
-        """Whether a schema of the messages that were read has this column."""
+        """Return whether the schema of any message read so far has this column."""
         return any(one.declares(column) for one in list(self._decoders.values()))
 
     def chunks(
@@ -89,12 +89,12 @@ class SchemaPayload:
     def _chunk(
         self, partition: str, first: int, messages: Sequence[Any]
     ) -> tuple[EventChunk | None, int]:
-        """That of the first messages, and how many they are."""
+        """Decode the leading messages into a chunk. Return it and the number of messages consumed."""
         records, offsets, rejected = [], [], []
         room, weight, count = Room(), 0, 0
         for message in messages:
             value, room.taken = message.value(), 0
-            # Tombstones say that a key is gone, and are no records.
+            # Tombstones mark deleted keys and are not records.
             if value is not None:
                 try:
                     found = self._record(message, value, room)
@@ -132,7 +132,7 @@ class SchemaPayload:
         return chunk, count
 
     def _record(self, message: Any, value: bytes, room: Room) -> dict[str, Any] | Unusable:
-        """Raises UndecodableError, _NotYetError, RegistryError."""
+        """Decode one message. Raises UndecodableError, _NotYetError or RegistryError."""
         if len(value) > self._most_bytes:
             raise UndecodableError(f"longer than {self._most_bytes} bytes")
         headers = message.headers()

@@ -1,4 +1,4 @@
-"""The decoders of a registry's schemas, by id: each is asked for once, and nobody waits long for it."""
+"""Decoders for a registry's schemas by ID. Each schema is fetched once, in the background."""
 
 from __future__ import annotations
 
@@ -25,36 +25,36 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _UNKNOWN = "the id of a schema that the registry does not know"
-# A reader has other partitions to see to, and is asked to stop: it waits so long for an answer, and then only looks.
+# A reader must serve other partitions and stop requests, so it blocks only this long and then polls.
 _GLANCE_S = 1.0
-# An answer that takes longer, however it trickles, is none.
+# The total timeout of a request, even if the response trickles in.
 _MOST_S = 30.0
-# After a fault the registry is left alone for so long.
+# The retry delay after a failure.
 _AGAIN_S = 0.5
 _TOLD_EVERY_S = 60.0
-# One server of a registry may not know yet what a producer has just told another. That it knows no such schema is believed
-# of a message that is so old.
+# A registry server may lag behind the one that a producer used. "Unknown schema" is trusted only for messages
+# at least this old.
 _SETTLED_US = 2_000_000
-# Damaged messages may each name another id.
+# Corrupt messages may each have a different ID.
 _MOST_UNKNOWN = 10_000
 _NAMES = {"avro": "Avro", "protobuf": "Protobuf", "json": "JSON"}
 
 
 class Unusable(NamedTuple):
-    """Why a message is no record; as ingest.stream.events.Rejected has it."""
+    """The reason and offending value of a rejected message, as in ingest.stream.events.Rejected."""
 
     reason: str
     value: str | None = None
 
     @property
     def is_final(self) -> bool:
-        """Whether it holds for good: a schema may yet be registered, and none changes."""
+        """Whether the rejection is permanent. Schemas never change, but new ones may be registered."""
         return self.reason != _UNKNOWN
 
 
 @dataclass(slots=True)
 class _Question:
-    """One that the registry was asked, and when, by both readings of the clock. again_s: of one that has failed, when the next is due."""
+    """A registry request with its start time on both clocks. `again_s` is when to retry a failure."""
 
     answer: Future[Any]
     asked_s: float
@@ -63,10 +63,10 @@ class _Question:
 
 
 class Schemas:
-    """For any thread. fault: what is wrong with the registry, where nothing came of it since."""
+    """A thread-safe cache of a registry's schemas. `fault` is the registry's unresolved error, if any."""
 
     def __init__(self, registry: Registry, kind: SchemaFormat, topic: str, clock: Clock) -> None:
-        """Raises SourceSpecError where libraries are not installed, or settings cannot be."""
+        """Raises SourceSpecError if libraries are missing or the settings are invalid."""
         self._registry = registry
         self._kind = kind
         self._clock = clock
@@ -80,7 +80,7 @@ class Schemas:
         self.fault: str | None = None
 
     def greet(self) -> None:
-        """Raises RegistryError where the registry is away, or does not let the job in."""
+        """Check the connection. Raises RegistryError if the registry is unreachable or denies access."""
         answer = _begun(self._client.greet)
         if not wait([answer], _MOST_S).done:
             raise self._silence()
@@ -89,9 +89,9 @@ class Schemas:
     def decoder(
         self, schema_id: SchemaId, members: Collection[str] | None, written_us: int | None
     ) -> Decoder | Unusable | None:
-        """A new one for a message; None: nobody can tell yet. Raises RegistryError.
+        """Create a decoder for a message, or return None while its schema is pending. Raises RegistryError.
 
-        members: of the outermost record, that somebody asks for; None: all. written_us: the time of the message.
+        members, written_us: The top-level fields to convert (None for all), and the message's timestamp.
         """
         if schema_id not in self._known:
             if self._is_unknown(schema_id, written_us):
@@ -104,22 +104,22 @@ class Schemas:
         )
 
     def tell(self) -> None:
-        """Say once a minute that messages wait for the registry."""
+        """Log, at most once a minute, that messages are waiting for the registry."""
         now_s = self._clock.monotonic_s()
         if self.fault is not None and now_s >= self._told_s + _TOLD_EVERY_S:
             self._told_s = now_s
-            logger.warning("%s. Messages wait, and it is asked again", self.fault)
+            logger.warning("%s. Reading is paused, and the request is being retried", self.fault)
 
     def _is_unknown(self, schema_id: SchemaId, written_us: int | None) -> bool:
-        """Whether the registry has said so, when it must have known of the schema of this message."""
+        """Return whether the registry reported the ID as unknown long enough after the message's time."""
         asked_us, now_us = self._unknown_us.get(schema_id), self._clock.now_us()
         if written_us is None or written_us > now_us + _SETTLED_US:
-            # Its time is no guide: the answer has to be a recent one.
+            # The message's timestamp is unusable, so require a recent response.
             written_us = now_us - 2 * _SETTLED_US
         return asked_us is not None and asked_us >= written_us + _SETTLED_US
 
     def _ask(self, schema_id: SchemaId) -> None:
-        """Take note of the answer, if it comes soon. Raises RegistryError."""
+        """Request a schema, and store the response if it arrives soon. Raises RegistryError."""
         question = self._question(schema_id)
         left_s = max(0.0, question.asked_s + _GLANCE_S - self._clock.monotonic_s())
         try:
@@ -144,7 +144,7 @@ class Schemas:
             self._unknown_us[schema_id] = question.asked_us
 
     def _question(self, schema_id: SchemaId) -> _Question:
-        """The one that is under way or has just failed, else a new one."""
+        """Return the request that is in flight or has just failed, or else start a new one."""
         with self._lock:
             last, now_s = self._questions.get(schema_id), self._clock.monotonic_s()
             if last is None or (last.again_s is not None and now_s >= last.again_s):
@@ -163,25 +163,25 @@ class Schemas:
             return self._make(schema, members)
         except NotCompiledError:
             reason = (
-                f"{self._registry} gives schema {schema_id} as the text of a .proto file; Protobuf needs a release of "
-                "it that knows ?format=serialized"
+                f"{self._registry} returns schema {schema_id} as the text of a .proto file; Protobuf "
+                "needs a registry version that supports ?format=serialized"
             )
             raise self._noted(RegistryError(reason, is_passing=False)) from None
         except BadSchemaError as error:
             return Unusable("of a schema that cannot be read", f"{schema_id}: {error}"[:200])
 
     def _silence(self) -> RegistryError:
-        reason = f"{self._registry} does not answer (nothing for {_MOST_S:g} s); check {self._registry.place}"
+        reason = f"{self._registry} does not respond (nothing for {_MOST_S:g} s); check {self._registry.place}"
         return RegistryError(reason, is_passing=True)
 
     def _noted(self, error: RegistryError) -> RegistryError:
-        """An error of its own for each caller: one that is raised again and again keeps every traceback."""
+        """Record an error and return a copy, because re-raising one instance accumulates tracebacks."""
         self.fault = error.reason
         return RegistryError(error.reason, is_passing=error.is_passing, status=error.status)
 
 
 def _begun(ask: Callable[[], Any]) -> Future[Any]:
-    """In a thread that no process waits for when it ends."""
+    """Run a function in a daemon thread and return its future."""
     answer: Future[Any] = Future()
 
     def run() -> None:
@@ -200,7 +200,7 @@ def _maker(kind: SchemaFormat) -> Callable[[Schema, Collection[str] | None], Dec
             from trilith.ingest.kafka.avro import AvroDecoder
 
             return AvroDecoder
-        # Schemas import google/type/… without a word to the registry.
+        # Schemas import google/type/… without listing it as a reference.
         importlib.import_module("google.type")
 
         from trilith.ingest.kafka.protobuf import ProtobufDecoder

@@ -31,18 +31,17 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A broker may have to create its topic of offsets first.
+# A broker may have to create its offsets topic first.
 _ANSWER_S = 30.0
 _POLL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The records of one joiner.
+    """The share of a topic's records that belongs to joiner `part` of `parts`, counting from 0.
 
-    part, parts: which of how many joiners it is, from 0.
-    column: holds the key of a record.
-    group: the consumer group in which these joiners report misplaced records.
+    column: The column that holds a record's key.
+    group: The consumer group in which the joiners report misplaced records.
     """
 
     part: int
@@ -68,7 +67,7 @@ class SharedTopic(KafkaSource):
         prefix = f"{self._topic.topic}/"
         numbers = [self._parsed(name)[0] for name in known if name.startswith(prefix)]
         if not all(map(self._is_own, numbers)):
-            self._read_all("it did so before its restart")
+            self._read_all("it read all partitions before its restart")
         if error := self._poll_reports(_ANSWER_S):
             reason = f"consumer group {self._share.group} does not respond: {error}"
             raise SourceError(self._topic.topic, 0, f"{reason}; check the broker")
@@ -158,8 +157,9 @@ class SharedTopic(KafkaSource):
             raise SourceError(
                 f"{self._topic.topic}/{number}",
                 0,
-                f"it holds records of another joiner, which cannot be notified: {error.str()}. Allow the joiners to "
-                f"commit offsets in consumer group {self._share.group}",
+                "this partition holds records of another joiner, which cannot be notified: "
+                f"{error.str()}. Allow the joiners to commit offsets in consumer group "
+                f"{self._share.group}",
             )
         self._has_reported = True
 

@@ -1,12 +1,12 @@
-"""An event sink that produces to one partition of a topic, so that a restart doubles nothing.
+"""An exactly-once event sink that produces to one partition of a Kafka topic.
 
-An append is a message for each record, all in one transaction. Each says in its headers who produced it, under which
-sequence, and which of how many it is. Whoever begins under the same name ends the transaction of the one before and
-fences it off: what that one still has on the way is refused. Then the newest messages that are committed tell which
-append was the last.
+Each append is one transaction with one message per record. The headers hold the producer's name, the sequence
+number, the record's index and the record count. A new sink with the same name aborts the old sink's
+transaction and fences it. The newest committed messages then identify the last append.
 
-A broker may not support transactions. An append can then be cut short, and its missing records are sent again: the same
-sequence holds the same records. A sink that has used transactions never falls back to writing without them.
+If the broker does not support transactions, an append can be partial, and its missing records are sent again.
+A sequence number must therefore always hold the same records. A sink that has used transactions never falls
+back to writing without them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _PRODUCER, _NUMBER = "trilith.producer", "trilith.number"
-# Sequence, place of the record in its append, and how many that has.
+# The sequence number, the record's index in its append, and the append's record count.
 _Number = struct.Struct("<QII")
 _ANSWER_S = 30.0
 # The newest append is searched backwards from the end of the partition. Each step reads twice as many offsets.
@@ -43,7 +43,7 @@ _FIRST_STEP = 10_000
 
 @dataclass
 class _Append:
-    """What the topic has of an append. places: of its records."""
+    """The part of an append that is in the topic. `places` holds the indices of its records."""
 
     sequence: int = 0
     count: int = 0
@@ -51,15 +51,15 @@ class _Append:
 
 
 class KafkaSink:
-    """An EventSink; records are JSON objects. Producers that share a partition must have names of their own.
+    """An EventSink that writes records to a Kafka partition as JSON objects.
 
-    topic_partitions: how many partitions the topic has.
+    Producers that share a partition need distinct names. `topic_partitions` is the topic's partition count.
     """
 
     def __init__(self, topic: KafkaTopic, producer: str, partition: int = 0) -> None:
-        """producer: the same after a restart, and nobody else's.
+        """producer: A unique name that stays the same across restarts.
 
-        Raises SinkError where no broker answers, or there is no such partition.
+        Raises SinkError if no broker responds or the partition does not exist.
         """
         self._kafka = library()
         self._topic = topic
@@ -67,15 +67,15 @@ class KafkaSink:
         self._name = producer
         self._where = f"{topic.topic}/{partition}"
         self._transactional_id = f"trilith-{topic.topic}-{partition}-{producer}"
-        # None: between an error and the next append.
+        # None between an error and the next append.
         self._producer: Any = None
         self._has_transactions = False
         # A client whose init_transactions timed out. It keeps trying in the background.
         self._pending: Any = None
         self._is_begun = False
-        # Whether each message is sent by itself: the topic refuses batches of the usual size.
+        # Whether to send messages one by one, because the topic rejects batches of the usual size.
         self._is_alone = False
-        # Why the broker did not take messages, by their places.
+        # The broker's delivery errors, by record index.
         self._refused: dict[int, Any] = {}
         self._newest = _Append()
         self.topic_partitions = 0
@@ -87,7 +87,7 @@ class KafkaSink:
         return newest.sequence if len(newest.places) == newest.count else newest.sequence - 1
 
     def append(self, records: pa.RecordBatch, sequence: int) -> None:
-        """A record that is too large for the topic is left out, and told."""
+        """Append records exactly once. A record that is too large for the topic is dropped and logged."""
         if self._producer is None:
             self._begin()
         elif self._pending is not None:
@@ -101,8 +101,8 @@ class KafkaSink:
                 self._is_alone = True
             else:
                 logger.error(
-                    "%s: %d records are larger than a message may be, and are left out; raise max.message.bytes of "
-                    "the topic, and message.max.bytes in join.kafka.settings",
+                    "%s: dropped %d records that exceed the message size limit; raise the topic's "
+                    "max.message.bytes, and message.max.bytes in join.kafka.settings",
                     self._where,
                     len(too_large),
                 )
@@ -111,7 +111,7 @@ class KafkaSink:
         self._newest = _Append(sequence, count, range(count))
 
     def _write(self, values: Mapping[int, bytes], sequence: int, count: int) -> set[int]:
-        """Send what the topic lacks of an append; the places of what is too large, and then nothing is committed."""
+        """Send an append's missing records. If any are too large, return their indices and do not commit."""
         there = self._newest.places if sequence == self._newest.sequence else set()
         too_large, self._refused = set(), {}
         size = self._kafka.KafkaError.MSG_SIZE_TOO_LARGE
@@ -127,20 +127,23 @@ class KafkaSink:
             left = self._producer.flush(_ANSWER_S)
             others = [error for error in self._refused.values() if error.code() != size]
             if left or others:
-                raise self._failure(others[0].str() if others else f"no answer for {_ANSWER_S:g} s")
+                raise self._failure(
+                    others[0].str() if others else f"no response for {_ANSWER_S:g} s"
+                )
             too_large |= self._refused.keys()
             if self._is_begun and not too_large:
                 self._producer.commit_transaction(_ANSWER_S)
                 self._is_begun = False
         except (self._kafka.KafkaException, SystemError) as error:
-            # After a fatal error the client still calls _delivered, and Python makes a SystemError of the two.
+            # After a fatal error the client still calls _delivered, and Python wraps the error in
+            # SystemError.
             cause: Any = error.__cause__ if isinstance(error, SystemError) else error
             reason = cause.args[0].str() if cause else self._fatal_reason() or str(error)
             raise self._failure(reason) from error
         return too_large
 
     def _fatal_reason(self) -> str | None:
-        """Of a client that has lost its exception: it refuses the next transaction with the same words."""
+        """Recover a lost fatal error, which the client repeats when a new transaction begins."""
         try:
             self._producer.begin_transaction()
         except self._kafka.KafkaException as error:
@@ -148,10 +151,12 @@ class KafkaSink:
         return None
 
     def _failure(self, reason: str) -> SinkError:
-        """Give the client up: the next one sees what the topic has."""
+        """Discard the client and return an error. The next client recovers its state from the topic."""
         self._producer.purge()
         self._producer = None
-        return SinkError(f"{self._where} did not take records: {reason}; they are sent again")
+        return SinkError(
+            f"cannot write records to {self._where}: {reason}; they will be sent again"
+        )
 
     def _produce(self, value: bytes, number: bytes) -> None:
         if self._has_transactions and not self._is_begun:
@@ -172,7 +177,7 @@ class KafkaSink:
             self._refused[place] = error
 
     def _begin(self) -> None:
-        """Take over from whoever wrote under this name. Raises SinkError; then the next append does it."""
+        """Take over from the previous producer of this name. After a SinkError, the next append retries."""
         own: dict[str, Any] = {"linger_ms": 1, "compression_type": "zstd"}
         if self._is_alone:
             own["batch_num_messages"] = 1
@@ -211,7 +216,7 @@ class KafkaSink:
                 raise self._failure(error.str()) from failure
             if is_timeout:
                 self._answered(self._producer.list_topics, self._topic.topic)
-                # The coordinator may be away for a while, or for good: its own topic cannot be created.
+                # The coordinator may be down temporarily, or permanently if its own topic cannot be created.
                 if self._has_open_transaction():
                     raise self._failure(f"a transaction is still open ({error.str()})") from failure
                 self._pending = self._producer
@@ -233,7 +238,7 @@ class KafkaSink:
             "to the broker and restarts; %s",
             self._where,
             reason,
-            f"allow the transactional id {self._transactional_id}"
+            f"allow the transactional ID {self._transactional_id}"
             if self._pending is None
             else "transactions will be used as soon as the broker's transaction coordinator responds",
         )
@@ -254,7 +259,7 @@ class KafkaSink:
         reader = self._reader("read_committed")
         self.topic_partitions = len(self._answered(reader.partitions))
         if self._partition >= self.topic_partitions:
-            raise SinkError(f"there is no partition {self._where}; make the topic first")
+            raise SinkError(f"there is no partition {self._where}; create the topic first")
         oldest, end = self._answered(reader.bounds, self._partition)
         sequence, count, places = 0, 0, set[int]()
         step, has_earlier = _FIRST_STEP, False
@@ -291,7 +296,7 @@ class KafkaSink:
                 at = max(oldest, at)
                 reader.open(self._partition, at)
             if clock.monotonic_s() > heard_s + _ANSWER_S:
-                raise SinkError(f"{self._where} cannot be read: no answer for {_ANSWER_S:g} s")
+                raise SinkError(f"{self._where} cannot be read: no response for {_ANSWER_S:g} s")
         reader.close(self._partition)
 
     def _reader(self, isolation: str) -> TopicConsumer:
@@ -299,10 +304,10 @@ class KafkaSink:
         return TopicConsumer(replace(self._topic, settings=settings))
 
     def _answered(self, ask: Callable[..., Any], *about: Any) -> Any:
-        """What the broker answers. Raises SinkError where none does."""
+        """Call the broker with a timeout. Raises SinkError if it does not respond."""
         try:
             return ask(*about, _ANSWER_S)
         except self._kafka.KafkaException as error:
             raise SinkError(
-                f"no broker answers at {self._topic.servers}: {error.args[0].str()}"
+                f"no broker responds at {self._topic.servers}: {error.args[0].str()}"
             ) from error

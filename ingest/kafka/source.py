@@ -1,7 +1,7 @@
-"""A source over the partitions of a Kafka topic.
+"""A source that reads the partitions of a Kafka topic.
 
-Where a job stands is kept with what it learned, in its shards, and not at the broker: a consumer group would not
-know which of its positions a restored model has seen.
+Offsets are stored with the model in the shards, not at the broker, because a consumer group would not know
+which records a restored model has seen.
 """
 
 from __future__ import annotations
@@ -40,30 +40,31 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# TOPIC/NUMBER+FIRST: the message of offset FIRST is at position 0.
+# TOPIC/NUMBER+FIRST, where FIRST is the offset of the message at position 0.
 _PARTITION = re.compile(r"(?P<topic>.*)/(?P<number>[0-9]+)(?:\+(?P<first>[0-9]+))?", re.DOTALL)
 _ANSWER_S = 10.0
-# Whoever looks for new partitions has other things to see to.
+# A short timeout for checks that must not block the caller.
 _GLANCE_S = 1.0
-# A finished stream ends with what the broker has; one that does not answer for so long is an error.
+# When reading up to the current end, a broker that is silent for this long is an error.
 _MOST_SILENT_S = 60.0
-# A broker that has just taken a partition over may know of fewer messages than there are, for so long.
+# A broker that has just become a partition's leader may report a stale end offset for this long.
 _SETTLED_S = 1.0
-# How often the broker is asked again for a message that is not there.
+# How often to retry a message that the broker does not have.
 _AGAIN_S = 0.1
-# How often it is asked whether a partition is still quiet.
+# How often to confirm with the broker that a partition is still idle.
 _VOUCH_EVERY_S = 0.25
 _OFFSET = methodcaller("offset")
-_ANOTHER = "the topic was deleted, and this is another one of the same name. Give the job another name, or the topic"
+_ANOTHER = "the topic was deleted and recreated with the same name. Rename the job or the topic"
 
 
 @dataclass(frozen=True, slots=True)
 class KafkaView:
-    """How a topic is read. payload: what a message holds. columns: to read; None: all. follow: go on as
-    messages come. begin: where a partition is begun that nothing was read of. skip_lost: pass over messages
-    that are gone; else that is an error. vouch: ask the broker again and again whether a quiet partition still is; else one
-    counts as quiet whose end was reached, also where the broker has gone since. registry: who has the schemas of Avro
-    and Protobuf. counted_us: a member of these whose timestamps are wanted as microseconds since the Unix epoch.
+    """The settings for reading a Kafka topic.
+
+    columns, follow, begin: The columns (None for all), whether to await new messages, and where to start.
+    skip_lost: Skip deleted messages instead of raising an error.
+    vouch: Keep confirming that a partition is idle. Otherwise a broker outage can look like idleness.
+    counted_us: An Avro or Protobuf timestamp field to return as microseconds since the Unix epoch.
     """
 
     payload: PayloadFormat | SchemaFormat = "json"
@@ -77,13 +78,13 @@ class KafkaView:
 
 
 class KafkaSource:
-    """A LiveSource, or a finished one that ends with the newest message there is. For any thread.
+    """A source that reads a Kafka topic, live or up to its current end. Thread-safe.
 
-    Partitions that are added to the topic meanwhile are read from their beginning.
+    Partitions that are added later are read from their beginning.
     """
 
     def __init__(self, topic: KafkaTopic, view: KafkaView, clock: Clock | None = None) -> None:
-        """Raises SourceError where no broker or no registry answers, or there is no such topic; SourceSpecError."""
+        """Raises SourceError if the broker, registry or topic is unavailable, or SourceSpecError."""
         self._clock = SystemClock() if clock is None else clock
         self._topic = topic
         self._view = view
@@ -95,17 +96,17 @@ class KafkaSource:
         self._names: dict[int, str] = {}
         self._naming = threading.Lock()
         self._identity = TopicIdentity(topic, self._clock) if view.follow else None
-        # Partitions whose log was cut off, and up to where they had been read.
+        # The truncated partitions, each with the offset up to which it had been read.
         self._cut_off: set[tuple[str, int]] = set()
         self._find(view.begin, _ANSWER_S)
 
     @property
     def is_live(self) -> bool:
-        """Whether it goes on as messages come."""
+        """Whether the source follows new messages."""
         return self._view.follow
 
     def partitions(self) -> Sequence[str]:
-        """One for each of the topic."""
+        """Return one name per partition of the topic."""
         if self._view.follow:
             try:
                 self._find("beginning", _GLANCE_S)
@@ -125,13 +126,13 @@ class KafkaSource:
         return []
 
     def records(self, partition: str) -> int:
-        """By what the broker says, deleted ones included."""
+        """Return a partition's length according to the broker, including deleted messages."""
         number, first = self._parsed(partition)
         return max(0, self._bounds(number)[1] - first) * self._payload.stride
 
     def wait(self, timeout_s: float) -> None:
         if self._held:
-            # The consumer has messages, and would not wait at all.
+            # The consumer has queued messages, so its wait() would return immediately.
             _pause(min(timeout_s, _AGAIN_S))
         else:
             self._consumer.wait(timeout_s)
@@ -142,24 +143,24 @@ class KafkaSource:
         answered_s = 0.0 if self._identity is None else self._identity.answered_s
         if not self._consumer.is_down(answered_s):
             return None
-        return f"no Kafka broker answers at {self._topic.servers}"
+        return f"no Kafka broker responds at {self._topic.servers}"
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        """By the oldest messages there are."""
+        """Yield the first chunks of a partition's oldest remaining messages."""
         number, first = self._parsed(partition)
         begin = max(0, self._bounds(number)[0] - first) * self._payload.stride
         for chunk in self._reading(partition, begin):
             if chunk.is_quiet:
                 return
             yield chunk
-            # Before the first record there may be others that are gone, or have no value.
+            # Deleted messages or tombstones may precede the first record.
             if len(chunk.offsets) or chunk.rejected:
                 return
 
     def known_columns(self) -> list[str]:
-        """The columns of the oldest records of each partition; none if there are no records yet.
+        """Return the columns of each partition's oldest records, if there are any.
 
-        Where messages have schemas, also what those of the oldest and the newest have of the columns that are read.
+        With a registry, also include requested columns that the oldest or newest messages' schemas declare.
         """
         view = replace(self._view, columns=None, follow=False, begin="beginning", skip_lost=False)
         return KafkaSource(self._topic, view)._columns(self._view.columns or ())  # noqa: SLF001
@@ -169,10 +170,10 @@ class KafkaSource:
 
     def _open_payload(self) -> Payload:
         view = self._view
-        if view.payload != "avro" and view.payload != "protobuf":  # so mypy follows
+        if view.payload != "avro" and view.payload != "protobuf":  # spelled out for mypy
             return payload_of(view.payload, view.columns)
         if view.registry is None:
-            raise SourceSpecError(f"messages of {view.payload} need a registry for their schemas")
+            raise SourceSpecError(f"{view.payload} messages need a schema registry")
         self._schemas = Schemas(view.registry, view.payload, self._topic.topic, self._clock)
         try:
             self._schemas.greet()
@@ -206,7 +207,7 @@ class KafkaSource:
     def _chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
-        """The records of all these messages. While one waits for its schema, a live partition is silent."""
+        """Yield the records of all these messages. A live partition is silent while a schema is pending."""
         if self._schemas is None:
             yield from self._payload.chunks(partition, first, begin, messages)
             return
@@ -286,7 +287,9 @@ class KafkaSource:
                 elif now_s > heard_s + _MOST_SILENT_S:
                     fault = self._consumer.fault(number)
                     reason = f": {fault}; check source.topic, tls and sasl" if fault else ""
-                    raise SourceError(partition, begin, f"the broker has stopped answering{reason}")
+                    raise SourceError(
+                        partition, begin, f"the broker has stopped responding{reason}"
+                    )
                 else:
                     self._consumer.wait(_AGAIN_S)
         finally:
@@ -295,9 +298,9 @@ class KafkaSource:
     def _next_left(
         self, partition: str, offset: int, silent_s: float, cut_off_at: int | None
     ) -> int:
-        """The oldest message that is left from an offset on, where a broker said that there is none.
+        """Return the offset at which to resume after the broker reported `offset` as missing.
 
-        silent_s: since when nothing came. cut_off_at: see Reading. Raises SourceError.
+        `silent_s` is the time since the last message. For `cut_off_at`, see Reading. Raises SourceError.
         """
         number, _ = self._parsed(partition)
         oldest, end = self._bounds(number)
@@ -313,41 +316,43 @@ class KafkaSource:
             raise SourceError(
                 partition,
                 offset,
-                f"{lost:,} messages that come next were deleted; keep them longer, or set source.on_lost: "
-                "skip to go on with the oldest there is",
+                f"the next {lost:,} messages were deleted before they were read; increase the topic's "
+                "retention, or set source.on_lost: skip to resume at the oldest remaining message",
             )
-        logger.warning("%s: %d messages were deleted unread, and are passed over", partition, lost)
+        logger.warning(
+            "%s: skipping %d messages that were deleted before they were read", partition, lost
+        )
         return oldest
 
     def _outlast(self, partition: str, offset: int, end: int, *, is_same: bool) -> None:
-        """Let a log that was cut off become as long as it was. Raises SourceError where that will not do.
+        """Allow a truncated log to grow back to its previous length, or raise SourceError.
 
-        What comes after the cut has offsets whose messages were read before. is_same: the topic is known to be the
-        one that was read.
+        New messages reuse offsets that were already read. `is_same` means that the topic was not recreated.
         """
         if not is_same:
             raise SourceError(
                 partition,
                 offset,
-                f"the topic ends before this, at {end}: it is another one of the same name, or has lost its newest "
-                "messages. Give the job another name, or the topic",
+                f"the topic ends before this offset, at {end}: it was recreated with the same name, or "
+                "has lost its newest messages. Rename the job or the topic",
             )
         lost = (
-            f"the newest {offset - end:,} messages that were read are gone from the topic, as where a broker leads "
-            "that was behind; as many that come next take their places"
+            f"the newest {offset - end:,} messages that were read are gone from the topic, which can "
+            "happen if a lagging broker becomes the leader; the same number of new messages reuse "
+            "their offsets"
         )
         if not self._view.skip_lost:
             raise SourceError(
                 partition,
                 offset,
-                f"{lost}. Set source.on_lost: skip to pass over these, or give the job another name",
+                f"{lost}. Set source.on_lost: skip to skip those new messages, or rename the job",
             )
         if (partition, offset) not in self._cut_off:
             self._cut_off.add((partition, offset))
-            logger.warning("%s: %s, and are passed over", partition, lost)
+            logger.warning("%s: %s and are skipped", partition, lost)
 
     def _find(self, begin: Literal["beginning", "end"], timeout_s: float) -> None:
-        """Name the partitions that are new here."""
+        """Assign names to the topic's new partitions."""
         with self._naming:
             try:
                 numbers = self._consumer.partitions(timeout_s)
@@ -356,7 +361,8 @@ class KafkaSource:
                 raise SourceError(
                     self._topic.topic,
                     0,
-                    f"no broker answers at {self._topic.servers} ({reason}); check source.servers, tls and sasl",
+                    f"no broker responds at {self._topic.servers} ({reason}); check source.servers, tls "
+                    "and sasl",
                 ) from error
             if not numbers and not self._names:
                 raise SourceError(
@@ -379,14 +385,14 @@ class KafkaSource:
             raise SourceError(
                 f"{self._topic.topic}/{number}",
                 0,
-                f"the broker does not answer: {error.args[0].str()}",
+                f"the broker does not respond: {error.args[0].str()}",
             ) from error
 
     def _parsed(self, partition: str) -> tuple[int, int]:
-        """Its number, and the offset at position 0."""
+        """Parse a partition name into its number and the offset at position 0."""
         found = _PARTITION.fullmatch(partition)
         if found is None:
-            raise SourceError(partition, 0, "not a partition of a topic")
+            raise SourceError(partition, 0, "not the name of a Kafka partition")
         return int(found["number"]), int(found["first"] or 0)
 
 

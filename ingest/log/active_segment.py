@@ -1,4 +1,4 @@
-"""The segment of a log that gets records: the only one that is ever written to."""
+"""The active segment of a log, which is the only segment that is written to."""
 
 from __future__ import annotations
 
@@ -26,27 +26,28 @@ if TYPE_CHECKING:
 
     from trilith.ingest.log.segment import Producer, Segment
 
-    # Records that become one frame, and the producers and sequences of the appends they come from.
+    # The records of one frame, with the producers and sequence numbers of their appends.
     Merged = tuple[pa.RecordBatch, Sequence[tuple[str, int]]]
 
 
 class ActiveSegment:
-    """Writes frames at the end of a segment. For one thread at a time.
+    """A writer that appends frames to a segment. Not thread-safe.
 
-    position: the bytes that are whole frames; durable: those of them that are synced. After an error
-    nothing was written: what may be there beyond position is cut off before anything else is.
+    `position` is the end of the last complete frame, and `durable` the end of the synced frames. After an
+    error, any bytes beyond `position` are truncated before the next write.
     """
 
     def __init__(self, segment: Segment, fd: int, position: int, indexed_at: int) -> None:
-        """fd: owned from now on. position: where to go on, all before it is durable. indexed_at: of the last
-        frame that has an entry in the index.
+        """Take ownership of `fd` and resume at `position`, before which all data must be durable.
+
+        indexed_at: The position of the last frame that has an index entry.
         """
         self.segment = segment
         self.position = self.durable = position
         self._fd = fd
         self._index_fd = os.open(segment.index, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         self._indexed_at = indexed_at
-        # Where each schema stands. To look one up takes longer than to compare it with the latest.
+        # The position of each schema. Comparing with the latest schema is faster than a lookup.
         self._schemas: dict[pa.Schema, int] = {}
         self._latest: tuple[pa.Schema, int] | None = None
         self._has_torn_tail = False
@@ -60,14 +61,14 @@ class ActiveSegment:
         offset: int,
         now_us: int,
     ) -> Self:
-        """Make a log's next segment, which begins at this offset:
+        """Create a log's next segment, starting at `offset`. Raises OSError.
 
-        1. write its first frame under another name
-        2. make it durable
-        3. rename it: from now on it is the newest segment
-        4. make the name durable, before any record is
+        1. Write its first frame to a temporary file.
+        2. Sync the file.
+        3. Rename the file, which makes it the newest segment.
+        4. Sync the folder, before any record becomes durable.
 
-        A crash before 3 leaves a file that the next writer deletes. Raises OSError.
+        A crash before step 3 leaves a file that the next writer deletes.
         """
         segment = segment_at(folder, offset)
         draft = segment.path.with_suffix(NEW_SUFFIX)
@@ -85,9 +86,9 @@ class ActiveSegment:
             raise
 
     def write(self, parts: Sequence[Merged], offset: int, now_us: int) -> int:
-        """Append a frame for each part, from this offset on; the offset after them.
+        """Append one frame per part, starting at `offset`, and return the next offset.
 
-        They are not durable yet. Raises OSError, RecordsError.
+        The frames are not durable until sync(). Raises OSError or RecordsError.
         """
         if self._has_torn_tail:
             os.ftruncate(self._fd, self.position)
@@ -127,7 +128,7 @@ class ActiveSegment:
         _write(self._fd, b"".join(frames), self.position)
         self.position = at
         if entry:
-            # A hint: readers do without it where it is absent or wrong.
+            # The index is only a hint. Readers cope if it is missing or wrong.
             with suppress(OSError):
                 _write(self._index_fd, entry, os.fstat(self._index_fd).st_size)
         return offset
@@ -138,11 +139,11 @@ class ActiveSegment:
         return self._schemas.get(schema)
 
     def take_back(self, position: int) -> None:
-        """Forget the frames from a position on, which are not durable: nobody has read them."""
+        """Discard the frames from `position` on. They are not durable, so no reader has seen them."""
         self.position, self._has_torn_tail = position, True
         self._schemas = {schema: at for schema, at in self._schemas.items() if at < position}
         self._latest = None
-        with suppress(OSError):  # then it is done before the next frame is written
+        with suppress(OSError):  # on failure, the next write truncates first
             os.ftruncate(self._fd, position)
             self._has_torn_tail = False
 

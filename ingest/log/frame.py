@@ -1,12 +1,11 @@
-"""Frames, of which the segments of a log consist: a checksummed header, what the writer notes, a body.
+"""The frame format of log segments: a checksummed header, a writer's note, and a body.
 
     magic 4 | version u8 | kind u8 | 0 u16 | records u32 | note bytes u32 | frame bytes u64 |
     first offset u64 | durable u64 | written_us i64 | schema at u64 | xxh3-64 of all else | note | body
 
-Little-endian; note and body are padded to multiples of 8, so that Arrow reads a body in place.
-
-A frame says how many bytes of its segment were durable when it was written. That tells a torn tail from
-damage: no frame after a torn one was written when the torn one was already durable.
+Fields are little-endian. The note and body are padded to multiples of 8, so Arrow reads a body in place. Each
+frame records how many bytes of its segment were durable when it was written. An invalid frame is corrupt if a
+later frame records it as durable, and is otherwise a torn tail.
 """
 
 from __future__ import annotations
@@ -31,15 +30,15 @@ _HEADER = struct.Struct("<4sBBHIIQQQqQ")
 _CHECKSUM = struct.Struct("<Q")
 HEADER_BYTES = _HEADER.size + _CHECKSUM.size
 ALIGNMENT = 8
-# Larger than this no frame is written, so a size beyond it is damage.
+# No larger frame is ever written, so a larger size indicates corruption.
 MOST_FRAME_BYTES = 1 << 30
-# Small frames are read together, in blocks. A larger one is read alone, with the next one's header: most of a
-# block's last frame would be read twice.
+# Small frames are read in blocks. A large frame is read alone with the next header, because most of a block's
+# last frame would be read twice.
 _BLOCK_BYTES, _SMALL_BYTES = 1 << 20, 64 << 10
 
 
 class Kind(IntEnum):
-    """What a frame holds. The numbers are part of the format."""
+    """The type of a frame. The numbers are part of the file format."""
 
     START = 1
     SCHEMA = 2
@@ -48,11 +47,11 @@ class Kind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One frame of a segment, whose checksum was right.
+    """One frame of a segment, with a verified checksum.
 
-    position: where it begins in the segment; size: its bytes. offset: of its first record, or of the next
-    one where it has none. durable: bytes of the segment that were durable when it was written. schema_at:
-    the position of the schema of its records. note: msgpack.
+    position, size, schema_at: The frame's byte range in the segment, and the position of its schema frame.
+    offset: The offset of its first record, or of the next record if it has none.
+    durable: How many bytes of the segment were durable when the frame was written. `note` is msgpack.
     """
 
     kind: int
@@ -68,7 +67,7 @@ class Frame:
 
     @property
     def end(self) -> int:
-        """The offset after its last record."""
+        """The offset after the frame's last record."""
         return self.offset + self.records
 
 
@@ -83,7 +82,7 @@ def encode_frame(
     schema_at: int = 0,
     body: bytes | memoryview = b"",
 ) -> bytes:
-    """A frame's bytes; see Frame."""
+    """Serialize a frame. See Frame for the arguments."""
     note_bytes = note + bytes(-len(note) % ALIGNMENT)
     content = b"".join([note_bytes, body, bytes(-len(body) % ALIGNMENT)])
     header = _HEADER.pack(
@@ -103,10 +102,9 @@ def encode_frame(
 
 
 def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame]:
-    """The frames of a segment from a position, at which one begins, up to limit, at which one ends.
+    """Yield the frames between two frame boundaries of a segment. Each frame owns its memory.
 
-    file: what to call it in errors. Frames own their memory. Raises CorruptSegmentError at the first that is
-    not whole, OSError.
+    `file` is the name for errors. Raises CorruptSegmentError at the first invalid frame, or OSError.
     """
     block, begin, ahead = memoryview(b""), position, _BLOCK_BYTES
     while position < limit:
@@ -117,7 +115,7 @@ def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame
                 block = _read(fd, position, min(size, limit - position))
                 begin = position
             if position + wanted > begin + len(block):
-                raise CorruptSegmentError(file, position, "it ends in the middle of a frame")
+                raise CorruptSegmentError(file, position, "the file ends in the middle of a frame")
             wanted = _size(block, position - begin, file, position)
         frame = _decode(block[position - begin : position - begin + wanted], file, position)
         ahead = _BLOCK_BYTES if frame.size < _SMALL_BYTES else HEADER_BYTES
@@ -126,7 +124,7 @@ def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame
 
 
 def next_frame(fd: int, file: str, position: int, limit: int) -> Frame | None:
-    """The first whole frame that begins after a position, at which one is damaged; None: there is none."""
+    """Return the first valid frame after a corrupt one at `position`, or None."""
     data = bytes(_read(fd, position, limit - position))
     at = data.find(MAGIC, 1)
     while at >= 0:
@@ -134,19 +132,22 @@ def next_frame(fd: int, file: str, position: int, limit: int) -> Frame | None:
             try:
                 return next(read_frames(fd, file, position + at, limit), None)
             except CorruptSegmentError:
-                pass  # the same four bytes by chance, or one more damaged frame
+                pass  # a chance match of the magic bytes, or another corrupt frame
         at = data.find(MAGIC, at + 1)
     return None
 
 
 def _size(block: memoryview, at: int, file: str, position: int) -> int:
-    """A frame's bytes, as its header says. Raises CorruptSegmentError where it is no header."""
+    """Return a frame's size from its header. Raises CorruptSegmentError if the header is invalid."""
     magic, version, _, _, _, note_bytes, size, *_ = _HEADER.unpack_from(block, at)
     if magic != MAGIC:
-        raise CorruptSegmentError(file, position, f"{magic!r} begins no frame of a log")
+        raise CorruptSegmentError(file, position, f"{magic!r} is not the start of a log frame")
     if version != VERSION:
         raise NewerSegmentError(
-            file, position, f"format {version}, and this program reads {VERSION}; use a newer one"
+            file,
+            position,
+            f"the frame has format {version}, but this release reads format {VERSION}; upgrade "
+            "Trilith",
         )
     if not HEADER_BYTES + note_bytes <= size <= MOST_FRAME_BYTES or size % ALIGNMENT:
         raise CorruptSegmentError(file, position, f"a frame of {size} bytes is impossible")
@@ -180,7 +181,7 @@ def _checksum(header: bytes | memoryview, content: bytes | memoryview) -> int:
 
 
 def _read(fd: int, position: int, size: int) -> memoryview:
-    """Up to `size` bytes, fewer at the end of the file, in memory of Arrow's, which is reused."""
+    """Read up to `size` bytes into a buffer from Arrow's memory pool."""
     buffer: Any = pa.allocate_buffer(size)
     view, read = memoryview(buffer).cast("B"), 0
     while read < size:

@@ -1,4 +1,4 @@
-"""The lease of a log: the right to append to it, held by one writer at a time, and ended with its process."""
+"""The exclusive right to append to a log, held as a file lock that ends with the process."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _NAME = "writer.lock"
-# Others may write for a moment, to make an empty log.
+# Another process may briefly hold the lock to create an empty log.
 _ATTEMPTS, _PAUSE_S = 20, 0.01
 
 
 class LogLease:
-    """Holds the lock of a log's folder until release()."""
+    """The writer's lock on a log's folder, held until release()."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises LogInUseError, which names the holder; OSError."""
+        """Acquire the lock. Raises LogInUseError, which names the holder, or OSError."""
         self._fd = os.open(folder / _NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         attempts = 0
         while not _locked(self._fd, fcntl.LOCK_EX):
             if _locked(self._fd, fcntl.LOCK_SH):
-                # Only readers hold it, while they look at what the last writer left.
+                # Only readers hold the lock, while they inspect the last writer's tail.
                 fcntl.flock(self._fd, fcntl.LOCK_UN)
             else:
                 attempts += 1
@@ -43,19 +43,19 @@ class LogLease:
             raise
 
     def release(self) -> None:
-        """Let others write; idempotent."""
+        """Release the lock. Idempotent."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 class NoWriter:
-    """Keeps writers out while a reader looks at what the last one left. is_held: False: there is one."""
+    """A shared lock that excludes writers while a reader inspects a log. Not held if a writer is active."""
 
     def __init__(self, folder: Path) -> None:
         try:
             self._fd = os.open(folder / _NAME, os.O_RDONLY | os.O_CLOEXEC)
-        except OSError:  # a copy of a log may come without it
+        except OSError:  # a copied log may lack the lock file
             self._fd = -1
         self.is_held = self._fd < 0 or _locked(self._fd, fcntl.LOCK_SH)
 

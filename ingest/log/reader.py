@@ -1,4 +1,4 @@
-"""Reading a log in any process, beside its writer or after it: only what is durable is seen."""
+"""Reading a log from any process, with or without an active writer. Only durable records are visible."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ def is_log(folder: Path) -> bool:
 
 
 class LogReader:
-    """A log as a reader sees it. For any thread; a cursor is for one at a time."""
+    """A thread-safe, read-only view of a log."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises FileNotFoundError if there is no log; CorruptSegmentError, OSError."""
+        """Open a log. Raises FileNotFoundError if there is none, CorruptSegmentError or OSError."""
         self.folder = folder
         self.identity = read_start(self._segments()[-1]).identity
         self._marks: WatermarkFile | None = None
@@ -41,15 +41,15 @@ class LogReader:
 
     @property
     def first(self) -> int:
-        """The offset of the oldest record that is left. Raises OSError."""
+        """The offset of the oldest remaining record. Raises OSError."""
         return self._segments()[0].first
 
     def watermark(self) -> Watermark:
-        """Up to where the writer lets read; takes a microsecond. Raises OSError."""
+        """Return the readable end that the writer has published. Takes a microsecond. Raises OSError."""
         if self._marks is None:
             try:
                 self._marks = WatermarkFile(self.folder)
-            except FileNotFoundError:  # a copy of segments alone
+            except FileNotFoundError:  # only the segments were copied
                 return self._seen
         found = self._marks.read()
         if found is not None and found.end >= self._seen.end:
@@ -57,15 +57,15 @@ class LogReader:
         return self._seen
 
     def signs_of_life(self) -> tuple[int, int]:
-        """Raises OSError."""
+        """Return the writer's liveness counters. Raises OSError."""
         self.watermark()
         return (0, 0) if self._marks is None else self._marks.signs_of_life()
 
     def present_end(self) -> Watermark:
-        """Up to where records are durable, whatever happened to the writer.
+        """Return the end of the durable records, even if the writer has crashed.
 
-        A writer that was killed may leave whole frames behind the watermark. They are made durable here:
-        the next writer keeps the same ones. Raises CorruptSegmentError, OSError.
+        A killed writer may leave complete frames beyond the watermark. This method syncs them, and the next
+        writer keeps the same frames. Raises CorruptSegmentError or OSError.
         """
         mark, newest = self.watermark(), self._segments()[-1]
         if mark.segment == newest.first and mark.position == newest.path.stat().st_size:
@@ -90,16 +90,13 @@ class LogReader:
         return found
 
     def schemas(self) -> list[pa.Schema]:
-        """Those of the newest segment that has records; none if the log has none.
-
-        Raises CorruptSegmentError, OSError.
-        """
+        """Return the schemas of the newest non-empty segment. Raises CorruptSegmentError or OSError."""
         end = self.present_end()
         for segment in reversed(self._segments()):
             if segment.first > end.segment:
                 continue
             with _open(segment) as file:
-                # Behind the end, the writer may be in the middle of a frame.
+                # Beyond the end, the writer may be in the middle of a frame.
                 limit = end.position if segment.first == end.segment else file.size()
                 found = [
                     decode_schema(frame.body)
@@ -112,10 +109,10 @@ class LogReader:
 
 
 class LogCursor:
-    """Reads a log from an offset on, again and again as it grows.
+    """A cursor that reads a growing log from an offset. Not thread-safe.
 
-    offset: of the next record. written: of each append that was read since somebody emptied it, the offset after its last
-    record, and when it was made; None: nobody wants to know.
+    `offset` is the next record's offset. If `is_timed`, the cursor adds each append's end offset and write
+    time to `written`, which the caller clears.
     """
 
     def __init__(self, log: LogReader, offset: int, *, is_timed: bool = False) -> None:
@@ -126,11 +123,10 @@ class LogCursor:
         self._position = 0
 
     def batches(self, end: Watermark, most_rows: int = 0) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """The records up to `end`, each batch with the offset of its first.
+        """Yield the record batches up to `end`, each with the offset of its first record.
 
-        most_rows: appends that follow one another and have the same columns come as one batch of up to so
-        many. Raises RecordsGoneError where the next are gone, CorruptSegmentError where they are damaged,
-        OSError; after the records before them.
+        Consecutive appends with the same schema are merged, up to `most_rows` rows. After yielding all
+        readable records, raises RecordsGoneError for deleted ones, CorruptSegmentError or OSError.
         """
         while self.offset < end.end:
             file = self._file or self._seek()
@@ -151,7 +147,7 @@ class LogCursor:
     def _in_segment(
         self, file: _SegmentFile, limit: int, most_rows: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """The records of the open segment up to a position."""
+        """Yield the records of the open segment up to the byte position `limit`."""
         held: list[pa.RecordBatch] = []
         begin, schema_at, failure = self.offset, 0, None
         try:
@@ -175,17 +171,19 @@ class LogCursor:
             raise failure
 
     def _next_records(self, file: _SegmentFile, frame: Frame) -> pa.RecordBatch:
-        """Those of a frame that were not read yet."""
+        """Return a frame's unread records."""
         skipped = self.offset - frame.offset
         if skipped < 0:
             raise CorruptSegmentError(
-                str(file.segment.path), frame.position, f"{-skipped} records before it are missing"
+                str(file.segment.path),
+                frame.position,
+                f"{-skipped} records before this frame are missing",
             )
         records = file.records(frame)
         return records.slice(skipped) if skipped else records
 
     def skip_lost(self) -> int:
-        """After an error of batches(), go on with the next record that can be read; how many are lost."""
+        """Skip to the next readable record after an error in batches(). Return how many were lost."""
         before, first = self.offset, self._log.first
         if self.offset < first:
             self.offset = first
@@ -203,7 +201,7 @@ class LogCursor:
         return self.offset - before
 
     def close(self) -> None:
-        """Let go of the segment; batches() finds it again."""
+        """Close the current segment. batches() reopens it."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -221,7 +219,7 @@ class LogCursor:
         return file
 
     def _next_segment(self, segment: Segment) -> int | None:
-        """The offset with which the segment after this one begins."""
+        """Return the first offset of the next segment, if there is one."""
         later = [one.first for one in segments(self._log.folder) if one.first > segment.first]
         return min(later, default=None)
 
@@ -250,7 +248,7 @@ class _SegmentFile:
         return read_frames(self.fd, str(self.segment.path), position, limit)
 
     def begins(self, offset: int, position: int) -> bool:
-        """Whether a frame with this offset begins at a position, as an index says."""
+        """Verify an index entry by checking that a frame with this offset starts at `position`."""
         try:
             frame = next(self.frames(position, self.size()), None)
         except CorruptSegmentError:
@@ -269,7 +267,7 @@ class _SegmentFile:
         return decode_records(frame.body, schema)
 
     def can_read(self, frame: Frame) -> bool:
-        """Whether the schema of its records is whole."""
+        """Return whether the schema of a frame's records is intact."""
         try:
             self.records(frame)
         except CorruptSegmentError:
@@ -282,5 +280,5 @@ def _open(segment: Segment) -> _SegmentFile:
 
 
 def _joined(held: list[pa.RecordBatch]) -> pa.RecordBatch:
-    """Batches with one schema as one."""
+    """Concatenate batches that have the same schema."""
     return held[0] if len(held) == 1 else one_batch(pa.Table.from_batches(held))

@@ -1,4 +1,4 @@
-"""Records as the frames of a log hold them: a schema once a segment, and Arrow record batches of it."""
+"""The encoding of records in log frames: Arrow record batches, with each schema stored once per segment."""
 
 from __future__ import annotations
 
@@ -13,21 +13,23 @@ from trilith.model.arrow import plain
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# A stream's records together; more is a mistake, and would make each small frame large.
+# More columns indicate a mistake, and would make every small frame large.
 MOST_COLUMNS = 10_000
 
 
 def storable(records: pa.RecordBatch) -> pa.RecordBatch:
-    """The records as they are stored: without metadata, and dictionaries decoded.
+    """Return the records in their stored form, without metadata and with dictionaries decoded.
 
-    Raises RecordsError where they have no columns, two of one name, a type that Arrow cannot store, or
-    bytes that are not what their type says, such as text that is not UTF-8.
+    Raises RecordsError for missing or duplicate columns, unsupported types, or invalid data such as a string
+    that is not UTF-8.
     """
     names = records.schema.names
     if not names:
-        raise RecordsError("the records have no columns; leave empty records out")
+        raise RecordsError("the records have no columns; do not send empty records")
     if len(names) > MOST_COLUMNS:
-        raise RecordsError(f"the records have {len(names):,} columns; at most {MOST_COLUMNS:,}")
+        raise RecordsError(
+            f"the records have {len(names):,} columns; at most {MOST_COLUMNS:,} are allowed"
+        )
     if len(set(names)) < len(names):
         twice = next(name for name in names if names.count(name) > 1)
         raise RecordsError(f"two columns are called {twice!r}; rename one")
@@ -42,13 +44,13 @@ def storable(records: pa.RecordBatch) -> pa.RecordBatch:
             ) from error
         if _needs_dictionary(columns[-1].type):
             raise RecordsError(
-                f"column {name!r} has dictionaries within {column.type}; decode them before"
+                f"column {name!r} has dictionaries within {column.type}; decode them first"
             )
     return pa.RecordBatch.from_arrays(columns, names=names)
 
 
 def _needs_dictionary(kind: Any) -> bool:
-    """Whether a column of this type comes with a dictionary of its own, which no frame holds."""
+    """Return whether a type needs a separate dictionary, which frames cannot store."""
     if (
         pt.is_dictionary(kind)
         or pt.is_run_end_encoded(kind)
@@ -59,7 +61,7 @@ def _needs_dictionary(kind: Any) -> bool:
 
 
 def encode_records(records: pa.RecordBatch) -> memoryview:
-    """The body of a frame. Raises RecordsError."""
+    """Serialize records as a frame body. Raises RecordsError."""
     try:
         return memoryview(records.serialize())
     except pa.ArrowException as error:
@@ -67,12 +69,12 @@ def encode_records(records: pa.RecordBatch) -> memoryview:
 
 
 def decode_records(body: memoryview, schema: pa.Schema) -> pa.RecordBatch:
-    """The records of a frame, in its memory."""
+    """Deserialize the records of a frame body without copying."""
     return pa.ipc.read_record_batch(pa.py_buffer(body), schema)
 
 
 def encode_schema(schema: pa.Schema) -> memoryview:
-    """The body of a schema's frame."""
+    """Serialize a schema as a frame body."""
     return memoryview(schema.serialize())
 
 
@@ -81,10 +83,7 @@ def decode_schema(body: memoryview) -> pa.Schema:
 
 
 def filled_nulls(records: pa.RecordBatch, like: pa.Schema) -> pa.RecordBatch | None:
-    """The records with this schema, if they only lack values of it: null columns get its types.
-
-    None: they do not fit.
-    """
+    """Cast null columns so that the records have the schema `like`. Return None if they cannot."""
     if records.schema == like:
         return records
     kinds: Mapping[str, pa.DataType] = {field.name: field.type for field in like}

@@ -1,4 +1,4 @@
-"""What a log's newest segment holds, after its writer ended in any way."""
+"""Recovery of a log's newest segment after its writer stopped or crashed."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Tail:
-    """Where a segment's whole frames end, and what they tell.
+    """The end of a segment's valid frames, and the state recovered from them.
 
-    position: in bytes; end: the offset after the last record. is_damaged: durable records before that were
-    changed, so that nothing may be appended here. index: its sparse index, anew.
+    position, end, index: The byte position, the offset after the last record, and the rebuilt sparse index.
+    is_damaged: Some durable records are corrupt, so the segment must not be appended to.
     """
 
     end: int
@@ -38,11 +38,11 @@ class Tail:
 
 
 def read_tail(fd: int, segment: Segment, size: int, mark: Watermark | None) -> Tail:
-    """Read a segment of so many bytes to its last whole frame. mark: the log's watermark.
+    """Read a segment of `size` bytes up to its last valid frame. `mark` is the log's watermark.
 
-    A frame that is not whole is torn if it was never durable: neither the watermark nor a later frame says
-    so. The tail begins with it. Otherwise it was damaged later, which is logged; what follows it counts.
-    Raises NewerSegmentError; CorruptSegmentError where the beginning is damaged; OSError.
+    An invalid frame starts a torn tail if neither the watermark nor a later frame records it as durable.
+    Otherwise it is corrupt, which is logged, and reading continues after it. Raises NewerSegmentError,
+    OSError, or CorruptSegmentError if the segment's start is corrupt.
     """
     tail, file = Tail(segment.first), str(segment.path)
     durable = mark.position if mark is not None and mark.segment == segment.first else 0
@@ -63,24 +63,24 @@ def read_tail(fd: int, segment: Segment, size: int, mark: Watermark | None) -> T
             following = next_frame(fd, file, at, size)
             before, tail.is_damaged = tail.end, True
             if following is None:
-                # Only the watermark can tell then that it was durable.
+                # With no later frame, only the watermark shows that it was durable.
                 at = tail.position = size
                 tail.end = tail.end if mark is None else mark.end
             else:
                 at, tail.end = following.position, following.offset
             logger.error(  # noqa: TRY400  # the error says it all
-                "%s; its %d records from %d on are lost, unless the file comes back from a copy",
+                "%s; %d records from offset %d are lost unless you restore the file from a backup",
                 error,
                 tail.end - before,
                 before,
             )
     if not tail.identity:
-        raise CorruptSegmentError(file, 0, "it does not begin as a segment does")
+        raise CorruptSegmentError(file, 0, "the file does not start with a segment header")
     return tail
 
 
 def _was_durable(fd: int, file: str, position: int, size: int) -> bool:
-    """Whether a later frame says that this position was durable when it was written."""
+    """Return whether a later frame records this position as durable."""
     frame = next_frame(fd, file, position, size)
     while frame is not None:
         if frame.durable > position:

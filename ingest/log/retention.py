@@ -1,7 +1,7 @@
-"""Retention: which segments of a log may go, and what consumers still need.
+"""Log retention, which decides the segments to delete and tracks the records that consumers need.
 
-A consumer is whoever would read again after a crash: a job from its oldest checkpoint, a joiner from its
-state. It says so in a file of the log's folder, so that it may run in any process.
+A consumer is a reader that must reread after a crash, such as a job from its oldest checkpoint or a joiner
+from its state. It stores its offset in a file in the log's folder, so it can run in any process.
 """
 
 from __future__ import annotations
@@ -25,23 +25,26 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 
 @section
 class Retention:
-    """Which records of a stream stay. Those that a consumer still needs stay in any case."""
+    """The retention limits of a stream. Records that a consumer still needs are always kept."""
 
     schema_name = "KeepEventsSection"
     age_s: Duration | None = key(
-        "How long a record stays after it was appended. null: no limit.",
+        "How long a record is kept after it was appended. null means no limit.",
         "30d",
         name="age",
         default=7 * 86_400.0,
     )
     size_bytes: Size | None = key(
-        "Bytes that a stream may take. null: no limit.", "50GiB", name="bytes", default=None
+        "The maximum size of a stream on disk. null means no limit.",
+        "50GiB",
+        name="bytes",
+        default=None,
     )
 
 
 @dataclass(frozen=True, slots=True)
 class FullSegment:
-    """A segment that gets no more records. end: the offset after its last; newest_us: when that was appended."""
+    """A closed segment. `end` is the offset after its last record, and `newest_us` its last write time."""
 
     first: int
     end: int
@@ -52,7 +55,7 @@ class FullSegment:
 def removable(
     full: Sequence[FullSegment], active_bytes: int, retention: Retention, needed: int, now_us: int
 ) -> list[FullSegment]:
-    """The oldest segments that are beyond a limit, up to the first that holds an offset from `needed` on."""
+    """Return the oldest segments that exceed a retention limit and hold no offset from `needed` on."""
     found = []
     size = active_bytes + sum(one.size for one in full)
     for one in full:
@@ -66,9 +69,9 @@ def removable(
 
 
 def commit_offset(folder: Path, consumer: str, offset: int) -> None:
-    """Have a log keep its records from an offset on, until this consumer commits a later one.
+    """Make a log retain its records from `offset` on, until this consumer commits a later offset.
 
-    consumer: letters, digits, dots, dashes and underscores. Raises ConsumerNameError, OSError.
+    consumer: A name of letters, digits, dots, dashes and underscores. Raises ConsumerNameError or OSError.
     """
     if not _NAME.fullmatch(consumer):
         raise ConsumerNameError(consumer)
@@ -80,13 +83,13 @@ def commit_offset(folder: Path, consumer: str, offset: int) -> None:
 
 
 def forget_consumer(folder: Path, consumer: str) -> None:
-    """A consumer that will not come back; no effect if there is none of this name. Raises OSError."""
+    """Remove a consumer's committed offset, if it has one. Raises OSError."""
     if _NAME.fullmatch(consumer):
         (folder / _FOLDER / consumer).unlink(missing_ok=True)
 
 
 def committed_offsets(folder: Path) -> Mapping[str, int]:
-    """What each consumer still needs; one whose file makes no sense needs everything. Raises OSError."""
+    """Return each consumer's committed offset, or 0 if its file is invalid. Raises OSError."""
     found = {}
     consumers = folder / _FOLDER
     for path in sorted(consumers.iterdir()) if consumers.is_dir() else ():

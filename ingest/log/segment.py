@@ -1,11 +1,11 @@
-"""The files of a log: segments by the offset of their first record, and the sparse index of each.
+"""The files of a log: segments named by their first offset, each with a sparse index.
 
     00000000000000000000.log     frames
     00000000000000000000.index   offset u64, position u64 of a frame every 256 KiB
     00000000000000131072.log     …
 
-A segment begins with a frame that has the log's identity and the last sequence of every producer. An index
-is a hint: a reader makes sure that the frame is there, and without an index reads from the beginning.
+A segment's first frame holds the log's identity and every producer's last sequence number. The index is only
+a hint. A reader verifies the frame that it points to, and otherwise reads from the start.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ INDEXED_BYTES = 256 << 10
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A file of frames. first: the offset of its first record."""
+    """A log file of frames. `first` is the offset of its first record."""
 
     path: Path
     first: int
 
     @property
     def index(self) -> Path:
-        """Its sparse index, which may be absent."""
+        """The path of the segment's sparse index, which may not exist."""
         return self.path.with_suffix(INDEX_SUFFIX)
 
 
 @dataclass(frozen=True, slots=True)
 class Producer:
-    """What a log remembers of who appended to it. seen_us: when it last did."""
+    """The sequence number and time of a producer's last append."""
 
     sequence: int
     seen_us: int
@@ -55,7 +55,7 @@ class Producer:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The first frame of a segment. identity: of the log, 12 hexadecimal digits."""
+    """The contents of a segment's first frame. `identity` identifies the log with 12 hex digits."""
 
     identity: str
     producers: Mapping[str, Producer]
@@ -64,12 +64,12 @@ class Start:
 
 
 def segment_at(folder: Path, first: int) -> Segment:
-    """The segment that begins with this offset, whether it exists or not."""
+    """Return the segment that starts at this offset, whether or not its file exists."""
     return Segment(folder / f"{first:0{_DIGITS}}{SUFFIX}", first)
 
 
 def segments(folder: Path) -> list[Segment]:
-    """Those of a log in order; none where there is no folder."""
+    """Return a log's segments in order, or an empty list if the folder does not exist."""
     try:
         names = sorted(path.name for path in folder.iterdir())
     except (FileNotFoundError, NotADirectoryError):
@@ -86,7 +86,7 @@ def segments(folder: Path) -> list[Segment]:
 def encode_start(
     identity: str, producers: Mapping[str, Producer], offset: int, written_us: int
 ) -> bytes:
-    """The first frame of a segment."""
+    """Serialize the first frame of a segment."""
     known = [[name, one.sequence, one.seen_us] for name, one in producers.items()]
     return encode_frame(
         Kind.START,
@@ -98,28 +98,30 @@ def encode_start(
 
 
 def read_start(segment: Segment) -> Start:
-    """The first frame of a segment. Raises CorruptSegmentError, OSError."""
+    """Read the first frame of a segment. Raises CorruptSegmentError or OSError."""
     fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         frame = next(read_frames(fd, str(segment.path), 0, os.fstat(fd).st_size), None)
     finally:
         os.close(fd)
     if frame is None or frame.kind != Kind.START or frame.offset != segment.first:
-        raise CorruptSegmentError(str(segment.path), 0, "it does not begin as a segment does")
+        raise CorruptSegmentError(
+            str(segment.path), 0, "the file does not start with a segment header"
+        )
     return start_of(frame)
 
 
 def start_of(frame: Frame) -> Start:
-    """What the first frame of a segment says."""
+    """Parse the first frame of a segment."""
     identity, known = msgpack.unpackb(frame.note)
     producers = {name: Producer(sequence, seen_us) for name, sequence, seen_us in known}
     return Start(identity, producers, frame.written_us, frame.size)
 
 
 def position_near(segment: Segment, offset: int) -> tuple[int, int]:
-    """Where a frame should begin that holds this offset or comes before it: its own offset, and its position.
+    """Return the offset and position of the last indexed frame at or before `offset`.
 
-    The beginning of the segment if the index is absent or makes no sense.
+    Returns the start of the segment if the index is missing or invalid.
     """
     try:
         entries: Any = np.fromfile(segment.index, _ENTRY)

@@ -1,4 +1,4 @@
-"""A folder of streams, each an embedded log, written by this process; and sinks for them."""
+"""A folder of streams that this process writes, each an embedded log, and sinks for them."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Nothing that leaves the folder, that shells or file systems take for something else, or that is hidden.
+# Excludes path traversal, hidden files, and characters that are special to shells or file systems.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
-# Each holds four files open.
+# Each open stream holds four file descriptors.
 _MOST_OPEN = 200
 
 
 def is_stream_name(name: str) -> bool:
-    """Whether a stream can have this name: it leads nowhere out of the folder of streams."""
+    """Return whether a name is a valid stream name, which cannot escape the streams folder."""
     return _NAME.fullmatch(name) is not None
 
 
 class LogSink:
-    """An EventSink: appends to a log as one producer."""
+    """An EventSink that appends to an embedded log as one producer."""
 
     def __init__(self, log: LogWriter, producer: str) -> None:
-        """producer: the same after a restart, and nobody else's. The log's owner closes it."""
+        """`producer` must be unique and stable across restarts. The sink does not close `log`."""
         self._log = log
         self._producer = producer
 
@@ -50,10 +50,10 @@ class LogSink:
 
 
 class LogStreams:
-    """Opens streams as they are asked for, and keeps them open. For any thread."""
+    """The writers of a folder's streams, opened on demand and kept open. Thread-safe."""
 
     def __init__(self, folder: Path, clock: Clock, settings: LogSettings | None = None) -> None:
-        """settings: of every stream. The folder is made with the first stream."""
+        """`settings` apply to every stream. The folder is created with the first stream."""
         self.folder = folder
         self._clock = clock
         self._settings = settings
@@ -68,16 +68,16 @@ class LogStreams:
         self.close()
 
     def names(self) -> list[str]:
-        """The streams that exist, whether they are open or not. Raises OSError."""
+        """Return the names of all existing streams, open or not. Raises OSError."""
         if not self.folder.is_dir():
             return []
         folders = sorted(self.folder.iterdir())
         return [one.name for one in folders if is_stream_name(one.name) and segments(one)]
 
     def stream(self, name: str) -> LogWriter:
-        """The writer of a stream, which begins to exist if it is new.
+        """Return a stream's writer, creating the stream if it is new.
 
-        Raises StreamNameError; SinkError where too many are open, or all were closed; what LogWriter raises.
+        Raises StreamNameError, SinkError if too many are open or after close(), and LogWriter's errors.
         """
         found = self._open.get(name)
         if found is not None:
@@ -90,36 +90,37 @@ class LogStreams:
             if name not in self._open:
                 if len(self._open) >= _MOST_OPEN:
                     raise SinkError(
-                        f"{_MOST_OPEN} streams are open already; use fewer, and tell records apart by a column"
+                        f"{_MOST_OPEN} streams are already open; use fewer streams, and distinguish "
+                        "records by a column"
                     )
                 self._open[name] = LogWriter(self.folder / name, self._clock, self._settings)
             return self._open[name]
 
     def sink(self, name: str, producer: str) -> LogSink:
-        """A sink of a stream; see LogSink. Raises what stream() raises."""
+        """Return a LogSink for a stream. Raises as stream() does."""
         return LogSink(self.stream(name), producer)
 
     def take_up(self) -> None:
-        """Open the streams whose last writer gave signs of life: readers wait for the next one."""
+        """Open the streams whose last writer sent heartbeats, because readers wait for its successor."""
         for name in self.names():
             try:
                 if LogReader(self.folder / name).signs_of_life()[1]:
                     self.stream(name)
             except (SinkError, CorruptSegmentError, OSError) as error:
-                logger.warning("stream %s is not taken up yet: %s", name, error)
+                logger.warning("cannot open stream %s yet: %s", name, error)
 
     def give_signs(self) -> None:
-        """Of all open streams. Raises LogWriteError."""
+        """Write a heartbeat to every open stream. Raises LogWriteError."""
         for log in list(self._open.values()):
             log.give_sign()
 
     def remove_old(self) -> None:
-        """Delete what the settings no longer keep, of all open streams. Raises LogWriteError."""
+        """Apply retention to every open stream. Raises LogWriteError."""
         for log in list(self._open.values()):
             log.remove_old()
 
     def close(self) -> None:
-        """Close all streams for good; see LogWriter.close(). Idempotent."""
+        """Close all streams permanently. Idempotent. See LogWriter.close()."""
         with self._opening:
             self._is_closed = True
             while self._open:

@@ -1,6 +1,6 @@
-"""Turns: who has to change a log waits for those before, and the first does the work of all that wait.
+"""A group-commit queue, in which the first waiting thread does the work of the others.
 
-As LevelDB queues its writers: only those are woken whose work is done, and the one whose turn is next.
+As in LevelDB's writer queue, only the threads whose work is done and the next leader are woken.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class _Turn(Generic[T]):
-    """One caller's work. woken: released once it is done, or is the caller's to do."""
+    """One caller's work. `woken` is released when the work is done or the caller becomes the leader."""
 
     __slots__ = ("has_left", "is_done", "woken", "work")
 
@@ -28,10 +28,10 @@ class _Turn(Generic[T]):
 
 
 class Turns(Generic[T]):
-    """Does the work of several threads in the order in which they came, in one of them at a time.
+    """A queue that runs the work of several threads in arrival order, on one of them at a time.
 
-    gather: how much of what waits, the first included, is done together. do: does it; raises nothing, but
-    for what interrupts a thread.
+    gather: Returns how many of the waiting items to process together.
+    do: Processes a group. It must not raise, except when the thread is interrupted.
     """
 
     def __init__(
@@ -40,11 +40,11 @@ class Turns(Generic[T]):
         self._gather = gather
         self._do = do
         self._lock = threading.Lock()
-        # The first does the work, in its own thread, or was woken to do it.
+        # The first entry is the leader, which is doing the work or has been woken to do it.
         self._waiting: deque[_Turn[T]] = deque()
 
     def take(self, work: T) -> None:
-        """Return once this is done, by whomever."""
+        """Queue work, and return once this or another thread has done it."""
         turn = _Turn(work)
         with self._lock:
             self._waiting.append(turn)
@@ -72,7 +72,7 @@ class Turns(Generic[T]):
                 self._wake_next(count)
 
     def _wake_next(self, done: int) -> None:
-        """So many of the first are done; the one after them is next."""
+        """Release the first `done` waiters, and wake the next leader."""
         for _ in range(done):
             turn = self._waiting.popleft()
             turn.is_done = True

@@ -1,6 +1,6 @@
-"""The high watermark of a log: up to where its records are durable, for readers in other processes.
+"""A log's high watermark, which tells readers in other processes how far the records are durable.
 
-The writer sets it after each sync, so it is never ahead of what is durable. After a crash it may be behind.
+The writer updates it after each sync, so it is never ahead of the durable data. A crash may leave it behind.
 """
 
 from __future__ import annotations
@@ -19,16 +19,18 @@ if TYPE_CHECKING:
 NAME = "high-watermark"
 _FIELDS = struct.Struct("<QQQ")
 _CHECKSUM = struct.Struct("<Q")
-# Behind them, signs of life: the writer's process, and how many it has given.
+# The writer's heartbeat follows the watermark, as its process ID and a counter.
 _LIFE, _LIFE_AT = struct.Struct("<II"), _FIELDS.size + _CHECKSUM.size
-# A reader may meet the writer in the middle of its 32 bytes.
+# A read may overlap with the writer's update of these 32 bytes.
 _ATTEMPTS = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Watermark:
-    """segment: the offset by which the newest segment is called. position: how many bytes of it are durable.
-    end: the offset after the last durable record.
+    """The durable end of a log.
+
+    segment, position: The first offset of the newest segment, and how many of its bytes are durable.
+    end: The offset after the last durable record.
     """
 
     segment: int
@@ -37,17 +39,17 @@ class Watermark:
 
 
 class WatermarkFile:
-    """The file of a log's watermark, open for as long as this object. Any number of readers, one writer."""
+    """An open watermark file, which may have one writer and any number of readers."""
 
     def __init__(self, folder: Path, *, writable: bool = False) -> None:
-        """Raises OSError; a reader's FileNotFoundError: there is no log yet."""
+        """Open the file. Raises OSError. For a reader, FileNotFoundError means that there is no log yet."""
         flags = os.O_RDWR | os.O_CREAT if writable else os.O_RDONLY
         self._fd = os.open(folder / NAME, flags | os.O_CLOEXEC, 0o644)
         # Readers are never closed, and the events service makes one for each request.
         self._close = weakref.finalize(self, os.close, self._fd)
 
     def read(self) -> Watermark | None:
-        """None where it was never set, or is damaged."""
+        """Return the watermark, or None if it is unset or corrupt."""
         for _ in range(_ATTEMPTS):
             data = os.pread(self._fd, _FIELDS.size + _CHECKSUM.size, 0)
             if len(data) < _FIELDS.size + _CHECKSUM.size:
@@ -58,25 +60,25 @@ class WatermarkFile:
         return None
 
     def write(self, mark: Watermark) -> None:
-        """Let readers see it at once. Raises OSError."""
+        """Publish the watermark to readers. Raises OSError."""
         fields = _FIELDS.pack(mark.segment, mark.position, mark.end)
         os.pwrite(self._fd, fields + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(fields)), 0)
 
     def signs_of_life(self) -> tuple[int, int]:
-        """The process of the newest writer, and how often it has said that it lives; 0: it never does. Raises OSError."""
+        """Return the last writer's process ID and heartbeat count, which is 0 if it sends none."""
         data = os.pread(self._fd, _LIFE.size, _LIFE_AT)
         process, count = _LIFE.unpack(data) if len(data) == _LIFE.size else (0, 0)
         return process, count
 
     def give_sign(self, count: int) -> None:
-        """Say that this process lives. Raises OSError."""
+        """Write this process's heartbeat. Raises OSError."""
         os.pwrite(self._fd, _LIFE.pack(os.getpid(), count), _LIFE_AT)
 
     def sync(self) -> None:
-        """Keep it beyond a crash of the machine. Raises OSError."""
+        """Sync the file to disk. Raises OSError."""
         os.fdatasync(self._fd)
 
     def close(self) -> None:
-        """Let go of the file; idempotent."""
+        """Close the file. Idempotent."""
         self._close()
         self._fd = -1

@@ -1,4 +1,4 @@
-"""The writer of a log: appends of many threads, made durable together."""
+"""The log writer, which makes the appends of many threads durable with one sync (group commit)."""
 
 from __future__ import annotations
 
@@ -35,25 +35,25 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# What one sync may cover: more would keep the first waiting.
+# The size limit of a group commit. A larger group would delay its first append.
 _MOST_GROUP_BYTES = 16 << 20
-# Small appends with one schema become one frame of up to so many records.
+# Small appends with the same schema are merged into frames of up to this many records.
 _MOST_MERGED_RECORDS = 16_384
 _MOST_APPEND_BYTES = MOST_FRAME_BYTES // 4
 _MOST_NAME = 200
-# Whoever was refused tries again within so long.
+# Rejected producers retry within this time.
 _AGAIN_S = 5.0
-# Each segment begins with them, so that clients which come and go by the thousand must not stay.
+# Every segment starts with the producer list, so thousands of short-lived clients must not accumulate.
 _MOST_PRODUCERS = 20_000
 
 
 @dataclass(frozen=True, slots=True)
 class LogSettings:
-    """How a log is written.
+    """The settings for writing a log.
 
-    segment_bytes: a segment with as many gets no more records. sync_every_s: appends return before their
-    records are durable, and a crash of the machine loses up to so many seconds; None: they return once
-    their records are durable. producers_s: how long a producer's last sequence is remembered.
+    segment_bytes, producers_s: The size at which a segment is closed, and how long producers are remembered.
+    sync_every_s: If set, appends return before they are durable, and a machine crash can lose this many
+        seconds. If None, appends return once they are durable.
     """
 
     segment_bytes: int = 64 << 20
@@ -64,7 +64,7 @@ class LogSettings:
 
 @dataclass(slots=True, eq=False)
 class _Append:
-    """What one thread has to append, and what came of it."""
+    """One thread's append request and its result."""
 
     records: pa.RecordBatch
     producer: str
@@ -75,28 +75,28 @@ class _Append:
 
 @dataclass(slots=True, eq=False)
 class _Chore:
-    """Anything else that is done while nobody appends."""
+    """A maintenance task that runs while no append does."""
 
     do: Callable[[], None]
     error: SinkError | None = None
 
 
 class LogWriter:
-    """Appends to a log, which has one writer at a time. For any thread.
+    """The single writer of a log. Thread-safe.
 
-    Whoever finds nobody writing writes what all have to append, and syncs once for all of them.
+    The first waiting thread writes the appends of all waiting threads, and syncs once for all of them.
     """
 
     def __init__(self, folder: Path, clock: Clock, settings: LogSettings | None = None) -> None:
-        """Open a log, whatever happened to its last writer, or begin one:
+        """Create a log, or open and recover an existing one.
 
-        1. take the lease
-        2. read the newest segment to its last whole frame, and cut off what is torn
-        3. make the rest durable; or make the first segment
-        4. set the watermark: from now on the rest is read
+        1. Acquire the lease.
+        2. Read the newest segment up to its last valid frame, and truncate any torn tail.
+        3. Sync the remaining frames, or create the first segment.
+        4. Set the watermark, which makes those frames readable.
 
-        A crash in between changes nothing that anybody has read. Raises LogInUseError, LogWriteError;
-        CorruptSegmentError where not even the beginning of the newest segment can be read.
+        A crash during these steps changes no record that was read. Raises LogInUseError, LogWriteError, or
+        CorruptSegmentError if the start of the newest segment is unreadable.
         """
         self.folder = folder
         self._clock = clock
@@ -129,7 +129,7 @@ class LogWriter:
             self._syncing.start()
 
     def _opened(self) -> ActiveSegment:
-        """The segment to write to; sets all that a log remembers."""
+        """Recover the log's state, and return the segment to write to."""
         for draft in self.folder.glob(f"*{NEW_SUFFIX}"):
             draft.unlink()
         known = segments(self.folder)
@@ -143,7 +143,11 @@ class LogWriter:
             size = os.fstat(fd).st_size
             tail = read_tail(fd, newest, size, self._mark.read())
             if tail.position < size:
-                logger.info("%s: cut off %d torn bytes", newest.path, size - tail.position)
+                logger.info(
+                    "%s: truncated %d bytes of an incomplete write",
+                    newest.path,
+                    size - tail.position,
+                )
                 os.ftruncate(fd, tail.position)  # 2
             os.fsync(fd)  # 3
             self.identity, self._producers, self._end = tail.identity, tail.producers, tail.end
@@ -169,28 +173,28 @@ class LogWriter:
         return self._durable_end
 
     def last_sequence(self, producer: str) -> int:
-        """The sequence of a producer's last append; 0: none yet, or forgotten after settings.producers_s."""
+        """Return a producer's last sequence number, or 0 if it is new or expired (settings.producers_s)."""
         known = self._producers.get(producer)
         return 0 if known is None else known.sequence
 
     def append(self, records: pa.RecordBatch, producer: str = "", sequence: int = 0) -> bool:
-        """Append all records or none, and return once they are durable (or written; see LogSettings).
+        """Append records atomically, and return once they are durable (or written; see LogSettings).
 
-        producer: appends of one are in the order of their sequences, from 1 on; one that is not above the
-        last was taken before, and False is returned. Without a producer nothing is recognised. Raises
-        RecordsError for what cannot be stored, LogWriteError; nothing was appended then, and the same
-        append may be tried again.
+        A producer's sequence numbers start at 1 and increase. Returns False for a duplicate, whose number is
+        not above the last. Without a producer, duplicates are not detected. Raises RecordsError for invalid
+        records, or LogWriteError. After an error, nothing was appended and the call may be retried.
         """
         if producer and not 0 < sequence < 1 << 63:
             raise RecordsError(
-                f"sequence {sequence} of producer {producer!r}: they go from 1 to 2^63 - 1"
+                f"sequence {sequence} of producer {producer!r} is out of range; use 1 to 2^63 - 1"
             )
         if len(producer) > _MOST_NAME:
-            raise RecordsError(f"a producer's name has at most {_MOST_NAME} characters")
+            raise RecordsError(f"a producer's name must have at most {_MOST_NAME} characters")
         records = storable(records)
         if records.nbytes > _MOST_APPEND_BYTES:
             raise RecordsError(
-                f"{records.nbytes:,} bytes in one append; at most {_MOST_APPEND_BYTES:,}: append them in parts"
+                f"the append has {records.nbytes:,} bytes, but at most {_MOST_APPEND_BYTES:,} are "
+                "allowed; append the records in smaller batches"
             )
         one = _Append(records, producer, sequence)
         self._turns.take(one)
@@ -199,8 +203,8 @@ class LogWriter:
         return one.is_new
 
     def _do(self, group: Sequence[_Append | _Chore]) -> None:
-        """Several appends, or one chore; errors are for those who wait."""
-        failure: SinkError | None = SinkError("it was interrupted; try it again")
+        """Run a group of appends or one maintenance task, and store any error for the waiting threads."""
+        failure: SinkError | None = SinkError("the write was interrupted; try again")
         try:
             if isinstance(group[0], _Chore):
                 group[0].do()
@@ -217,14 +221,14 @@ class LogWriter:
                 one.error = failure
 
     def _commit(self, group: Sequence[_Append]) -> None:
-        """Append a group, to a new segment if this one is full:
+        """Append a group, starting a new segment if the current one is full.
 
-        1. write the frames
-        2. make them durable
-        3. set the watermark, so that readers see them
+        1. Write the frames.
+        2. Sync them.
+        3. Set the watermark, which makes them visible to readers.
 
-        After an error nothing of the group is in the log. After a crash all or some of its appends may be,
-        and none that was not acknowledged has been read.
+        After an error, no part of the group is in the log. After a crash, some or all of its appends may be,
+        and no unacknowledged append has been read.
         """
         if self._is_closed:
             raise SinkError(f"log {self.folder} is closed")
@@ -258,12 +262,12 @@ class LogWriter:
         return self._active.segment.first
 
     def _publish(self) -> None:
-        """All that was written is durable: let it be read."""
+        """Make all written records visible to readers. They must be durable."""
         self._mark.write(Watermark(self._first, self._active.position, self._end))
         self._durable_end = self._end
 
     def _roll(self) -> None:
-        """Begin the next segment, and delete what need not be kept."""
+        """Start the next segment and apply retention."""
         full, now_us = self._active, self._clock.now_us()
         full.sync()
         self._publish()
@@ -283,9 +287,9 @@ class LogWriter:
         )
 
     def sync(self) -> None:
-        """Make durable what was appended, and let it be read; with settings.sync_every_s that is done by itself.
+        """Make all appended records durable and readable. Raises LogWriteError.
 
-        Raises LogWriteError.
+        With settings.sync_every_s, a background thread calls this.
         """
         self._alone(self._sync)
 
@@ -302,9 +306,10 @@ class LogWriter:
                 logger.error("%s", error)  # noqa: TRY400  # the error says it all
 
     def give_sign(self) -> None:
-        """Let readers know that they have all there is, and nobody is kept from appending; whoever begins with it goes on.
+        """Write a heartbeat, which tells readers that all records are visible and appends are working.
 
-        It waits for a disk that hangs, and says nothing while appends fail or wait to be durable. Raises LogWriteError.
+        Once started, heartbeats must continue. The call blocks if the disk hangs, and writes no heartbeat
+        while appends fail or await a sync. Raises LogWriteError.
         """
         self._alone(self._give_sign)
 
@@ -315,14 +320,14 @@ class LogWriter:
             self._mark.give_sign(self._signs)
 
     def remove_old(self) -> None:
-        """Delete the segments that settings.retention no longer keeps and no consumer needs.
+        """Delete the segments that exceed settings.retention and that no consumer needs.
 
-        That is done as well whenever a segment is full. Raises LogWriteError.
+        This also runs whenever a segment fills up. Raises LogWriteError.
         """
         self._alone(self._remove_old)
 
     def _remove_old(self) -> None:
-        """The oldest first, so that a crash leaves no gap."""
+        """Delete the oldest segments first, so that a crash leaves no gap."""
         needed = min(committed_offsets(self.folder).values(), default=self._end)
         for one in removable(
             self._full,
@@ -335,17 +340,17 @@ class LogWriter:
             segment.path.unlink(missing_ok=True)
             segment.index.unlink(missing_ok=True)
             self._full.remove(one)
-            logger.info("%s deleted: records before %d are gone", segment.path, one.end)
+            logger.info("deleted %s; the log now starts at record %d", segment.path, one.end)
 
     def _alone(self, do: Callable[[], None]) -> None:
-        """Do something while nobody appends. Raises LogWriteError."""
+        """Run a function while no append is running. Raises LogWriteError."""
         chore = _Chore(do)
         self._turns.take(chore)
         if chore.error is not None:
             raise chore.error
 
     def close(self) -> None:
-        """Sync, and let others write. Appends under way finish; later ones are refused. Idempotent."""
+        """Sync and release the lease. Appends in flight finish, and later ones fail. Idempotent."""
         if self._syncing is not None:
             self._closing.set()
             self._syncing.join()
@@ -365,16 +370,16 @@ class LogWriter:
 
 
 def _full(segment: Segment, after: Segment) -> FullSegment:
-    """A segment that was followed by another."""
+    """Describe a closed segment, given its successor."""
     try:
         newest_us = read_start(after).written_us
-    except CorruptSegmentError:  # for whoever reads it
+    except CorruptSegmentError:  # readers report the corruption
         newest_us = after.path.stat().st_mtime_ns // 1_000
     return FullSegment(segment.first, after.first, segment.path.stat().st_size, newest_us)
 
 
 def _group_size(waiting: Sequence[_Append | _Chore]) -> int:
-    """How many of those that wait are done together: a chore alone, appends up to so many bytes."""
+    """Return how many waiting items form a group: one maintenance task, or appends up to a size limit."""
     count = size = 0
     for one in waiting:
         if isinstance(one, _Chore) or size >= _MOST_GROUP_BYTES:
@@ -384,7 +389,7 @@ def _group_size(waiting: Sequence[_Append | _Chore]) -> int:
 
 
 def _merged(appends: Sequence[_Append]) -> list[Merged]:
-    """What becomes one frame each: appends that follow one another and have the same columns."""
+    """Merge consecutive appends with the same columns into the contents of one frame each."""
     groups: list[tuple[list[pa.RecordBatch], list[tuple[str, int]]]] = []
     rows = 0
     for one in appends:

@@ -1,4 +1,4 @@
-"""The Criteo and Avazu click logs, read in the form in which they are published."""
+"""Readers for the Criteo and Avazu click logs in their published formats."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ CRITEO_COLUMNS = (
 
 
 def criteo_reader(*, chunk_rows: int = DEFAULT_CHUNK_ROWS) -> DelimitedReader:
-    """Reads the Criteo display advertising challenge: columns label, I1 to I13, C1 to C26, as text.
+    """Return a reader for the Criteo display advertising data: label, I1 to I13 and C1 to C26, as strings.
 
-    The files are tab-separated, without a header; a missing value is empty. The log has no
-    timestamps: its order is its time.
+    The files are tab-separated and have no header. Missing values are empty. The log has no timestamps, but
+    its records are in time order.
     """
     criteo = DelimitedFormat("\t", columns=CRITEO_COLUMNS, header=False, quote=None)
     return DelimitedReader(criteo, chunk_rows=chunk_rows)
 
 
 class AvazuReader:
-    """Reads the Avazu click log: its columns as text, and event_ts_us (int64) computed from `hour`.
+    """A reader for the Avazu click log, with string columns and an int64 event_ts_us derived from `hour`.
 
-    hour is YYMMDDHH in UTC; a record whose hour is not of this form is rejected.
+    A record is rejected if `hour` is not YYMMDDHH (UTC).
     """
 
     def __init__(self, *, chunk_rows: int = DEFAULT_CHUNK_ROWS) -> None:
@@ -53,14 +53,13 @@ class AvazuReader:
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Chunks from ordinal begin; see ingest.sources.reader.Reader."""
         instants: dict[str, int | None] = {}
         for chunk in self._reader.read(file, begin):
             if missing := {"click", "hour"} - set(chunk.columns.schema.names):
                 raise SourceError(
                     file.partition,
                     0,
-                    f"no column {', '.join(sorted(missing))}: this is not an Avazu log",
+                    f"this is not an Avazu log: it has no column {', '.join(sorted(missing))}",
                 )
             hours = [str(hour) for hour in chunk.columns["hour"].to_pylist()]
             for hour in set(hours) - instants.keys():
@@ -70,7 +69,7 @@ class AvazuReader:
                 for row, hour in enumerate(hours)
                 if instants[hour] is None
             }
-            for row in wrong:  # there may be any number of wrong values, so they are not cached
+            for row in wrong:  # do not cache invalid values, whose number is unbounded
                 instants.pop(hours[row], None)
             good = reject_rows(chunk, wrong)
             columns = {name: good.columns[name] for name in good.columns.schema.names}

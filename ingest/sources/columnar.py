@@ -1,4 +1,4 @@
-"""Parquet and Feather files, Arrow IPC files and streams: columns come out as they are stored, with their types."""
+"""Readers for Parquet, Feather and Arrow IPC files, which keep the stored column types."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _BATCH_BYTES = 64 << 20
 
 
 class StoredTable(Protocol):
-    """An open file of record batches. n_rows: their rows, known once batches() is exhausted."""
+    """An open file of record batches. `n_rows` is valid once batches() is exhausted."""
 
     schema: pa.Schema
     n_rows: int
@@ -46,19 +46,20 @@ class StoredTable(Protocol):
     def batches(
         self, paths: Sequence[ColumnPath] | None, begin: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Batches that hold row begin and what follows, each with the ordinal of its first row.
+        """Yield the batches from the one that holds row `begin`, each with the index of its first row.
 
-        paths: columns that must be there, under the names of their outermost fields; None: all.
+        paths: The required columns, which appear under their top-level field names. None means all.
         """
         ...
 
 
 class ColumnarReader:
-    """What the columnar formats share: selecting columns, and cutting batches into chunks.
+    """The base reader for columnar formats, which selects columns and splits batches into chunks.
 
-    A record with text that is not UTF-8 is rejected. select: the columns to read, in this order;
-    "user.id" is member id of the structs in user, or of the lists of structs. None: all columns as
-    they are. One that a file lacks is null there, unless the file has none of them.
+    select: The columns to read, in order, or None for all. "user.id" is member id of the struct, or list of
+        structs, in user. A column that a file lacks is null, but a file must have at least one.
+
+    A record with a string that is not UTF-8 is rejected.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class ColumnarReader:
         self._chunk_rows = chunk_rows
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """The names of a file's columns; none if it is empty. See ingest.sources.reader.Reader."""
+        """Return a file's column names, or none if the file is empty."""
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
                 stored = self._opened(file, raw)
@@ -83,7 +84,7 @@ class ColumnarReader:
                 names = column_names(stored.schema)
                 lacking = [name for name in self._select or () if name not in names]
                 if any("." in name for name in lacking):
-                    # What lies in maps and texts only rows can tell.
+                    # Keys inside maps and JSON strings can only be found in the rows.
                     _, batch = next(stored.batches(None, 0), (0, None))
                     names += [] if batch is None else names_within(batch, lacking)
                 return list(dict.fromkeys(names))
@@ -94,7 +95,7 @@ class ColumnarReader:
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Chunks of at most chunk_rows records from ordinal begin; see ingest.sources.reader.Reader."""
+        """Yield chunks of at most `chunk_rows` records, starting at record `begin`."""
         at = begin
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
@@ -122,7 +123,7 @@ class ColumnarReader:
                 raise _damaged(file, at, error) from error
 
     def _opened(self, file: DataFile, raw: WatchedFile) -> StoredTable | None:
-        """None if the file has no bytes at all."""
+        """Open the table, or return None if the file has no bytes."""
         return self.opener(file, cast("IOBase", raw)) if raw.size_bytes() else None
 
     def _paths(self, file: DataFile, schema: pa.Schema) -> Sequence[ColumnPath | None] | None:
@@ -134,7 +135,8 @@ class ColumnarReader:
             raise SourceError(
                 file.partition,
                 0,
-                f"{file} names a column twice: {', '.join(twice)}. Write it with another name for one of them",
+                f"{file} has duplicate column names: {', '.join(twice)}. Rewrite the file with unique "
+                "names",
             )
         if self._select is None or paths is None:
             return None
@@ -149,10 +151,10 @@ class ColumnarReader:
 
 
 class ParquetReader(ColumnarReader):
-    """Reads Parquet files.
+    """A reader for Parquet files.
 
-    Row groups before begin are skipped unread. Memory: the selected columns of a row group as they are
-    stored, and a batch of at most 65,536 rows.
+    Row groups before `begin` are not read. It holds one row group's selected columns in memory, as stored,
+    plus a batch of at most 65,536 rows.
     """
 
     def __init__(
@@ -162,9 +164,9 @@ class ParquetReader(ColumnarReader):
 
 
 class ArrowReader(ColumnarReader):
-    """Reads Arrow IPC files, which includes Feather version 2, and streams, one record batch at a time.
+    """A reader for Arrow IPC files (including Feather version 2) and streams, one batch at a time.
 
-    What a file begins with tells which of both it is: either may have any name.
+    The format is detected from the file's first bytes, not from its name.
     """
 
     def __init__(
@@ -174,7 +176,7 @@ class ArrowReader(ColumnarReader):
 
 
 class ParquetTable:
-    """An open Parquet file; see StoredTable."""
+    """A StoredTable over a Parquet file."""
 
     def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
         self._file = pq.ParquetFile(cast("IO[bytes]", raw))
@@ -182,7 +184,7 @@ class ParquetTable:
         self.n_rows = self._file.metadata.num_rows
 
     def groups(self, begin: int) -> Iterator[tuple[int, int, Any]]:
-        """The row groups with records at begin or after it: number, first row, metadata."""
+        """Yield the number, first row and metadata of each row group with records from `begin` on."""
         first = 0
         for number in range(self._file.num_row_groups):
             group = self._file.metadata.row_group(number)
@@ -202,12 +204,12 @@ class ParquetTable:
 
 
 def batch_rows(rows: int, size_bytes: int) -> int:
-    """How many rows of a row group to decode at once: fewer if they are long."""
+    """Return how many rows of a row group to decode at once, which is fewer for long rows."""
     return max(1, min(_BATCH_ROWS, _BATCH_BYTES * rows // max(size_bytes, 1)))
 
 
 def parquet_columns(schema: pa.Schema, paths: Sequence[ColumnPath] | None) -> list[str] | None:
-    """The names by which pyarrow reads no more than these columns: of lists, all members."""
+    """Return the pyarrow column names that cover these paths. Lists are read with all their members."""
     if paths is None:
         return None
     names = (path[0] if is_list_in(schema, path) else ".".join(path) for path in paths)
@@ -221,7 +223,7 @@ def _arrow_table(file: DataFile, raw: IOBase) -> StoredTable:
 
 
 class _ArrowStream:
-    """An open Arrow IPC stream; see StoredTable."""
+    """A StoredTable over an Arrow IPC stream."""
 
     def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
         self._raw = raw
@@ -231,7 +233,7 @@ class _ArrowStream:
     def batches(
         self, paths: Sequence[ColumnPath] | None, begin: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """What comes before begin has to be read."""
+        """A stream cannot seek, so the batches before `begin` are read and discarded."""
         names = self.schema.names
         wanted = None if paths is None else sorted({names.index(path[0]) for path in paths})
         for batch in self._reading(wanted):
@@ -247,7 +249,7 @@ class _ArrowStream:
 
 
 class _ArrowTable:
-    """An open Arrow IPC file; see StoredTable. Batches own their memory."""
+    """A StoredTable over an Arrow IPC file. Its batches own their memory."""
 
     def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
         self._raw = raw
@@ -278,5 +280,5 @@ def _damaged(file: DataFile, at: int, error: Exception) -> SourceError:
     return SourceError(
         file.partition,
         at,
-        f"{file} is damaged or not a whole file of its format: {error}. Fetch or write it again",
+        f"{file} is damaged or incomplete: {error}. Download or write the file again",
     )

@@ -1,4 +1,4 @@
-"""Columns that hold one value for a whole file, such as those that Hive and Spark write into its path."""
+"""Columns with one value per file, such as the partition values in Hive and Spark paths."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 
     Constants = Mapping[str, pa.Scalar[Any]]
 
-# What Hive calls the folder of records without a value.
+# Hive's folder name for a null partition value.
 _NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
 
 
 def path_values(path: str) -> dict[str, str | None]:
-    """What the folders of a path say: "clicks/day=2026-03-02/country=DE/part-0.parquet" has a day and a country.
+    """Return the Hive partition values in a path such as "clicks/day=2026-03-02/part-0.parquet".
 
-    As text, which is the same id, number and time as a value of any type; None: the records have no value.
+    Values are strings, which give the same IDs, numbers and times as typed values, or None for null.
     """
     if "=" not in path:
         return {}
@@ -42,15 +42,15 @@ def path_values(path: str) -> dict[str, str | None]:
 
 
 def path_constants(file: DataFile) -> Constants:
-    """Those of path_values() as columns have them."""
+    """Return a file's Hive partition values as Arrow scalars."""
     return {name: pa.scalar(value, pa.string()) for name, value in path_values(file.path).items()}
 
 
 class ConstantColumnsReader:
-    """Another reader's records, with columns that stand outside of the files.
+    """A reader wrapper that adds per-file constant columns. A record's own value takes precedence.
 
-    A record that has a value of its own in a column of that name keeps it. select: the columns that are read, as
-    the other reader was told; None: all. constants: those of a file.
+    select: The columns that the inner reader reads, or None for all.
+    constants: Returns a file's constant columns.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ def _with_constants(chunk: EventChunk, constants: Constants) -> EventChunk:
 
 
 def _filled(column: ArrowArray | None, value: Any, rows: int) -> ArrowArray:
-    """The column with this value where it has none."""
+    """Return the column with its nulls replaced by `value`."""
     if column is None or column.null_count == rows:
         same: ArrowArray = pa.repeat(value, rows)
         return same
@@ -111,6 +111,6 @@ def _filled(column: ArrowArray | None, value: Any, rows: int) -> ArrowArray:
     try:
         value = value.cast(column.type)
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
-        return column  # what it has itself is of another kind
+        return column  # the column has an incompatible type
     filled: ArrowArray = pc.fill_null(column, value)
     return filled

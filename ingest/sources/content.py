@@ -1,4 +1,4 @@
-"""The bytes and the text of one file, read once, in bounded memory, while others may change it."""
+"""Streaming access to a file's bytes and text, in bounded memory, with detection of concurrent changes."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.files import DataFile
 
 BLOCK_BYTES = 1 << 20
-# How much of what has been read is read again, to see whether it is still there.
+# How many bytes are reread to verify that the file's earlier content is unchanged.
 _WITNESS_BYTES = 4_096
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, None),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it begins with
+    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is a prefix of this one
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 
-# What begins like this is no text, whatever its name and the job say.
+# Signatures of binary formats, which are rejected whatever the file name and the job file say.
 _SIGNATURES = (
-    (b"\x1f\x8b\x08", "is compressed with gzip; give it a name that ends with .gz"),
-    (b"\x28\xb5\x2f\xfd", "is compressed with zstd; give it a name that ends with .zst"),
+    (b"\x1f\x8b\x08", "is compressed with gzip; add .gz to its name"),
+    (b"\x28\xb5\x2f\xfd", "is compressed with zstd; add .zst to its name"),
     (b"\xfd7zXZ\0", "is compressed with xz; compress it with gzip or zstd instead"),
     (b"BZh91AY&SY", "is compressed with bzip2; compress it with gzip or zstd instead"),
     (b"PK\x03\x04", "is a ZIP archive or a workbook; unpack it, or save its sheet as CSV"),
@@ -50,7 +50,7 @@ _SIGNATURES = (
 
 
 class FileChangedError(OSError):
-    """Another process cut a file short or rewrote it while it was read."""
+    """Another process truncated or rewrote a file while it was being read."""
 
 
 class BrokenStreamError(Exception):
@@ -58,11 +58,10 @@ class BrokenStreamError(Exception):
 
 
 class WatchedFile:
-    """A file opened once, as a binary file object that raises FileChangedError.
+    """A binary file object that raises FileChangedError if the file changes while it is read.
 
-    appends: more bytes at the end are no change; what has been read must still be there. Otherwise
-    the file must stay as it was opened. A file that is deleted or replaced under its name stays
-    readable to its end. Files of other machines are not watched.
+    If `appends`, the file may grow, but the bytes already read must stay the same. A file that is deleted or
+    replaced under its name stays readable to its end. Remote files are not watched.
     """
 
     def __init__(self, file: DataFile, *, appends: bool) -> None:
@@ -73,7 +72,7 @@ class WatchedFile:
             self._fd = self._raw.fileno()
         self._stamp = self._stat()
         self._end = 0
-        # The first and the latest bytes that were read, with their places.
+        # The first and the latest bytes read, with their positions.
         self._witnesses: dict[str, tuple[int, bytes]] = {}
 
     @property
@@ -87,7 +86,6 @@ class WatchedFile:
         return True
 
     def read(self, n_bytes: int = -1) -> bytes:
-        """The next bytes; empty at the end."""
         at = self._raw.tell()
         data = self._raw.read(n_bytes)
         self._end = max(self._end, at + len(data))
@@ -115,24 +113,24 @@ class WatchedFile:
         return size
 
     def check(self) -> None:
-        """Raise FileChangedError if what has been read is no longer what the file holds."""
+        """Raise FileChangedError if the bytes already read have changed."""
         stamp = self._stat()
         if self._fd is None or stamp == self._stamp:
             return
         if not self._appends:
-            raise FileChangedError("another process changed it while it was read")
+            raise FileChangedError("another process changed the file while it was being read")
         if stamp[0] < self._end:
-            raise FileChangedError("another process cut it short while it was read")
+            raise FileChangedError("another process truncated the file while it was being read")
         for at, seen in self._witnesses.values():
             if os.pread(self._fd, len(seen), at) != seen:
-                raise FileChangedError("another process rewrote it while it was read")
+                raise FileChangedError("another process rewrote the file while it was being read")
         self._stamp = stamp
 
     def is_being_written(self) -> bool:
-        """True if a process of this machine has the file open for writing; False if none is known.
+        """Return whether a local process is known to have the file open for writing.
 
-        The kernel grants a read lease only while nobody writes. SIGURG is what it would send should
-        a writer come in between, and does nothing.
+        The kernel grants a read lease only if there is no writer. If a writer opens the file during the
+        lease, the kernel sends SIGURG, which is ignored.
         """
         if self._fd is None or not hasattr(fcntl, "F_SETLEASE"):
             return False
@@ -147,7 +145,7 @@ class WatchedFile:
         return False
 
     def is_deleted(self) -> bool:
-        """Whether the file is under no name any more, so that nobody can find it again."""
+        """Return whether the file has no remaining name."""
         return self._fd is not None and os.fstat(self._fd).st_nlink == 0
 
     def _stat(self) -> tuple[int, int]:
@@ -158,11 +156,10 @@ class WatchedFile:
 
 
 class TextContent:
-    """The text of a file in blocks, decompressed; a context manager that closes the file.
+    """A file's decompressed text, in blocks. Use it as a context manager to close the file.
 
-    Lines end with a newline, also those of a file that ends them with carriage returns. encoding:
-    that of the blocks, which extends ASCII; it is known once the first block has been read. Text in
-    UTF-16 or UTF-32, as its byte order mark or the given encoding says, comes as UTF-8.
+    Carriage-return line ends become newlines, and UTF-16 or UTF-32 becomes UTF-8. `encoding` is the blocks'
+    ASCII-compatible encoding, and is known once the first block has been read.
     """
 
     def __init__(
@@ -172,7 +169,7 @@ class TextContent:
         self._block_bytes = block_bytes
         self._file = file
         self._codec = file.codec
-        # What is compressed is complete.
+        # A compressed file is complete, so it is never followed.
         self._follows = file.bookmarks is not None and file.codec is None
         self._is_wide = False
         self._raw = WatchedFile(file, appends=True)
@@ -188,19 +185,19 @@ class TextContent:
         return self._raw.is_being_written()
 
     def place(self) -> int | None:
-        """Up to which byte of the file blocks have come; None: bytes of the text are others."""
+        """Return the byte position read so far, or None if the text is decompressed or transcoded."""
         return None if self._is_wide or self._codec is not None else self._raw.tell()
 
     def go_to(self, byte: int) -> None:
-        """Have blocks() begin at a byte where place() stood."""
+        """Make blocks() start at a position that place() returned."""
         self._raw.seek(byte)
 
     def blocks(self) -> Iterator[bytes]:
-        """The text in blocks of about block_bytes; the same file always yields the same blocks.
+        """Yield the text in blocks of about `block_bytes`. The same file always yields the same blocks.
 
-        At the present end of a file that is followed, an empty block comes each time one asks, until
-        the file is deleted. A truncated, damaged or changed file yields every byte before the damage; then
-        BrokenStreamError is raised. Raises SourceError for what is known to be no text.
+        At the current end of a followed file, yields empty blocks until the file grows or is deleted. A
+        truncated, corrupt or changed file yields every byte before the damage and then raises
+        BrokenStreamError. Raises SourceError for a known binary format.
         """
         wide: codecs.IncrementalDecoder | None = None
         old_mac = False
@@ -217,7 +214,7 @@ class TextContent:
             _as_utf8(wide, b"", final=True)
 
     def _detected(self, block: bytes) -> tuple[bytes, codecs.IncrementalDecoder | None]:
-        """The first block without a mark of UTF-8, and what decodes wide characters. Raises SourceError."""
+        """Return the first block without a UTF-8 BOM, and any UTF-16/32 decoder. Raises SourceError."""
         for signature, what in _SIGNATURES:
             if block.startswith(signature):
                 raise SourceError(self._file.partition, 0, f"{self._file} {what}")
@@ -252,7 +249,7 @@ class TextContent:
         raise BrokenStreamError(str(failure)) from failure
 
     def _salvaged(self, skip: int) -> bytes:
-        """What follows the first skip bytes, at most a block, read one by one until that fails."""
+        """Return up to one block after the first `skip` bytes, read byte by byte until reading fails."""
         found = bytearray()
         with suppress(*READ_ERRORS):
             self._raw.seek(0)
@@ -271,33 +268,38 @@ class TextContent:
 
 
 def extends_ascii(encoding: str) -> bool:
-    """Whether ASCII text is the same bytes in this encoding. Raises LookupError if there is none."""
+    """Return whether an encoding is ASCII-compatible. Raises LookupError if it is unknown."""
     return "a,\n".encode(encoding) == b"a,\n"
 
 
 def unreadable(file: DataFile, at: int, error: Exception) -> SourceError:
-    """What to raise where a file cannot be read from record `at` on."""
+    """Return the error to raise for a file that cannot be read from record `at` on."""
     is_changed = isinstance(error, FileChangedError) or isinstance(
         error.__cause__, FileChangedError
     )
     if is_changed and file.bookmarks is not None:
         return MovedError(
-            file.partition, at, f"{file} holds something else by now; what was left of it is lost"
+            file.partition,
+            at,
+            f"{file} was overwritten with other content; its unread records are lost",
         )
     if is_changed:
         what, advice = (
             f"cannot be read to its end: {error}",
-            "Start again to read what it holds now",
+            "Restart the job to read the file's current content",
         )
     else:
-        what, advice = f"is truncated or damaged from here on ({error})", "Fetch the file again"
+        what, advice = (
+            f"is truncated or damaged from here on ({error})",
+            "Download or copy the file again",
+        )
     return SourceError(
-        file.partition, at, f"{file} {what}; the records before this are good. {advice}"
+        file.partition, at, f"{file} {what}; the earlier records are valid. {advice}"
     )
 
 
 def _as_utf8(decoder: codecs.IncrementalDecoder, data: bytes, *, final: bool = False) -> bytes:
-    """Wide characters as UTF-8; halves of surrogates stay as bytes that no UTF-8 text has."""
+    """Transcode to UTF-8. Lone surrogates become invalid UTF-8 bytes."""
     try:
         return decoder.decode(data, final).encode("utf-8", "surrogatepass")
     except UnicodeDecodeError as error:

@@ -1,4 +1,4 @@
-"""CSV, TSV and similar files: one record per line, fields separated by a delimiter."""
+"""A reader for CSV, TSV and other delimited files."""
 
 from __future__ import annotations
 
@@ -30,14 +30,13 @@ if TYPE_CHECKING:
 
 
 class DelimitedReader:
-    """Reads delimited files, plain or compressed; every column is pa.string().
+    """A reader for plain or compressed delimited files, in which every column is a string.
 
-    An empty field is the empty string, never null: features decide what it means. A record with a
-    wrong number of fields, an undecodable byte, a NUL byte or an unclosed quote is rejected.
-    Memory: about chunk_rows records.
+    An empty field is an empty string, never null. A record with the wrong number of fields, an undecodable
+    byte, a NUL byte or an unclosed quote is rejected. About `chunk_rows` records are held in memory.
 
-    select: the columns to read, in this order; None: all of them. One that a file lacks is null
-    there, unless the file has none of them.
+    select: The columns to read, in order, or None for all. A column that a file lacks is null, but a file
+        must have at least one.
     """
 
     def __init__(
@@ -50,8 +49,8 @@ class DelimitedReader:
         numbers: PlainNumbers | None = None,
         last_lines: LastLines | None = None,
     ) -> None:
-        """known: names by which the header is found, beside those of select. numbers: how those of some columns are
-        written; None: plainly. last_lines: None: half a record waits for its end.
+        """known: Column names, besides `select`, that help to find the header.
+        numbers, last_lines: Localized number formats, and the handling of an unterminated last line.
         """
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
@@ -61,18 +60,16 @@ class DelimitedReader:
         self._chunk_rows = chunk_rows
         self._numbers = numbers
         self._last_lines = last_lines or LastLines()
-        # That of the last header, which mostly is that of all files.
+        # The parser for the last header, which most files share.
         self._parser: tuple[object, RecordParser] | None = None
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """The names of a file's columns; none if it is empty. See ingest.sources.reader.Reader."""
+        """Return a file's column names, or none if the file is empty."""
         with self._records(file) as records:
             return self._header(file, records)[0]
 
     def head(self, file: DataFile) -> EventChunk | None:
-        """Columns are text, as in read(); records of another width are
-        left out.
-        """
+        """Return the first records as strings, without those that have the wrong number of fields."""
         with self._records(file, PREVIEW_BYTES) as records:
             names, file_format = self._header(file, records)
             text = next(records.read(0, PREVIEWED_RECORDS), None)
@@ -94,7 +91,7 @@ class DelimitedReader:
         return chunk if self._numbers is None else self._numbers.plain(chunk)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Chunks of chunk_rows records from ordinal begin; see ingest.sources.reader.Reader."""
+        """Yield chunks of `chunk_rows` records, starting at record `begin`."""
         with self._records(file) as records:
             names, file_format = self._header(file, records)
             parser: RecordParser | None = None
@@ -133,20 +130,21 @@ class DelimitedReader:
             raise SourceError(
                 file.partition,
                 0,
-                f"{file} names a column twice: {', '.join(name or 'one without a name' for name in twice)}. If its first line is not a "
-                "header, set header: false and give columns",
+                f"{file} has duplicate column names: "
+                f"{', '.join(name or '(unnamed)' for name in twice)}. If its first line is not a "
+                "header, set header: false and list the columns",
             )
         if not set(selected) & set(names):
             raise SourceError(
                 file.partition,
                 0,
-                f"{file} has no column {', '.join(selected)}; it has {', '.join(names)}. "
-                "If its first line is not a header, set header: false and give columns",
+                f"{file} has no column {', '.join(selected)}; it has {', '.join(names)}. If its first "
+                "line is not a header, set header: false and list the columns",
             )
         return selected
 
     def _header(self, file: DataFile, records: Records) -> tuple[Sequence[str], DelimitedFormat]:
-        """The names of all fields, none if the file is empty; and how it is written. The header is taken off."""
+        """Consume the header, and return the field names (none for an empty file) and the detected format."""
         columns = self._format.columns
         if not self._format.header:
             return columns or (), self._format
@@ -160,15 +158,15 @@ class DelimitedReader:
             raise SourceError(
                 file.partition,
                 0,
-                f"the header of {file} is not {records.encoding} text; set source.encoding to "
-                "that of the file, such as latin-1",
+                f"the header of {file} is not {records.encoding} text; set source.encoding to the "
+                "file's encoding, such as latin-1",
             ) from error
         if "\0" in header:
             raise SourceError(
                 file.partition,
                 0,
-                f"{file} is not text; check source.format, or set source.encoding to utf-16 "
-                "if it is text of that kind",
+                f"{file} is not text; check source.format, or set source.encoding to utf-16 if the file "
+                "is UTF-16",
             )
         names = header_names(header, self._format)
         if self._known and self._known.issubset(names):

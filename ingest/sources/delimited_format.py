@@ -1,4 +1,4 @@
-"""How a delimited file is written."""
+"""The dialect of a delimited file."""
 
 from __future__ import annotations
 
@@ -15,14 +15,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DelimitedFormat:
-    """How a delimited file is written.
+    """The delimiter, quoting, header and encoding of a delimited file.
 
-    columns: the names of the fields; None: the header names them. header: whether the file begins
-    with a header, which is skipped if columns are given. quote: None: quotes are ordinary
-    characters. newlines_in_values: a quoted field may span several lines. typed_header: names in
-    the header carry a type after a colon, as in RecBole's atomic files (`user_id:token`); the type
-    is cut off. encoding: that of files without a byte order mark of UTF-16 or UTF-32. is_spaced: blanks
-    around a field are no part of it.
+    columns, header: The field names (None reads them from the header), and whether there is a header line.
+    quote, newlines_in_values: The quote character or None, and whether quoted fields may span lines.
+    typed_header: Strip type suffixes from header names, as in RecBole's `user_id:token`.
+    encoding: The encoding of files without a UTF-16 or UTF-32 byte order mark.
+    is_spaced: Strip spaces around fields.
     """
 
     delimiter: str = ","
@@ -38,7 +37,7 @@ class DelimitedFormat:
     def __post_init__(self) -> None:
         if not self.delimiter or set(self.delimiter) & {"\n", "\r"}:
             raise SourceSpecError(
-                f"delimiter {self.delimiter!r}: give one or more characters other than line ends"
+                f"invalid delimiter {self.delimiter!r}: use one or more characters other than line ends"
             )
         if len(self.delimiter) > 1 and self.quote is not None:
             raise SourceSpecError(
@@ -46,11 +45,13 @@ class DelimitedFormat:
                 "with quoting; set quote to null"
             )
         if self.quote is not None and (len(self.quote) != 1 or not self.quote.isascii()):
-            raise SourceSpecError(f"quote {self.quote!r}: give one ASCII character, or null")
+            raise SourceSpecError(f"invalid quote {self.quote!r}: use one ASCII character, or null")
         if self.newlines_in_values and self.quote is None:
             raise SourceSpecError("newlines_in_values needs a quote character; set quote")
         if not self.header and self.columns is None:
-            raise SourceSpecError("a file without a header needs columns: the names of its fields")
+            raise SourceSpecError(
+                "a file without a header needs columns, the list of its field names"
+            )
         try:
             codecs.getincrementaldecoder(self.encoding)().decode(b"")
             "".encode(self.encoding)
@@ -59,6 +60,6 @@ class DelimitedFormat:
 
     @property
     def framing(self) -> Framing:
-        """How records of this format are framed."""
+        """The rules for finding where records end."""
         quote = self.quote if self.newlines_in_values else None
         return Framing(quote, self.max_record_bytes, delimiter=self.delimiter)

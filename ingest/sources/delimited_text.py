@@ -1,4 +1,4 @@
-"""Records of delimited text as columns, by Arrow's CSV parser."""
+"""Parsing of delimited text into columns with Arrow's CSV parser."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = ["DelimitedFormat", "RecordParser", "parse_options"]
 
-# Replaces a delimiter of several characters before parsing: Arrow takes single characters only.
+# Replaces a multi-character delimiter before parsing, because Arrow accepts only one character.
 _UNIT_SEPARATOR = "\x1f"
 
 
@@ -39,10 +39,10 @@ _Bad = tuple[int, str, str]
 
 
 class RecordParser:
-    """Turns RecordText into EventChunks of one schema.
+    """A parser that converts RecordText to EventChunks with a fixed schema.
 
-    Arrow parses a chunk in one call. If it finds a wrong number of records, because a stray quote
-    swallowed line ends, the chunk is halved until each bad record stands alone and is rejected.
+    Arrow parses a chunk in one call. If a stray quote swallows line ends and changes the record count, the
+    chunk is bisected until each bad record is isolated and rejected.
     """
 
     def __init__(
@@ -52,12 +52,12 @@ class RecordParser:
         names: Sequence[str],
         select: Sequence[str],
     ) -> None:
-        """encoding: that of the text. names: all fields. select: the columns to make of them."""
+        """`names` lists all fields, and `select` the ones to return as columns."""
         self._format = file_format
         self._encoding = encoding
         self._is_utf8 = codecs.lookup(encoding).name == "utf-8"
         self._all_names = list(names)
-        # Arrow wants names that differ, also those that nobody reads.
+        # Arrow requires unique names, even for columns that are not read.
         self._names = [name if name in select else f"\0{i}" for i, name in enumerate(names)]
         self._quote = file_format.quote.encode() if file_format.quote is not None else None
         self._sentinel = _single(file_format.delimiter).join("0" * len(names)).encode() + b"\n"
@@ -75,14 +75,14 @@ class RecordParser:
         self._found = [name for name in select if name in names]
         self._empty = pa.schema([pa.field(name, pa.string()) for name in self._found]).empty_table()
         self._convert = pc.ConvertOptions(
-            check_utf8=False,  # _screen has done it
+            check_utf8=False,  # _screen has checked it
             column_types=dict.fromkeys(self._names, pa.string()),
             strings_can_be_null=False,
             include_columns=self._found,
         )
 
     def parse(self, partition: str, text: RecordText) -> EventChunk:
-        """The chunk of these records of a partition. Never raises: a record that cannot be parsed is rejected."""
+        """Parse records into a chunk. Invalid records are rejected instead of raising an error."""
         bad: list[_Bad] = []
         data, kept = self._screen(text.data, len(text.offsets), bad)
         tables = self._parse(data, kept, bad)
@@ -104,12 +104,12 @@ class RecordParser:
         return self._without_headers(chunk, text)
 
     def _without_headers(self, chunk: EventChunk, text: RecordText) -> EventChunk:
-        """Without records that repeat the header, as in files that were joined; they are skipped."""
+        """Skip records that repeat the header, as in concatenated files."""
         if not self._found or not len(chunk.offsets):
             return chunk
         name = self._found[-1]
         column = chunk.columns[name]
-        # Where no text is as long as the name, none is the name.
+        # Fast path: no value can equal the name if none has its length.
         ends = np.frombuffer(cast("memoryview[int]", column.buffers()[1]), np.int32)[
             column.offset :
         ]
@@ -140,7 +140,7 @@ class RecordParser:
         return split_fields(line, self._format) == self._all_names
 
     def _with_missing(self, columns: pa.RecordBatch) -> pa.RecordBatch:
-        """The selected columns, with nulls for those that the file lacks."""
+        """Return the selected columns, with nulls for those that the file lacks."""
         if len(self._found) == len(self._select):
             return columns
         lacking = pa.nulls(columns.num_rows)
@@ -149,7 +149,7 @@ class RecordParser:
         )
 
     def _screen(self, data: bytes, n: int, bad: list[_Bad]) -> tuple[bytes, I64]:
-        """The parsable records as UTF-8 text, and their indices among the n; others go to bad."""
+        """Return the parsable records as UTF-8, and their indices. The others are added to `bad`."""
         if self._is_utf8 and data.isascii() and self._forbidden(data) is None:
             return self._prepared(data), np.arange(n)
         try:
@@ -175,11 +175,11 @@ class RecordParser:
         return self._prepared(b"".join(lines)), np.array(kept, np.int64)
 
     def _recoded(self, data: bytes) -> bytes:
-        """The text as UTF-8. Raises UnicodeDecodeError."""
+        """Transcode to UTF-8. Raises UnicodeDecodeError."""
         return data.decode(self._encoding).encode()
 
     def _forbidden(self, text: bytes) -> str | None:
-        """Why a text cannot be parsed safely; None: it can."""
+        """Return why a text cannot be parsed safely, or None if it can."""
         if b"\0" in text:
             return "NUL byte"
         if len(self._format.delimiter) > 1 and _UNIT_SEPARATOR.encode() in text:
@@ -196,7 +196,7 @@ class RecordParser:
         return text
 
     def _parse(self, data: bytes, indices: I64, bad: list[_Bad]) -> list[pa.Table]:
-        """Tables of the good records of data, in order; record k of data has index indices[k]."""
+        """Return tables of the valid records, in order. Record k of `data` has the index indices[k]."""
         n = len(indices)
         if n == 0:
             return []
@@ -217,16 +217,16 @@ class RecordParser:
         ]
 
     def _parse_whole(self, data: bytes, indices: I64, wrong: list[_Bad]) -> pa.Table | None:
-        """One call of Arrow's parser; None if it fails, or if data has a lone carriage return.
+        """Call Arrow's parser once. Return None if it fails or the data has a lone carriage return.
 
-        Where there are quotes, a sentinel record is appended and must come out as the last row. If it
-        does not, the last record of data has an unclosed quote, which Arrow closes silently at the end.
+        If the data has quotes, a sentinel record is appended and must come out as the last row. Otherwise the
+        last record has an unclosed quote, which Arrow would silently close.
         """
         quoted = self._quote is not None and self._quote in data
         if quoted:
             data += self._sentinel
         if b"\r" in data and data.count(b"\r") != data.count(b"\r\n"):
-            # Line ends that were written as text on Windows have a sign more.
+            # Line ends that were written in text mode on Windows have an extra carriage return.
             data = _LINE_ENDS.sub(b"\n", data)
             if b"\r" in data:
                 return None
@@ -267,7 +267,7 @@ def parse_options(
     file_format: DelimitedFormat,
     on_invalid: Callable[[pc.InvalidRow], Literal["skip", "error"]] | None = None,
 ) -> pc.ParseOptions:
-    """Arrow's options for this format. Record ends are found by us, not by Arrow."""
+    """Return Arrow's parse options for a format. The caller has already found the record ends."""
     return pc.ParseOptions(
         delimiter=_single(file_format.delimiter),
         quote_char=file_format.quote if file_format.quote is not None else False,
@@ -278,7 +278,7 @@ def parse_options(
 
 
 def _trimmed(columns: pa.RecordBatch) -> pa.RecordBatch:
-    """Without blanks around values."""
+    """Strip spaces around values."""
     names = columns.schema.names
     trimmed = [compute.utf8_trim(columns[name], " ") for name in names]
     return pa.RecordBatch.from_arrays(trimmed, names=names)

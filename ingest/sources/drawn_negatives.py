@@ -1,8 +1,8 @@
-"""Negatives for logs that hold only clicks: beside each record the same one with items that others chose before.
+"""Negative sampling for logs that contain only clicks.
 
-Record b of a partition becomes records b * (1 + k) and on: itself with label 1, then k with label 0, whose items are
-those of earlier records of the partition. Each of the latest `pool` is as likely, so an item is drawn as
-often as it was chosen lately. What is drawn is a function of the partition and the offset.
+Record b of a partition becomes 1 + k records from offset b * (1 + k): the original with label 1, then k
+copies with label 0. Their items are drawn uniformly from the partition's last `pool` records, and so in
+proportion to recent popularity. The draws depend only on the partition and the offset.
 """
 
 from __future__ import annotations
@@ -32,25 +32,26 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64
     from trilith.ingest.stream.events import Source
 
-# Where the same item is drawn again, or none, it is drawn anew so many times; then there is one negative less.
+# The attempts to draw an item other than the record's own. If all fail, the negative is omitted.
 _DRAWS = 4
 
 
 @section
 class DrawSection:
-    """Negatives for logs that hold only clicks: the same record with an item that others chose lately."""
+    """Negative sampling for click-only logs. A negative is a copy of a record with another recent item."""
 
     per_record: int = key(
-        "Negatives beside each record.", 8, ge=1, le=1_000, default=4, kw_only=True
+        "The number of negatives to add per record.", 8, ge=1, le=1_000, default=4, kw_only=True
     )
     columns: tuple[Text, ...] = key(
-        "Columns that describe the item, the item itself first. The others stay as they are.",
+        "The columns that describe the item, starting with the item ID. A negative replaces these "
+        "columns and keeps the others.",
         ["article", "category"],
         min_length=1,
     )
     pool: int = key(
-        "How many of the latest records of the partition items are drawn from: one is drawn as "
-        "often as it was chosen among them.",
+        "How many of the partition's latest records to draw items from. Items are drawn in proportion "
+        "to their frequency in these records.",
         100_000,
         ge=1,
         le=10_000_000,
@@ -59,7 +60,7 @@ class DrawSection:
 
 
 class DrawnNegatives:
-    """A source with negatives beside its records; see this module."""
+    """A source wrapper that adds sampled negatives after each record."""
 
     def __init__(self, source: Source, spec: DrawSection) -> None:
         self._source = source
@@ -82,7 +83,7 @@ class DrawnNegatives:
         return self._drawn(partition, 0, preview(self._source, partition))
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """Reads the pool before `begin` again."""
+        """Read from `begin`, first rereading the earlier records that fill the pool."""
         first = max(0, begin // self._each - self._spec.pool)
         return self._drawn(partition, begin, self._source.read(partition, first))
 
@@ -99,7 +100,7 @@ class DrawnNegatives:
     def _with_negatives(
         self, chunk: EventChunk, begin: int, pool: _Pool, salt: np.uint64
     ) -> EventChunk:
-        """The records of a chunk from offset `begin` on, which counts negatives as well."""
+        """Return a chunk's records and negatives from `begin`, an offset that counts negatives too."""
         each = self._each
         first = max(begin, chunk.span.begin * each)
         span = Span(chunk.span.partition, first, max(first, chunk.span.end * each))
@@ -140,7 +141,7 @@ class DrawnNegatives:
 
 
 class DrawnNegativesOfKnown(DrawnNegatives):
-    """The same of a source whose partitions are known by what they hold."""
+    """A DrawnNegatives wrapper for a source that identifies its partitions by content."""
 
     def recognise(self, known: Collection[str]) -> list[str]:
         return recognise(self._source, known)
@@ -155,13 +156,13 @@ class DrawnNegativesOfKnown(DrawnNegatives):
 
 
 def with_negatives(source: Source, spec: DrawSection) -> DrawnNegatives:
-    """A source with negatives beside its records."""
+    """Wrap a source so that sampled negatives follow each record."""
     kind = DrawnNegativesOfKnown if isinstance(source, KnownByContent) else DrawnNegatives
     return kind(source, spec)
 
 
 class _Pool:
-    """The items of the latest records: items[i] is that of the record at offsets[i]."""
+    """The items of the latest records. items[i] belongs to the record at offsets[i]."""
 
     def __init__(self, spec: DrawSection) -> None:
         self._spec = spec
@@ -170,7 +171,7 @@ class _Pool:
         self._ids: U64 = np.empty(0, np.uint64)
 
     def add(self, chunk: EventChunk) -> None:
-        """Take the records of a chunk in, and forget those that none of them draws from."""
+        """Add a chunk's items, and drop the items that its records can no longer draw."""
         if not len(chunk.offsets):
             return
         missing = [n for n in self._spec.columns if n not in chunk.columns.schema.names]
@@ -185,11 +186,11 @@ class _Pool:
         self._ids = np.concatenate([self._ids[first:], ids])
 
     def rows_of(self, offsets: I64) -> I64:
-        """Where the items of these records are: int64[n]."""
+        """Return the pool rows of the records at these offsets, int64[n]."""
         return np.searchsorted(self._offsets, offsets)
 
     def choose(self, offsets: I64, keys: U64) -> I64:
-        """For records at offsets, int64[n], another item that was chosen before: int64[n], -1: none."""
+        """Draw the pool row of an earlier, different item for each record, or -1 if none is found."""
         chosen = np.full(len(offsets), -1)
         open_still = np.flatnonzero(offsets > 0)
         for draw in range(_DRAWS):

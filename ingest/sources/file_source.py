@@ -1,4 +1,4 @@
-"""A source whose partitions are files of one format, each known by its content."""
+"""A source whose partitions are files of one format, identified by their content."""
 
 from __future__ import annotations
 
@@ -25,23 +25,22 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A file with a schema and no records is shorter. Text has a line for a header, and one for a record.
+# A file with only a schema is shorter than this. A text file needs a header line and a record line.
 _MOST_EMPTY_BYTES = 4_096
-# How often files are looked at that others rename or delete meanwhile.
+# How often to rescan files that are being renamed or deleted concurrently.
 _MOST_LOOKS = 50
-# No file has as many records.
+# More records than any file has.
 _BEYOND = 1 << 60
 _DIGITS = re.compile(r"(\d+)")
 _Answer = TypeVar("_Answer")
 
 
 class FileSource:
-    """A Source over files, each a partition, in natural order of their names (day-2 before day-10).
+    """A source with one partition per file, in natural order (day-2 before day-10). Thread-safe.
 
-    A partition is called by the name and the fingerprint that its file had when it was first seen;
-    recognise() is told which names are in use. A file without records is no partition, nor is a copy of
-    another. Where files are sorted, a partition is a part of one (ingest.sources.parts), up to where it ended at
-    first. The files are those that were there at first, wherever they are by now. For any thread.
+    A partition is named after its file's name and fingerprint when first seen, and recognise() restores names
+    that are in use. Empty files and copies are skipped. If files are sorted, a partition is a fixed range of
+    a file (ingest.sources.parts). The source reads the files that existed at the start, even if they move.
     """
 
     def __init__(
@@ -50,32 +49,32 @@ class FileSource:
         reader: Reader,
         find_again: Callable[[], Sequence[DataFile]] | None = None,
     ) -> None:
-        """find_again: the files as they are called now, or a SourceError; None: they keep their names."""
+        """find_again: Lists the files again, or raises SourceError. None if files are never renamed."""
         self._sorts = reader if isinstance(reader, SortsFiles) else None
         self.reader: Reader = self._sorts or PartReader(reader)
         self._all = files
         self._find_again = find_again
-        # Names that are in use, and those that were thought of here; whoever was given one of these may yet use it.
+        # Partition names that are in use, and names assigned here, which a caller may still use.
         self._known: frozenset[str] = frozenset()
         self._thought_of: frozenset[str] = frozenset()
         self._learned: Mapping[str, int] = {}
         self._until_us = 0
-        # The files by the names that they have as a whole.
+        # The files, by their whole-file partition names.
         self._files: Mapping[str, KnownFile] | None = None
         self._parts: Sequence[str] = ()
         self._counts: dict[tuple[str, Fingerprint], int] = {}
         self._notes: list[str] = []
         self._cut_short: set[str] = set()
-        # Held by whoever finds out which file is which partition: a look that began earlier must not end later.
+        # Held while files are matched to partitions, so that an older scan cannot overwrite a newer one.
         self._naming = threading.RLock()
 
     @property
     def files(self) -> Sequence[DataFile]:
-        """Those that were there when it last looked; there may be none."""
+        """The files found by the last scan, which may be none."""
         return self._all
 
     def partitions(self) -> Sequence[str]:
-        """One partition a file, or several where files are sorted."""
+        """Return one partition per file, or several if files are sorted."""
         with self._naming:
             if self._files is None:
                 self._name_all(())
@@ -83,14 +82,14 @@ class FileSource:
 
     def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         if event_ts_us is None:
-            return  # the name of a partition tells a worker which records it has
+            return  # a partition's name tells a worker which records it covers
         with self._naming:
             self._learned, self._until_us, self._files = dict(learned), event_ts_us, None
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Call files by the names under which their content is known; what is noteworthy, in words.
+        """Match files to known partition names by content, and return notes for the user.
 
-        known: names of partitions that something was learned from, or that somebody was given to read.
+        known: The names of the partitions that were trained on or assigned.
         """
         with self._naming:
             if self._files is None or not {*self._known, *self._parts}.issuperset(known):
@@ -100,7 +99,7 @@ class FileSource:
             return notes
 
     def records(self, partition: str) -> int:
-        """Reads the whole file, but for formats that know their length."""
+        """Count a partition's records. This reads the whole file unless its format stores the length."""
         try:
             next(self._following(partition, 0, lambda file: self.reader.read(file, _BEYOND)), None)
         except CutShortError as error:
@@ -116,10 +115,7 @@ class FileSource:
         return self._following(partition, 0, preview)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """The reader's chunks from ordinal begin; see ingest.stream.events.Source.
-
-        A file with fewer records was cut short after they were read: a warning says so, once.
-        """
+        """Yield chunks from record `begin`. Warns once if the file was truncated below that record."""
         try:
             yield from self._following(partition, begin, lambda file: self.reader.read(file, begin))
         except CutShortError as error:
@@ -130,7 +126,7 @@ class FileSource:
     def _following(
         self, partition: str, begin: int, read: Callable[[DataFile], Iterator[EventChunk]]
     ) -> Iterator[EventChunk]:
-        """Read a partition, whatever its file is called by now. A file that is open may change its name."""
+        """Read a partition, finding its file again if it was renamed."""
         try:
             yield from read(self._file(partition, begin))
         except MovedError:
@@ -138,7 +134,7 @@ class FileSource:
             yield from read(self._file(partition, begin))
 
     def _ask(self, partition: str, question: Callable[[DataFile], _Answer]) -> _Answer:
-        """Ask something about the file of a partition, whatever it is called by now."""
+        """Call a function on a partition's file, finding the file again if it was renamed."""
         try:
             return question(self._file(partition, 0))
         except MovedError:
@@ -153,14 +149,12 @@ class FileSource:
                 self._name_all([partition])
                 file = (self._files or {}).get(name)
         if file is None:
-            raise SourceError(
-                partition, begin, "the file of this name is gone; what was left of it is lost"
-            )
+            raise SourceError(partition, begin, "the file is gone; its unread records are lost")
         return replace(file, partition=partition)
 
     def _name_all(self, known: Collection[str]) -> None:
         if not {*self._known, *self._parts, *self._thought_of}.issuperset(known):
-            # A store, say, knows files by other names than were thought of here before it was asked.
+            # The caller, such as a store, knows files by other names than were assigned here.
             self._thought_of = frozenset()
         self._known |= frozenset(known)
         in_use = {Part.named(one).file for one in self._known}
@@ -176,7 +170,7 @@ class FileSource:
         ]
 
     def _parts_of(self, name: str, known: Sequence[Part]) -> Sequence[Part]:
-        """What there is to read of a file."""
+        """Return the parts of a file that remain to be read."""
         sorts = self._sorts
         if sorts is None:
             return parts_in_order(name, known, self._learned)
@@ -191,11 +185,11 @@ class FileSource:
                 name, known, self._learned, partial(self._count, name, sorts), was_learned_in_place
             )
         except SourceError:
-            # It is met again, and told, when the file is read.
+            # The error recurs and is reported when the file is read.
             return parts_in_order(name, known, self._learned)
 
     def _count(self, name: str, sorts: SortsFiles) -> int:
-        """How many records a file held when it was first asked for that: what comes later is for the next run."""
+        """Return a file's record count as of the first call. Later records are left for the next run."""
         file = self._file(name, 0)
         seen = (file.path, file.fingerprint)
         if seen not in self._counts:
@@ -203,23 +197,23 @@ class FileSource:
         return self._counts[seen]
 
     def _look_again(self) -> None:
-        """Find the same partitions under new names; what is new since then is for the next run."""
+        """Find the existing partitions' files under their new names. New files wait for the next run."""
         with self._naming:
             before, self._all = self._files or {}, self._listed()
             named, _ = self._recognised([*before])
             self._files = {name: named.get(name, file) for name, file in before.items()}
 
     def _listed(self) -> Sequence[DataFile]:
-        """The files that there are now."""
+        """List the files that exist now."""
         if self._find_again is None:
             return [file for file in self._all if file.filesystem.isfile(file.path)]
         try:
             return self._find_again()
-        except SourceError:  # there is none left
+        except SourceError:  # no file is left
             return ()
 
     def _recognised(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
-        """The files by the names of their partitions, and what is noteworthy."""
+        """Return the files by partition name, and notes for the user."""
         partitions = KnownPartitions(known)
         for _ in range(_MOST_LOOKS):
             looks, notes = [], []
@@ -228,9 +222,9 @@ class FileSource:
                     head = head_of(file)
                     if _may_be_empty(head):
                         if self._is_empty(file):
-                            notes.append(f"{file} holds no records, and is passed over")
+                            notes.append(f"{file} holds no records and is skipped")
                             continue
-                        # Half of its first record may have been all there was: many files begin so.
+                        # The earlier head may have held only half a record, which many files could share.
                         head = _longer_head(file, head)
                     looks.append(partitions.look(file, head))
                 named, more = name_partitions(looks, partitions)
@@ -238,35 +232,35 @@ class FileSource:
                 self._all = self._listed()
                 continue
             return named, notes + more
-        note = "files are renamed or deleted faster than they can be told apart; start again later"
+        note = "files are being renamed or deleted faster than they can be identified; restart the job later"
         return {name: file for name, file in (self._files or {}).items() if name in known}, [note]
 
     def _is_empty(self, file: DataFile) -> bool:
-        """Whether it has no records yet. By a header alone it could not be told from others."""
+        """Return whether a file has no records yet. A header alone cannot identify a file."""
         try:
             return self.reader.head(file) is None
         except MovedError:
             raise
         except SourceError:
-            return False  # it is met again, and told, when the file is read
+            return False  # the error is reported when the file is read
 
 
 def _may_be_empty(head: bytes) -> bool:
-    """Whether it takes a reader to tell. Heads of formats that are written once are filled up with spaces."""
+    """Return whether a file may be empty. The heads of write-once formats are padded with spaces."""
     return len(head.rstrip(b" ")) < _MOST_EMPTY_BYTES or (
         len(head) < HEAD_BYTES and head.count(b"\n") < 2
     )
 
 
 def _longer_head(file: DataFile, before: bytes) -> bytes:
-    """The head as it is by now. Raises MovedError if it is that of another file."""
+    """Reread a file's head. Raises MovedError if the file was replaced."""
     head = head_of(file)
     if not head.startswith(before):
-        raise MovedError(file.partition, 0, f"{file} was replaced or cut short")
+        raise MovedError(file.partition, 0, f"{file} was replaced or truncated")
     return head
 
 
 def natural_key(name: str) -> tuple[tuple[int, int | str], ...]:
-    """By which names sort as people count: day-2 before day-10."""
+    """Return a natural sort key, so that day-2 sorts before day-10."""
     parts = _DIGITS.split(name)
     return tuple((0, int(part)) if part.isdecimal() else (1, part) for part in parts)

@@ -1,4 +1,4 @@
-"""The files of a source: finding and opening them, on any file system of fsspec."""
+"""Finding and opening a source's files on any fsspec file system."""
 
 from __future__ import annotations
 
@@ -27,36 +27,36 @@ if TYPE_CHECKING:
 _MOST_BOOKMARKS = 64
 _GLOB_SIGNS = frozenset("*?[")
 _CODEC_OF_SUFFIX: dict[str, Codec] = {".gz": "gzip", ".zst": "zstd"}
-# What fsspec, its back ends and the decompressors raise when bytes cannot be read.
+# The errors that fsspec, its back ends and the decompressors raise for unreadable data.
 READ_ERRORS = (OSError, EOFError, zlib.error, pa.ArrowException, ValueError)
 
 
 class ListingError(SourceError):
-    """Nobody can say at present which files there are."""
+    """A source's files cannot be listed at the moment."""
 
 
 class Bookmarks:
-    """Where records of a followed text file begin, so that reading it again need not count them anew.
+    """The byte positions of some records in a followed text file, which let a reader seek to a record.
 
-    For one thread at a time. Any bookmark holds for as long as the file is only appended to.
+    Bookmarks stay valid as long as the file is only appended to. Not thread-safe.
     """
 
     def __init__(self) -> None:
-        # Of a record, its ordinal and its first byte; ascending.
+        # Pairs of record number and byte position, ascending.
         self._marks: list[tuple[int, int]] = []
 
     def add(self, ordinal: int, byte: int) -> None:
-        """Record `ordinal` begins at this byte of the file."""
+        """Record that record number `ordinal` starts at this byte."""
         marks = self._marks
         if marks and ordinal <= marks[-1][0]:
             return
         marks.append((ordinal, byte))
         if len(marks) > _MOST_BOOKMARKS:
-            # The latest stay close together: whoever reads on begins a little before where it stood.
+            # Thin out the older marks only, because readers resume near their last position.
             del marks[: _MOST_BOOKMARKS // 2 : 2]
 
     def before(self, ordinal: int) -> tuple[int, int]:
-        """The last bookmark at or before a record: its ordinal and its first byte."""
+        """Return the record number and byte position of the last bookmark at or before a record."""
         place = bisect_right(self._marks, (ordinal, 1 << 62))
         return self._marks[place - 1] if place else (0, 0)
 
@@ -65,9 +65,9 @@ class Bookmarks:
 class DataFile:
     """One file of a source, which is one partition of its stream.
 
-    partition: the file's name relative to the folder that was opened, so that positions stay valid
-    when the data moves. path: the file's path within its file system. bookmarks: of a file that is
-    followed: whoever reads it does not stop at its present end; None: of one that is read once.
+    partition: The name relative to the opened folder, so that positions stay valid when the data moves.
+    path: The path within its file system.
+    bookmarks: Set if the file is followed, so that readers wait at its current end.
     """
 
     partition: str
@@ -76,23 +76,23 @@ class DataFile:
     bookmarks: Bookmarks | None = field(default=None, kw_only=True, compare=False)
 
     def __str__(self) -> str:
-        """The path, as it can be shown."""
+        """Return the path in printable form."""
         return _printable(self.path)
 
     @property
     def suffixes(self) -> list[str]:
-        """The name's suffixes in lower case: ['.csv', '.gz']."""
+        """The name's suffixes in lower case, such as ['.csv', '.gz']."""
         name = self.path.rpartition("/")[2].lstrip(".").lower()
         return [f".{part}" for part in name.split(".")[1:]]
 
     @property
     def codec(self) -> Codec | None:
-        """The compression that the suffix of the name says: gzip, zstd or None."""
+        """The compression that the file name's suffix indicates: gzip, zstd or None."""
         return _CODEC_OF_SUFFIX.get(self.suffixes[-1]) if self.suffixes else None
 
     @property
     def kind(self) -> str:
-        """The suffix that tells the kind of a file: .csv of "day-1.csv.gz" and "day.csv.1"; empty: none does."""
+        """The format suffix, such as ".csv" for "day-1.csv.gz" or "day.csv.1". Empty if there is none."""
         telling = [
             suffix
             for suffix in self.suffixes
@@ -101,15 +101,15 @@ class DataFile:
         return telling[-1] if telling else ""
 
     def open(self) -> BinaryIO:
-        """The raw bytes, seekable. Raises SourceError if the file cannot be opened; MovedError: it is gone."""
+        """Open the file for seekable binary reading. Raises SourceError, or MovedError if it is gone."""
         try:
             if isinstance(self.filesystem, LocalFileSystem):
-                # Its wrapper takes as long as a small file does to be read.
+                # fsspec's wrapper costs as much as reading a small file.
                 return open(self.path, "rb")  # noqa: PTH123
             return cast("BinaryIO", self.filesystem.open(self.path, "rb"))
         except FileNotFoundError as error:
             raise MovedError(
-                self.partition, 0, f"{self} is gone; what was left of it is lost"
+                self.partition, 0, f"{self} is gone; its unread records are lost"
             ) from error
         except Exception as error:
             # Clients of object stores raise errors of many kinds.
@@ -119,7 +119,7 @@ class DataFile:
             ) from error
 
     def beside(self, name: str) -> DataFile | None:
-        """The file called name in the same folder, plain or compressed; None if there is none."""
+        """Return the plain or compressed file called `name` in the same folder, or None."""
         for found in (name, *(name + suffix for suffix in _CODEC_OF_SUFFIX)):
             path = str(PurePosixPath(self.path).with_name(found))
             if self.filesystem.isfile(path):
@@ -128,12 +128,12 @@ class DataFile:
 
 
 def find_files(url: str) -> Sequence[DataFile]:
-    """The files of a path, a folder or a glob, sorted by name; at least one.
+    """Return the files of a path, folder or glob, sorted by name.
 
-    url: anything fsspec opens (a local path, file://, memory://, s3://). What exists under exactly this
-    name is meant, whatever signs are in it; else *, ? and [ make a pattern. In a folder, files and
-    folders whose name begins with a dot or an underscore are ignored, as is usual in data lakes.
-    Raises SourceSpecError for a URL that fsspec does not know, and SourceError if no file is found.
+    `url` is anything that fsspec opens, such as a local path or s3://. It is a pattern if it contains *, ? or
+    [ and nothing exists under that exact name. In a folder, names that start with a dot or an underscore are
+    ignored, as in data lakes. Raises SourceSpecError for an unsupported URL, and SourceError if no file is
+    found.
     """
     filesystem, root = located(url)
     try:
@@ -141,24 +141,24 @@ def find_files(url: str) -> Sequence[DataFile]:
     except (SourceError, SourceSpecError):
         raise
     except Exception as error:
-        # Clients of object stores raise errors of many kinds, with the URL in them.
+        # Object store clients raise many kinds of errors, which may contain the URL.
         if isinstance(filesystem, LocalFileSystem) and not isinstance(error, OSError):
             raise
         told = redacted(f"{type(error).__name__}: {error}", *secrets_of(url))
         raise ListingError(
             _shown(url),
             0,
-            f"cannot be listed: {told}; check the path, the network and the credentials",
+            f"the files cannot be listed: {told}; check the path, the network and the credentials",
         ) from None
 
 
 def is_local(file: DataFile) -> bool:
-    """Whether a file is of this machine, which can be asked about it at any time."""
+    """Return whether a file is on the local file system, where polling is cheap."""
     return isinstance(file.filesystem, LocalFileSystem)
 
 
 def would_find(url: str, file: Path) -> bool:
-    """Whether find_files(url) would take a local file for data, if it were there."""
+    """Return whether find_files(url) would include a local file if it existed."""
     filesystem, root = located(url)
     if not isinstance(filesystem, LocalFileSystem):
         return False
@@ -167,14 +167,14 @@ def would_find(url: str, file: Path) -> bool:
         return own in path.parents and not _hidden(str(path), str(own))
     if own.exists() or not _GLOB_SIGNS & set(root):
         return path == own
-    # A star of fnmatch matches slashes as well.
+    # In fnmatch, a star also matches slashes.
     is_as_deep = "**" in root or len(path.parts) == len(own.parts)
     return is_as_deep and fnmatchcase(str(path), str(own))
 
 
 def _listed(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
     if not isinstance(filesystem, LocalFileSystem):
-        filesystem.invalidate_cache()  # others write there
+        filesystem.invalidate_cache()  # other processes write there
     if filesystem.isdir(root):
         base = root
         found = filesystem.find(root)
@@ -199,46 +199,46 @@ def _listed(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
 
 
 def _refuse_tables(url: str, filesystem: Any, root: str, tables: Mapping[str, str]) -> NoReturn:
-    """Raise SourceSpecError: what lies in the folder of a table is more than its records."""
+    """Raise SourceSpecError for a table's folder, whose files are not all current data."""
     folder, kind = next(iter(tables.items()))
     if folder == root.rstrip("/"):
         raise SourceSpecError(
-            f"{_shown(url)} is {kind}, whose log says which of its files count: only a job reads it, with source.format: "
-            "parquet"
+            f"{_shown(url)} is {kind}, whose log determines which files are current; read it in a job "
+            "with source.format: parquet"
         )
     if not isinstance(filesystem, LocalFileSystem):
         folder = filesystem.unstrip_protocol(folder)
     raise SourceSpecError(
-        f"{_shown(url)} takes in {_shown(folder)}, which is {kind}: its log says which of its files count. Set source.path "
-        "to that folder"
+        f"{_shown(url)} includes {_shown(folder)}, which is {kind} whose log determines which files are "
+        "current. Set source.path to that folder"
     )
 
 
 def located(url: str) -> tuple[Any, str]:
-    """The file system of a URL, and the path in it."""
+    """Return a URL's file system and the path within it."""
     if "://" not in url.removeprefix("file://") and not url.startswith("memory:"):
-        # A local path may hold any sign; fsspec would take "a::b" for a chain of URLs.
+        # A local path may contain any character, but fsspec would read "a::b" as chained URLs.
         return fsspec.filesystem("file"), str(Path(url.removeprefix("file://")).absolute())
     try:
         filesystem, root = fsspec.core.url_to_fs(url)
     except Exception as error:
-        # Clients of other systems raise errors of many kinds: that of HDFS lacks Java.
+        # File system clients raise many kinds of errors. The HDFS client, for example, may lack Java.
         told = redacted(str(error), *secrets_of(url)).partition("\n")[0]
         raise SourceSpecError(f"cannot open {printable_url(url)}: {told}") from error
     return filesystem, root
 
 
 def _matches(filesystem: Any, pattern: str) -> tuple[str, list[str]]:
-    """The folder from which a pattern starts, and the files that match."""
+    """Return a pattern's base folder and the files that match it."""
     prefix = pattern[: min(pattern.index(sign) for sign in _GLOB_SIGNS if sign in pattern)]
     if not isinstance(filesystem, LocalFileSystem):
         paths = [path for path in filesystem.glob(pattern) if filesystem.isfile(path)]
         return prefix.rpartition("/")[0], paths
-    # Folders that exist under the very name are no part of the pattern.
+    # Folders that exist under their literal name are not treated as patterns.
     base, *rest = PurePosixPath(pattern).parts
     while len(rest) > 1 and Path(base, rest[0]).exists():
         base = str(Path(base, rest.pop(0)))
-    # Path.glob refuses "a**b", which is harmless here.
+    # Path.glob rejects "a**b", which is harmless here.
     found = glob(str(PurePosixPath(*rest)), root_dir=base, recursive=True)  # noqa: PTH207
     paths = [str(PurePosixPath(base, name)) for name in found]
     return base, [path for path in paths if Path(path).is_file()]
@@ -249,12 +249,12 @@ def _relative(path: str, base: str) -> str:
 
 
 def _shown(url: str) -> str:
-    """A URL for people: without its secrets."""
+    """Return a URL without its secrets, for messages."""
     return _printable(printable_url(url))
 
 
 def _printable(name: str) -> str:
-    """A name of any bytes as text that can be stored and shown."""
+    """Escape a name's non-UTF-8 bytes, so that it can be stored and printed."""
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 

@@ -1,8 +1,7 @@
-"""Fingerprints: a file is known by what it begins with, not by its name.
+"""Fingerprints, which identify a file by its first bytes instead of its name.
 
-A log that was renamed, moved or compressed is the same partition of the stream, and one that was replaced
-under its name is another. A log also grows, so its fingerprint covers the bytes that were there when it was
-first seen, and still holds when more have come.
+A renamed, moved or compressed log stays the same partition, and a replaced file becomes a new one. A
+fingerprint covers the bytes that existed when the file was first seen, so it stays valid as the file grows.
 """
 
 from __future__ import annotations
@@ -28,51 +27,48 @@ if TYPE_CHECKING:
 
 # Enough for headers of thousands of columns and a few records.
 HEAD_BYTES = 64 << 10
-# Files of these formats are written once. They begin alike where their first records do, so their end counts.
+# Write-once formats. Files with the same first records start alike, so their end is hashed too.
 _WRITTEN_ONCE = (b"PAR1", b"ARROW1")
 _TAIL_BYTES = 4 << 10
 _NAME = re.compile(r"(?P<name>.*)@(?P<digest>[0-9a-f]{12})(?:\+(?P<length>[0-9]+))?", re.DOTALL)
-# A compressed file that begins with so many bytes gives HEAD_BYTES: a block of zstd has up to 128 KiB.
+# This many compressed bytes yield HEAD_BYTES, because a zstd block has up to 128 KiB.
 _PACKED_BYTES = 256 << 10
-# How many digits are of the first two lines alone.
+# The number of digits that hash only the first two lines.
 _LINES_DIGITS = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """The first `length` bytes of a file's content, decompressed, as 12 hex digits.
+    """A 12-digit hex hash of the first `length` bytes of a file's decompressed content.
 
-    The first four are of the first two lines, a header and a record or two records: by them a file is
-    known that was cut short since.
+    The first four digits hash only the first two lines, which identifies a file that was later truncated.
     """
 
     digest: str
     length: int
 
     def name(self, file: str) -> str:
-        """What the partition of a file is called: "days/monday.csv@0123456789ab"."""
+        """Return a file's partition name, such as "days/monday.csv@0123456789ab"."""
         return f"{file}@{self.digest}" + ("" if self.length == HEAD_BYTES else f"+{self.length}")
 
     def fits(self, head: bytes) -> bool:
-        """Whether a file with this head, as long as it is, may be the same. What nobody could read fits only
-        what nobody can read.
-        """
+        """Return whether a file with this head may be the same file. An empty head fits only length 0."""
         if self.length == 0:
             return not head
         return len(head) >= self.length and Fingerprint.of(head[: self.length]) == self
 
     def was_cut_to(self, head: bytes) -> bool:
-        """Whether a file that is no longer than this head may be what is left of the one that was known."""
+        """Return whether a file that consists of this head may be a truncation of the known file."""
         return 0 < len(head) < self.length and self.digest.startswith(_digest_of_lines(head))
 
     @classmethod
     def of(cls, head: bytes) -> Self:
-        """That of a head, as long as it is."""
+        """Return the fingerprint of a whole head."""
         return next(cls.of_beginnings(head, [len(head)]))
 
     @classmethod
     def of_beginnings(cls, head: bytes, lengths: Iterable[int]) -> Iterator[Self]:
-        """Those of the first bytes of a head, for each of some lengths, in rising order, that it has."""
+        """Yield the fingerprints of a head's prefixes for ascending lengths, up to the head's length."""
         hashed, at, lines_end, of_lines = (
             xxhash.xxh3_64(),
             0,
@@ -90,15 +86,12 @@ class Fingerprint:
 
 @dataclass(frozen=True, slots=True)
 class KnownFile(DataFile):
-    """A file that is opened only while it begins as it did when it was found.
-
-    Between the two, somebody may have renamed it and put another one in its place.
-    """
+    """A file that opens only if it still matches its fingerprint, since it may have been replaced."""
 
     fingerprint: Fingerprint
 
     def open(self) -> BinaryIO:
-        """Raises MovedError if it is gone, or another one has its name."""
+        """Open the file. Raises MovedError if it is gone or was replaced."""
         raw = DataFile.open(self)
         try:
             is_known = self.fingerprint.fits(_head_in(raw, self.codec))
@@ -111,13 +104,14 @@ class KnownFile(DataFile):
             raise MovedError(
                 self.partition,
                 0,
-                f"{self} holds something else than at first, and what it held is nowhere else",
+                f"{self} was replaced with other content, and its original content was not found "
+                "elsewhere",
             )
         return raw
 
 
 def parse_name(partition: str) -> tuple[str, Fingerprint | None]:
-    """The name of the file, and its fingerprint; None where the partition is named after the file alone."""
+    """Split a partition name into the file name and the fingerprint, which is None if absent."""
     found = _NAME.fullmatch(partition)
     if found is None:
         return partition, None
@@ -125,9 +119,9 @@ def parse_name(partition: str) -> tuple[str, Fingerprint | None]:
 
 
 def head_of(file: DataFile) -> bytes:
-    """What a file begins with: up to HEAD_BYTES, decompressed; as much as can be read.
+    """Return up to HEAD_BYTES of a file's decompressed content, or as much as is readable.
 
-    Of a file that is written once, its length and its end come before that. Raises MovedError if it is gone.
+    For write-once formats, the file's length and end come first. Raises MovedError if the file is gone.
     """
     try:
         with file.open() as raw:
@@ -139,9 +133,9 @@ def head_of(file: DataFile) -> bytes:
 
 
 def blocks_of(file: DataFile) -> Iterator[bytes]:
-    """The content of a file, decompressed, in blocks that are full but for the last; as much as can be read.
+    """Yield a file's decompressed content in fixed-size blocks, as far as it is readable.
 
-    Raises MovedError if it is gone.
+    Raises MovedError if the file is gone.
     """
     try:
         with file.open() as raw:
@@ -153,7 +147,7 @@ def blocks_of(file: DataFile) -> Iterator[bytes]:
 
 
 def _head_in(raw: BinaryIO, codec: Codec | None) -> bytes:
-    """See head_of; the file stays open."""
+    """Return the head of an open file, as head_of() does, and leave the file open."""
     packed = raw if codec is None else BytesIO(raw.read(_PACKED_BYTES))
     head = next(_blocks(packed, codec), b"")
     if not head.startswith(_WRITTEN_ONCE):
@@ -164,7 +158,7 @@ def _head_in(raw: BinaryIO, codec: Codec | None) -> bytes:
 
 
 def _blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
-    """Blocks of HEAD_BYTES, up to the end or a damage. A compressed file is closed with them."""
+    """Yield blocks of HEAD_BYTES up to the end or an error. A compressed file is closed afterwards."""
     done = 0
     stream = _decompressed(raw, codec)
     try:
@@ -174,7 +168,7 @@ def _blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
     except READ_ERRORS:
         if codec is None:
             return
-        # A file that is being compressed breaks off: what it has so far comes byte by byte.
+        # A file that is still being compressed ends abruptly, so read its last part byte by byte.
         raw.seek(0)
         again, rest = _decompressed(raw, codec), b""
         with suppress(*READ_ERRORS):
@@ -193,7 +187,7 @@ def _decompressed(raw: BinaryIO, codec: Codec | None) -> BinaryIO | pa.NativeFil
 
 
 def _read(stream: BinaryIO | pa.NativeFile, n_bytes: int) -> bytes:
-    """So many bytes, or what there is before the end."""
+    """Read `n_bytes`, or fewer at the end of the stream."""
     block = stream.read(n_bytes)
     while 0 < len(block) < n_bytes and (more := stream.read(n_bytes - len(block))):
         block += more
@@ -201,7 +195,7 @@ def _read(stream: BinaryIO | pa.NativeFile, n_bytes: int) -> bytes:
 
 
 def _lines_end(head: bytes) -> int:
-    """Where the first two lines end, without the end of the second, which may still be missing."""
+    """Return the end of the first two lines, excluding the second newline, which may still be missing."""
     end = head.find(b"\n", head.find(b"\n") + 1)
     return len(head) if end < 0 else end
 

@@ -1,7 +1,7 @@
-"""A live source of files: lines that are appended, files that are rotated, new files.
+"""A live source that follows appended lines, rotated files and new files.
 
-A partition is what a file holds, not its name: a log that is renamed goes on, the new one under its name is another
-partition, and a log that is copied and then cut short goes on in its copy.
+Partitions are identified by content. A renamed log stays the same partition, a new file under its old name is
+a new one, and a log that is copied and then truncated continues in its copy.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How often files are asked whether they have grown: a millisecond or two of processor time a second.
+# The interval of polling files for growth, which costs 1 to 2 ms of CPU time per second.
 _POLL_S = 0.01
-# How often a store is asked for its files, and at most so many times as long as its answer takes.
+# The minimum interval between listings of an object store: in seconds, and in listing durations.
 _LISTED_EVERY_S, _LISTED_SHARE = 1.0, 5
-# How often what a file held is looked for elsewhere before it counts as lost.
+# How often to search for a moved file before its records count as lost.
 _MOST_LOOKS = 3
 
 
 class FollowedFiles(FileSource):
-    """A LiveSource over files that others write; otherwise as FileSource.
+    """A FileSource that follows files while other programs write them.
 
-    A line counts once it has ended. Files of other formats than text count once they are whole, as a
-    writer that renames them into place leaves them.
+    A line is read once its newline is written. Files in binary formats are read once they are complete, so
+    writers should rename them into place.
     """
 
     is_live = True
@@ -52,14 +52,14 @@ class FollowedFiles(FileSource):
         pause: Callable[[float], None] = time.sleep,
         clock: Clock | None = None,
     ) -> None:
-        """find: the files as they are now, or a SourceError where there is none. pause: waits so many seconds."""
+        """`find` lists the current files, or raises SourceError if there are none. `pause` sleeps."""
         super().__init__((), reader, find)
         self._find = find
         self._pause = pause
         self._clock = clock or SystemClock()
-        # When a store may be asked again; files of this machine are looked at each time.
+        # When an object store may be listed again. Local files are listed every time.
         self._listed_until_s = -math.inf
-        # By path, files of a store that need not be opened to know what they are.
+        # The paths of remote files that need not be opened again to be identified.
         self._unchanged: frozenset[str] = frozenset()
         self._all = self._listed()
         self._bookmarks: dict[str, Bookmarks] = {}
@@ -67,13 +67,13 @@ class FollowedFiles(FileSource):
         self._stamp: dict[str, _Stamp] = {}
 
     def partitions(self) -> Sequence[str]:
-        """One partition a file that holds records now."""
+        """Return one partition per file that currently has records."""
         with self._naming:
             self._refresh()
             return super().partitions()
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Each note comes once."""
+        """Match files to known partitions, returning each note only once."""
         with self._naming:
             self._refresh()
             notes = [note for note in super().recognise(known) if note not in self._told]
@@ -84,7 +84,7 @@ class FollowedFiles(FileSource):
         self._pause(min(timeout_s, _POLL_S))
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """A partition ends once its file is deleted, or was compressed."""
+        """Follow a partition until its file is deleted or compressed."""
         at, looks = begin, 0
         while True:
             file = self._followed(partition, at)
@@ -104,7 +104,7 @@ class FollowedFiles(FileSource):
                 self._look_again()
 
     def _is_replaced(self, file: DataFile, stamp: _Stamp | None) -> bool:
-        """Whether a store has another object under the name of an open file: what was appended is only there."""
+        """Return whether an object store has a newer object under the name of an open file."""
         if is_local(file):
             return False
         self._refresh()
@@ -117,13 +117,13 @@ class FollowedFiles(FileSource):
         except ListingError as error:
             if not self._all:
                 raise
-            logger.warning("%s; the files that are known are read on", error)
+            logger.warning("%s; continuing to read the known files", error)
             return self._all
-        except SourceError:  # there is none now
+        except SourceError:  # no file exists at the moment
             return ()
 
     def _recognised(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
-        """A store is asked only for files that are new or have changed."""
+        """Identify files, opening remote files only if they are new or changed."""
         kept = {
             name: file
             for name, file in (self._files or {}).items()
@@ -138,7 +138,7 @@ class FollowedFiles(FileSource):
         return {**named, **kept}, notes
 
     def _is_empty(self, file: DataFile) -> bool:
-        # A first line that has not ended yet is the beginning of many files: none is known by it.
+        # An unterminated first line could start many files, so it cannot identify one.
         return super()._is_empty(replace(file, bookmarks=Bookmarks()))
 
     def _followed(self, partition: str, begin: int) -> DataFile:
@@ -146,7 +146,7 @@ class FollowedFiles(FileSource):
         return replace(self._file(partition, begin), bookmarks=bookmarks)
 
     def _refresh(self) -> None:
-        """Look for new files, where any was added, renamed or cut short since the last time."""
+        """Identify the files again if any was added, renamed or truncated since the last call."""
         with self._naming:
             began_s = self._clock.monotonic_s()
             if began_s < self._listed_until_s:
@@ -177,23 +177,23 @@ class FollowedFiles(FileSource):
     def _look_again(self) -> None:
         with self._naming:
             self._unchanged = frozenset()
-            self._stamp = {}  # a file that was cut short has records that are new
+            self._stamp = {}  # a truncated file holds new records
             super()._look_again()
 
 
 @dataclass(frozen=True, slots=True)
 class _Stamp:
-    """What tells, without reading a file, that it may hold other records than before."""
+    """File metadata that shows, without reading the file, whether its records may have changed."""
 
     identity: object
     size_bytes: int
-    # Of an object in a store, which nobody changes in place.
+    # The ETag of a remote object, which is never changed in place.
     version: object = None
 
     def may_follow(self, before: _Stamp, *, is_known: bool) -> bool:
-        """Whether a file has been appended to at the most.
+        """Return whether the file has at most been appended to.
 
-        is_known: as a partition. Else it had no record yet, or was the copy of another, and any change counts.
+        is_known: Whether it is a partition. For an empty file or a copy, any change counts.
         """
         if self.identity != before.identity:
             return False

@@ -1,4 +1,4 @@
-"""The header of a delimited file: in which line it is, and how that file is written."""
+"""Detection of a delimited file's header line and dialect."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.delimited_format import DelimitedFormat
 
-# A title and what a report says of itself are fewer lines.
+# The number of lines to search, which covers the title and preamble of a report.
 MOST_LINES = 50
-# What tells spreadsheets the delimiter, in a line of its own.
+# The line that declares the delimiter to spreadsheet programs.
 _DELIMITER_LINE = re.compile(r'"?sep=(.)"?\1*', re.IGNORECASE)
 _DELIMITERS = (",", ";", "\t", "|")
 
 
 class Header(NamedTuple):
-    """The names of all fields, how many records come before the header, and how the file is written."""
+    """A file's field names, the number of records before its header, and its detected format."""
 
     names: Sequence[str]
     before: int
@@ -28,12 +28,12 @@ class Header(NamedTuple):
 
 
 def split_fields(line: str, file_format: DelimitedFormat) -> list[str]:
-    """The fields of one line, split by the same rules as records."""
+    """Split one line into fields by the same rules as records."""
     if file_format.is_spaced:
         return _cells(line, file_format, file_format.delimiter)
     if file_format.quote is None or (line and file_format.quote not in line):
         return line.split(file_format.delimiter)
-    # Arrow takes a fifth of a millisecond for a line, which adds up over thousands of files.
+    # Arrow takes 0.2 ms per line, which adds up over thousands of files.
     return _unquoted(line, file_format, file_format.delimiter)
 
 
@@ -45,10 +45,10 @@ def header_names(line: str, file_format: DelimitedFormat) -> list[str]:
 def find_header(
     lines: Sequence[str], file_format: DelimitedFormat, known: Collection[str]
 ) -> Header:
-    """The header among the first lines of a file.
+    """Find the header among the first lines of a file.
 
-    It is the first line, unless only another one has columns that are known: below a title, or with another
-    delimiter than was said, or with blanks around names. A line such as sep=; is none, and says the delimiter.
+    The first line is the header, unless the known columns appear only below a title, with another delimiter,
+    or with spaces around them. A line such as sep=; sets the delimiter and is skipped.
     """
     first = Header(header_names(lines[0], file_format), 0, file_format)
     if len(file_format.delimiter) > 1:
@@ -67,7 +67,7 @@ def find_header(
         for delimiter in dict.fromkeys((file_format.delimiter, *_DELIMITERS)):
             cells = _cells(line, file_format, delimiter)
             count = _count(cells, known)
-            # A value may be called as a column is, but hardly two of a line.
+            # One value in a line may equal a column name by chance, but hardly two.
             if count > most and (count > 1 or not before):
                 is_spaced = cells != _unquoted(line, file_format, delimiter)
                 written = replace(file_format, delimiter=delimiter, is_spaced=is_spaced)
@@ -76,7 +76,7 @@ def find_header(
 
 
 def _by_shape(lines: Sequence[str], first: Header) -> Header:
-    """What lines tell where no column is known: another delimiter, or blanks behind each."""
+    """Without known columns, infer another delimiter or padding spaces from the lines' shape."""
     if len(first.names) > 1:
         if not all(name.startswith(" ") for name in first.names[1:]):
             return first
@@ -91,7 +91,7 @@ def _by_shape(lines: Sequence[str], first: Header) -> Header:
 
 
 def _as_known(names: Sequence[str], known: Collection[str]) -> list[str]:
-    """The names as they are known, where only letter case, blanks, hyphens and underscores differ."""
+    """Map names to known columns that differ only in case, spaces, hyphens or underscores."""
     plain = [_plain(name) for name in names]
     wanted = {_plain(name): name for name in sorted(known) if name not in names}
     return [
@@ -105,7 +105,7 @@ def _plain(name: str) -> str:
 
 
 def _cells(line: str, file_format: DelimitedFormat, delimiter: str) -> list[str]:
-    """The fields of a line without the blanks around them."""
+    """Split a line into fields, and strip the spaces around them."""
     return [cell.strip(" \ufeff") for cell in _unquoted(line, file_format, delimiter, spaced=True)]
 
 

@@ -1,4 +1,4 @@
-"""Arrow columns of JSON values, whatever a member mixes: no value is lost, and none is guessed at."""
+"""Lossless conversion of JSON values, which may mix types, to Arrow columns."""
 
 from __future__ import annotations
 
@@ -19,19 +19,18 @@ if TYPE_CHECKING:
 
 __all__ = ["all_members", "json_column", "member", "member_names", "objects_as_columns"]
 
-# A float64 holds every whole number up to here.
+# A float64 represents every integer up to this one exactly.
 _EXACT = 1 << 53
 _INT64 = range(-(1 << 63), 1 << 63)
 _UINT64 = range(1 << 64)
 
 
 def json_column(values: list[Any]) -> ArrowArray:
-    """A column of the values of one member; None, a missing member, is null.
+    """Convert the values of one JSON member to a column. None becomes null.
 
-    Values of one kind keep it: bool, int64 or uint64, float64 (also for whole numbers among fractions
-    if all are exact), string, or a list of these. Where kinds are mixed, and for whole numbers beyond
-    64 bits, values become the text that a CSV file would have of them. A scalar among lists is a list
-    of one. An object is its JSON text. Timestamps and bytes, which other encodings have, keep their kind as well.
+    Values of one type keep it, including timestamps and bytes from other encodings. Integers mixed with
+    floats become float64 if all are exact. Other mixes, and integers beyond 64 bits, become strings as in a
+    CSV file. A scalar among lists becomes a one-item list, and an object becomes its JSON text.
     """
     try:
         column: ArrowArray = pa.array(values)
@@ -41,7 +40,7 @@ def json_column(values: list[Any]) -> ArrowArray:
     if pa.types.is_list(kind):
         kinds = {type(item) for value in values if value for item in value} - {type(None)}
         return column if len(kinds) <= 1 and not kinds & {dict, list} else _mixed(values)
-    # Among fractions, Arrow takes booleans for numbers; among timestamps, numbers for microseconds.
+    # Arrow silently converts booleans among floats to numbers, and numbers among timestamps to times.
     hides = (pa.types.is_floating(kind) and bool in set(map(type, values))) or (
         pa.types.is_timestamp(kind) and not set(map(type, values)) <= {datetime, type(None)}
     )
@@ -49,14 +48,14 @@ def json_column(values: list[Any]) -> ArrowArray:
 
 
 def all_members(objects: Sequence[dict[str, Any]]) -> list[str]:
-    """The names of all members of all objects, those of nested ones too; as often as there are such members."""
+    """Return the names of all members of all objects, including nested members and repeats."""
     return [name for value in objects for name in _plain_names(value)]
 
 
 def objects_as_columns(
     objects: Sequence[dict[str, Any]], names: Iterable[str]
 ) -> Iterator[tuple[str, list[Any]]]:
-    """Some members by name, with the value that each object has."""
+    """Yield each name with the values that the objects have for it."""
     for name in names:
         if "." in name:
             yield name, [member(value, name) for value in objects]
@@ -65,7 +64,7 @@ def objects_as_columns(
 
 
 def member_names(value: dict[str, Any]) -> list[str]:
-    """The names of all members that are no objects, and of what lies within lists and texts, as member() takes them."""
+    """Return the dotted names that member() can look up, including names inside lists and strings."""
     names: dict[str, None] = {}
     for name, inner in value.items():
         if not isinstance(inner, dict):
@@ -85,7 +84,7 @@ def _plain_names(value: dict[str, Any], prefix: str = "") -> list[str]:
 
 
 def _mixed(values: list[Any]) -> ArrowArray:
-    """The column of values that Arrow finds no type for."""
+    """Build a column from values for which Arrow infers no type."""
     if any(isinstance(value, list) for value in values):
         offsets = [0]
         items: list[Any] = []
@@ -127,7 +126,7 @@ def _all_in(values: Iterable[int | None], allowed: range) -> bool:
 
 
 def _text(value: Any) -> str | None:
-    """What a CSV file would have for this value; of a list or an object, its JSON text."""
+    """Format a value as a CSV file would. Lists and objects become JSON text."""
     match value:
         case str():
             return value
@@ -143,7 +142,7 @@ def _text(value: Any) -> str | None:
 
 
 def _within(value: Any) -> str | None:
-    """The text of what JSON has no type for, within an object."""
+    """Format a nested value that JSON has no type for."""
     if isinstance(value, bytes):
         return value.decode("utf-8", "backslashreplace")
     return text_of(value) if isinstance(value, datetime) else str(value)

@@ -1,4 +1,4 @@
-"""JSON and msgpack objects as columns: one record an object, its members by name."""
+"""Parsing of JSON and msgpack objects into columns, with one record per object."""
 
 from __future__ import annotations
 
@@ -26,19 +26,20 @@ if TYPE_CHECKING:
 
     Encoding = Literal["json", "msgpack"]
 
-# What msgspec raises for bytes that it refuses.
+# The errors that msgspec raises for invalid input.
 _REFUSALS = (msgspec.MsgspecError, UnicodeError, RecursionError)
 # null in JSON and in msgpack.
 _NOTHING = (b"null", b"\xc0")
 
 
 class ObjectParser:
-    """Parses objects into columns. A missing member is null; a member given twice has its last value.
+    """A parser of objects into columns. A missing member is null, and a repeated one has its last value.
 
-    json_columns says what type a column has. What is not one object is rejected, but for null: that stands for
-    a record that is gone, and is skipped, as is what a change stream says of a row that was deleted. select: the members to
-    read, in this order; "user.id" is member id of object user. None: all members, those of nested objects
-    under such names. types: what members must hold; a record with another value is rejected.
+    Column types follow json_columns. Nulls and change-stream deletes are skipped, and other non-objects are
+    rejected.
+
+    select: The members to read, in order, such as "user.id" for a nested one. None reads all.
+    types: The required types of members. Records with other values are rejected.
     """
 
     def __init__(
@@ -54,18 +55,18 @@ class ObjectParser:
         self._passes_deletes = (
             select is not None and encoding == "json" and not wants_deletes(select)
         )
-        # Of the outermost object, those that are looked at; None: all.
+        # The top-level members that are used, or None for all.
         self.members: Collection[str] | None = None
         if select is not None:
             self.members = {name[:i] for name in select for i in _ends(name)} | {*_OF_CHANGES}
         self._parsed = parsed_object if encoding == "json" else _parsed_msgpack
-        # Only a guess, so any thread may set it.
+        # This is only a hint, so any thread may set it.
         self._last_schema: pa.Schema | None = None
 
     def parse(
         self, span: Span, offsets: I64, objects: Sequence[bytes], rejected: Sequence[Rejected] = ()
     ) -> EventChunk:
-        """The records of a span. offsets: int64[n], of n objects; rejected: others of the span."""
+        """Parse the objects at `offsets` into a chunk. `rejected` holds the span's other records."""
         count = len(offsets) + len(rejected)
         if self._passes_deletes and are_changes(objects):
             kept = [i for i, one in enumerate(objects) if not is_delete(one)]
@@ -81,7 +82,7 @@ class ObjectParser:
     def parse_lines(
         self, span: Span, offsets: I64, data: bytes, rejected: Sequence[Rejected]
     ) -> EventChunk:
-        """As parse(), of JSON objects that each end with a newline. Lines are mostly like those before."""
+        """Parse newline-terminated JSON objects, with a fast path if they match the previous schema."""
         schema = self._last_schema
         if schema is not None and len(data) >= LEAST_BYTES and not self._has_changes(data):
             columns = plain_columns(data, schema)
@@ -108,7 +109,7 @@ class ObjectParser:
         objects: Sequence[dict[str, Any]],
         rejected: Sequence[Rejected],
     ) -> EventChunk:
-        """As parse(), of objects that somebody else has decoded. What else the span has is skipped."""
+        """Build a chunk from decoded objects. The span's remaining positions count as skipped."""
         if self._passes_deletes:
             kept = [i for i, one in enumerate(objects) if not _is_deleted(one)]
             if len(kept) < len(objects):
@@ -139,7 +140,7 @@ class ObjectParser:
         return found, offsets[good], sorted(more, key=attrgetter("offset"))
 
     def _decoded(self, record: bytes) -> Any:
-        """What the members are taken from, or the reason to reject the record."""
+        """Return the decoded record, or the reason to reject it as a string."""
         try:
             return self._members.decode(record)
         except _REFUSALS:
@@ -148,7 +149,7 @@ class ObjectParser:
 
 
 class _AllMembers:
-    """Every member of every object."""
+    """A decoder of all members of each object."""
 
     def __init__(self, encoding: Encoding) -> None:
         self.decode = _decoder(encoding, dict)
@@ -164,10 +165,10 @@ class _AllMembers:
 
 
 class _SelectedMembers:
-    """Some members of every object; only these are made into Python objects."""
+    """A decoder of selected members, which creates no Python objects for the others."""
 
     def __init__(self, select: Sequence[str], encoding: Encoding) -> None:
-        # "a.b" is a member of that name, or member b of a.
+        # "a.b" is either a member with that name or member b of a.
         outer = dict.fromkeys(name[:i] for name in select for i in _ends(name))
         self._fields = {name: f"f{i}" for i, name in enumerate(outer)}
         self._struct = msgspec.defstruct(
@@ -207,12 +208,12 @@ def _decoder(encoding: Encoding, kind: type) -> Callable[[bytes], Any]:
 
 
 def _ends(name: str) -> list[int]:
-    """Where a name and the names before its dots end, the longest first."""
+    """Return the lengths of a dotted name and of its prefixes, longest first."""
     return [len(name), *(i for i in range(len(name) - 1, -1, -1) if name[i] == ".")]
 
 
 def object_in(text: bytes) -> dict[str, Any] | str:
-    """The object that a JSON text is; or why there is none."""
+    """Return the object in a JSON text, or the reason why it is invalid as a string."""
     try:
         return msgspec.json.decode(text, type=dict)
     except _REFUSALS:
@@ -220,7 +221,7 @@ def object_in(text: bytes) -> dict[str, Any] | str:
 
 
 def parsed_object(line: bytes) -> dict[str, Any] | str:
-    """The object on a line by Python's parser, which takes NaN as well; or why there is none."""
+    """Parse a line with Python's parser, which accepts NaN. Return the object or a rejection reason."""
     try:
         value = json.loads(line.decode())
         json.dumps(value, ensure_ascii=False).encode()
@@ -238,7 +239,7 @@ def parsed_object(line: bytes) -> dict[str, Any] | str:
 
 
 def _parsed_msgpack(record: bytes) -> dict[str, Any] | str:
-    """The object in these bytes; or why there is none."""
+    """Return the object in a msgpack message, or a rejection reason."""
     try:
         value = msgspec.msgpack.decode(record)
     except _REFUSALS:
@@ -246,12 +247,12 @@ def _parsed_msgpack(record: bytes) -> dict[str, Any] | str:
     return value if isinstance(value, dict) else "not a msgpack map"
 
 
-# Every record of a stream has the member that says what happened, so that a few of a chunk tell of all.
+# Every record of a change stream has an operation member, so checking a few per chunk suffices.
 _LOOKED_AT = 4
 
 
 class _Change(msgspec.Struct, gc=False):
-    """What the records of Debezium, MongoDB, DynamoDB, Maxwell and Canal say of themselves."""
+    """The envelope fields of change records from Debezium, MongoDB, DynamoDB, Maxwell and Canal."""
 
     op: Any = None
     source: Any = None
@@ -268,27 +269,27 @@ class _Change(msgspec.Struct, gc=False):
 
 
 _decode = msgspec.json.Decoder(_Change).decode
-# The members that say what happened. A job that reads one of them learns from deletes, too.
+# The members that hold the operation. A job that reads one of them also trains on deletes.
 _VERBS = {"op", "payload.op", "__deleted", "operationType", "eventName", "type"}
 _SIGN = re.compile(rb'"(op|__deleted|operationType|eventName|database)"')
-# Of Debezium: a row is gone, a table was emptied, a message that is of no row.
+# Debezium's operations without a row: delete, truncate and message.
 _OF_NO_ROW = ("d", "t", "m")
 _OF_CHANGES = tuple(one.encode_name for one in msgspec.structs.fields(_Change))
 _SIGNS = frozenset(["op", "payload", "__deleted", "operationType", "eventName", "database"])
 
 
 def wants_deletes(columns: Sequence[str]) -> bool:
-    """Whether a job that reads these columns learns from what was deleted as well."""
+    """Return whether a job that reads these columns also trains on deletes."""
     return any(name in _VERBS or "before" in name.split(".")[:2] for name in columns)
 
 
 def are_changes(objects: Sequence[bytes]) -> bool:
-    """Whether JSON texts are records of a change stream, as the first of them tell."""
+    """Return whether the first few JSON texts look like change-stream records."""
     return any(map(_SIGN.search, objects[:_LOOKED_AT]))
 
 
 def is_delete(text: bytes) -> bool:
-    """Whether a JSON text says that a row is gone."""
+    """Return whether a JSON text is a change-stream delete."""
     try:
         change = _decode(text)
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
@@ -297,7 +298,7 @@ def is_delete(text: bytes) -> bool:
 
 
 def _is_deleted(value: dict[str, Any]) -> bool:
-    """Whether an object says that a row is gone."""
+    """Return whether a decoded object is a change-stream delete."""
     if value.keys().isdisjoint(_SIGNS):
         return False
     return _says_gone(_Change(*map(value.get, _OF_CHANGES)))

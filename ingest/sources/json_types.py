@@ -1,4 +1,4 @@
-"""What a job file says that members of JSON objects hold, and the values that are something else."""
+"""Validation of JSON members against the types that the job file declares."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 JsonType = Literal["string", "int", "number", "bool", "strings", "ints", "numbers", "bools"]
 
-# Text counts as what it spells, as in a CSV file.
+# A string is accepted if it spells a value of the type, as in a CSV file.
 _SPELLINGS = {
     "int": r"^\s*[-+]?\d+\s*$",
     "number": r"^\s*[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?\s*$",
@@ -26,7 +26,7 @@ _SPELLINGS = {
 
 
 def misfits(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> dict[int, str]:
-    """Reasons for the rows whose value is not of the type of its column, by row."""
+    """Return the rejection reason of each row that has a value of the wrong type."""
     reasons: dict[int, str] = {}
     for name, kind in types.items():
         if name not in columns.schema.names:
@@ -46,7 +46,7 @@ def misfits(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> dict[int,
 
 
 def _fits(column: ArrowArray, kind: str) -> Bool:
-    """Which values are of a scalar type, or null: bool[n]."""
+    """Return a mask of the values that are null or of the given scalar type."""
     found = column.type
     fits: Any
     if pt.is_null(found) or kind == "string":

@@ -1,4 +1,4 @@
-"""Values within JSON values by dotted name: members, entries of lists of key and value, objects kept as text."""
+"""Lookup by dotted name in JSON objects, key-value lists, and strings that contain JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-# How programs write a map as a list of objects, one for each entry.
+# Common member names in a map that is written as a list of key-value objects.
 ENTRY_MEMBERS = (
     ("key", "value"),
     ("name", "value"),
@@ -20,7 +20,7 @@ ENTRY_MEMBERS = (
     ("Name", "Value"),
     ("k", "v"),
 )
-# The members of an entry's value that has one for each type, as Google Analytics and OpenTelemetry write it.
+# The members of a value with one field per type, as Google Analytics and OpenTelemetry write it.
 TYPED_VALUE = re.compile(
     r"(string|int|integer|long|float|double|number|decimal|bool|boolean)_?value", re.IGNORECASE
 )
@@ -29,10 +29,10 @@ _NOT_A_NUMBER = re.compile(r"\bnan\b")
 
 
 def member(value: Any, name: str) -> Any:
-    """The value of "user.id" in an object: a member of that name, or one of a nested object.
+    """Return the value of a name such as "user.id", which may be a literal or a nested member, or None.
 
-    Of a list of objects, the list of their values; of a list of entries, each a key and a value, the value
-    of that key. A text that is an object, or a list of such, counts as what it is. None if there is none.
+    A list of objects gives the list of their values, and a key-value list gives the value of that key.
+    Strings that contain objects or lists are parsed first.
     """
     if isinstance(value, str):
         value = opened(value)
@@ -58,7 +58,7 @@ def member(value: Any, name: str) -> Any:
 
 
 def opened(text: str) -> Any:
-    """The object or list that a text is, as JSON or Python writes it; None: it is neither."""
+    """Parse a string as a JSON or Python object or list. Return None if it is neither."""
     if not text.lstrip().startswith(("{", "[")):
         return None
     try:
@@ -66,7 +66,7 @@ def opened(text: str) -> Any:
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         pass
     try:
-        return json.loads(text)  # takes NaN as well
+        return json.loads(text)  # also accepts NaN
     except (ValueError, RecursionError):
         pass
     try:
@@ -76,7 +76,7 @@ def opened(text: str) -> Any:
 
 
 def entry_members(items: Sequence[Any]) -> tuple[str, str] | None:
-    """What the members of the entries of a map are called; None: these are no entries."""
+    """Return the key and value member names of a key-value list, or None for any other list."""
     first = items[0] if items else None
     if not isinstance(first, dict) or _VALUE_MEMBERS.isdisjoint(first):
         return None
@@ -87,7 +87,7 @@ def entry_members(items: Sequence[Any]) -> tuple[str, str] | None:
 
 
 def names_within(value: Any, prefix: str) -> Iterator[str]:
-    """The names by which member() finds something within a value, each after the prefix and a dot."""
+    """Yield the names that member() can find inside a value, each after `prefix` and a dot."""
     if isinstance(value, str):
         value = opened(value)
     if isinstance(value, list):
@@ -100,7 +100,7 @@ def names_within(value: Any, prefix: str) -> Iterator[str]:
         for item in value:
             if isinstance(item, dict):
                 yield from names_within(item, prefix)
-            elif isinstance(item, tuple):  # an entry of a map, as Arrow gives it
+            elif isinstance(item, tuple):  # a map entry from Arrow
                 yield f"{prefix}.{item[0]}"
     elif isinstance(value, dict):
         for name, inner in value.items():
@@ -110,7 +110,7 @@ def names_within(value: Any, prefix: str) -> Iterator[str]:
 
 
 def _entry(entries: Sequence[Any], key: str, value: str, name: str) -> Any:
-    """The value of the last entry with this key, or what lies within that of a shorter one."""
+    """Return the value of the last entry with this key, or a nested value under a prefix of the key."""
     for entry in reversed(entries):
         if entry[key] == name:
             return _plain(entry.get(value))
@@ -123,7 +123,7 @@ def _entry(entries: Sequence[Any], key: str, value: str, name: str) -> Any:
 
 
 def _plain(value: Any) -> Any:
-    """The one that is there, of a value with a member for each type."""
+    """Unwrap a value with one field per type to the field that is set."""
     if not isinstance(value, dict):
         return value
     typed = [inner for name, inner in value.items() if TYPED_VALUE.fullmatch(name)]

@@ -1,4 +1,4 @@
-"""JSON lines: one object per line, its members as columns."""
+"""A reader for JSON lines, with one object per line and its members as columns."""
 
 from __future__ import annotations
 
@@ -24,20 +24,18 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.json_types import JsonType
     from trilith.ingest.sources.records import RecordText
 
-# How many records are looked at for the names of members.
+# The number of records to sample for member names.
 _NAMED_RECORDS = 1_000
 
 
 class JsonLinesReader:
-    """Reads files of JSON lines, plain or compressed.
+    """A reader for plain or compressed JSON lines files.
 
-    A missing member is null, wherever in the stream it first turns up; a member given twice has its
-    last value. json_columns says what type a column has. A line that is not one JSON object of UTF-8
-    text is rejected. Memory: about chunk_rows records.
+    A missing member is null, and a repeated one has its last value. Column types follow json_columns. A line
+    that is not one UTF-8 JSON object is rejected. About `chunk_rows` records are held in memory.
 
-    select: the members to read, in this order; "user.id" is member id of object user. None: all
-    members, those of nested objects under such names. types: what members must hold; a record with
-    another value is rejected.
+    select: The members to read, in order, such as "user.id" for a nested one. None reads all.
+    types: The required types of members. Records with other values are rejected.
     """
 
     def __init__(
@@ -49,7 +47,7 @@ class JsonLinesReader:
         max_record_bytes: int = 1 << 20,
         last_lines: LastLines | None = None,
     ) -> None:
-        """last_lines: None: half a record waits for its end."""
+        """last_lines: The handling of an unterminated last line. By default, a partial record waits."""
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
         self._parser = ObjectParser(select, types)
@@ -58,7 +56,7 @@ class JsonLinesReader:
         self._framing = Framing(max_record_bytes=max_record_bytes, objects=True)
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """The names of members in the first records. See ingest.sources.reader.Reader."""
+        """Return the member names found in a file's first records."""
         names: dict[str, None] = {}
         with Records(file, self._framing) as records:
             for text in records.read(0, _NAMED_RECORDS):
@@ -74,7 +72,7 @@ class JsonLinesReader:
             return None if text is None or text.is_quiet else self._parsed(file.partition, text)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Chunks of chunk_rows records from ordinal begin; see ingest.sources.reader.Reader."""
+        """Yield chunks of `chunk_rows` records, starting at record `begin`."""
         with Records(file, self._framing) as records:
             for text in records.read(begin, self._chunk_rows):
                 if text.is_quiet:

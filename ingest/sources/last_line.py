@@ -1,4 +1,4 @@
-"""Last lines that have no end: whether they count."""
+"""The handling of a file's last line if it has no newline."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _SHOWN_CHARS = 80
 
 
 class LastLines:
-    """A last line without an end counts if it is a whole record. Else it may be half of one.
+    """The policy for an unterminated last line, which is always read if it is a valid record.
 
-    are_final: nobody reads on from here once more of the line has come, so that it counts as damaged. Else a
-    warning says, once, that it waits for its end.
+    An invalid one may be incomplete. If `are_final`, the file will not be resumed, so the line is rejected.
+    Otherwise it is left for later, with one warning.
     """
 
     def __init__(self, *, are_final: bool = False) -> None:
@@ -26,13 +26,13 @@ class LastLines:
         self._told: set[str] = set()
 
     def count(self, file: DataFile, text: RecordText, chunk: EventChunk) -> bool:
-        """Whether the chunk that was made of a text counts."""
+        """Return whether to keep the chunk that was parsed from `text`."""
         if text.ended or not chunk.rejected or self._are_final:
             return True
         if file.partition not in self._told:
             self._told.add(file.partition)
             logger.warning(
-                "%s ends within a record, which counts once its line has ended: %s",
+                "%s ends with an incomplete record, which will be read once its line is complete: %s",
                 file,
                 chunk.rejected[0].record[:_SHOWN_CHARS],
             )

@@ -1,4 +1,4 @@
-"""The files of a folder that are a part of the log, and columns that newer ones call otherwise."""
+"""Detection of unrelated files in a data folder, and of columns that newer files have renamed."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# So many files are named that are no part of the log; of more, their number is told now and then.
+# This many skipped files are logged by name. After that, only their count is logged occasionally.
 _MOST_NAMED = 10
 _MOST_COLUMNS = 12
 _LOOKS = 8
-# Of the columns of a log, so many have likely names in a file whose columns were renamed.
+# A file has renamed columns, and is not unrelated, if this fraction has similar names.
 _RENAMED_SHARE = 0.5
-# Of files that lie beside another and bear its name: day-1.csv.md5.
+# The suffixes of checksum files that accompany a data file, such as day-1.csv.md5.
 _CHECKSUMS = (".crc", ".md5", ".sha1", ".sha256", ".sha512", ".asc", ".sig")
 _NOTE = b"trilith.note"
-# Notes that somebody has had from note_of(), so that they are not logged as well.
+# The notes that note_of() has returned, so that they are not also logged.
 _told: set[str] = set()
 _NO_LETTERS = re.compile(r"[\W_]+")
 
 
 class LogFilesReader:
-    """Another reader's records of the files that are a part of the log.
+    """A reader wrapper that skips, with one warning each, the files that do not belong to the data set.
 
-    A file that has neither time nor label, or cannot be read and is called otherwise than the log, has no records; a line
-    says so once. A part of the log that is damaged is an error, as it is where no file is a part.
+    A file is unrelated if it has neither time nor label, or is unreadable and has another suffix. A corrupt
+    data file is still an error, as is a folder without any data file.
 
-    select: the columns that are read, as the other reader was told. keys: of these, those without which no record can
-    be used. files: where to look for a part of the log; called once at most, when a file gives cause.
+    select, keys: The columns that the inner reader reads, and those of them that every record needs.
+    files: Lists the files among which to find a typical data file. Called only when needed.
     """
 
     def __init__(
@@ -63,14 +63,14 @@ class LogFilesReader:
         self._files = files
         self._part: _Part | None = None
         self._strangers: set[str] = set()
-        # By the columns that were absent: how often, and what is noteworthy; empty: nothing.
+        # By set of absent columns: how often it occurred, and its note, which may be empty.
         self._renamed: dict[tuple[str, ...], tuple[int, str]] = {}
 
     def columns(self, file: DataFile) -> Sequence[str]:
         return self._reader.columns(file)
 
     def head(self, file: DataFile) -> EventChunk | None:
-        """note_of() says what is noteworthy of its columns."""
+        """Return the first records. note_of() extracts any note about renamed columns."""
         try:
             chunk = self._reader.head(file)
         except MovedError:
@@ -87,7 +87,9 @@ class LogFilesReader:
         if self._may_be_stranger(chunk, absent) and self._is_stranger(file):
             return quiet_chunk(file.partition, 0)
         if len(absent) == len(self._select):
-            next(self._reader.read(file, 0), None)  # says why nothing can be learned from it
+            next(
+                self._reader.read(file, 0), None
+            )  # raises the error that explains why the file is unusable
         columns = dict(zip(chunk.columns.schema.names, chunk.columns.columns, strict=True))
         columns |= {
             name: pa.nulls(chunk.columns.num_rows) for name in absent if name not in columns
@@ -107,7 +109,7 @@ class LogFilesReader:
             close_stream(chunks)
 
     def _first(self, file: DataFile, begin: int, chunks: Iterator[EventChunk]) -> EventChunk | None:
-        """The first chunk; None: there is none, or the file is no part of the log."""
+        """Return the first chunk, or None if the file is empty or unrelated."""
         try:
             first = next(chunks, None)
         except (CutShortError, MovedError):
@@ -129,7 +131,7 @@ class LogFilesReader:
         return first
 
     def _absent(self, chunk: EventChunk) -> tuple[str, ...]:
-        """The selected columns of which the chunk has nothing."""
+        """Return the selected columns for which the chunk has no values."""
         schema = chunk.columns.schema
         there = {
             name
@@ -148,7 +150,7 @@ class LogFilesReader:
         given = path_values(file.path)
         wanted = [name for name in self._select if name not in given]
         if len(self._keys) < 2 and self._has_any(file, wanted):
-            return False  # few records may have a label, and JSON is read whole to be sure that none has
+            return False  # labels may be sparse, and ruling them out in JSON takes a full read
         missing, known = missing_columns([file], self._reader, wanted)
         if not known:
             return file.kind != part.kind
@@ -156,7 +158,7 @@ class LogFilesReader:
         if there & self._keys or (there and len(self._keys) < 2):
             return False
         if len(known) >= len(wanted) and any(_is_value(name) for name in known):
-            return False  # a part without its header
+            return False  # a data file without its header
         likely = [name for name in missing if _likely_name(name, known)]
         return len(likely) < _RENAMED_SHARE * len(wanted)
 
@@ -167,14 +169,14 @@ class LogFilesReader:
             return False
 
     def _pass_over(self, file: DataFile, begin: int) -> None:
-        """Say so, once. Raises CutShortError where somebody asks for later records."""
+        """Log once that a file is skipped. Raises CutShortError if `begin` is not 0."""
         if file.path not in self._strangers:
             self._strangers.add(file.path)
             count = len(self._strangers)
             if count <= _MOST_NAMED:
                 logger.warning("%s", self._why(file))
             elif str(count).strip("0") == "1":
-                logger.warning("%d files are no part of the log by now, and are passed over", count)
+                logger.warning("skipped %d files so far that are not part of the data set", count)
         if begin:
             raise CutShortError(file.partition, begin, str(file), 0)
 
@@ -185,16 +187,16 @@ class LogFilesReader:
             names = ()
         wanted = _listed([name for name in self._select if name in self._keys])
         why = (
-            f"it has no column {wanted}, but {_listed(names)}"
+            f"it has no column {wanted}; it has {_listed(names)}"
             if names
-            else "nothing in it is a record"
+            else "it contains no records"
         )
-        return f"{file} is no part of the log, and is passed over: {why}"
+        return f"{file} is not part of the data set and is skipped: {why}"
 
     def _note(self, file: DataFile, absent: tuple[str, ...]) -> str:
-        """Which of the absent columns have likely names in this file, or had in one before; empty: none."""
+        """Return a note if the absent columns seem renamed in this or an earlier file. It may be empty."""
         times, note = self._renamed.get(absent, (0, ""))
-        # Thousands of old files may lack a column: ever fewer of them are opened once more for it.
+        # Thousands of old files may lack a column, so reopen exponentially fewer of them.
         if not note and (times < _LOOKS or not times & (times - 1)):
             note = self._renamed_in(file, absent)
         self._renamed[absent] = (times + 1, note)
@@ -204,13 +206,13 @@ class LogFilesReader:
         part, given = self._log(), path_values(file.path)
         try:
             own = self._reader.columns(file)
-        except SourceError:  # told when it is read
+        except SourceError:  # reported when the file is read
             return ""
         found = {}
         for name in absent:
             if name in given or name in own:
                 continue
-            # What the log has beside the column is no other name for it.
+            # A name that occurs together with the column in the data set is not a renaming of it.
             beside = part.columns if part is not None and name in part.columns else frozenset()
             other = _likely_name(name, [one for one in own if one not in beside])
             if other is not None:
@@ -218,12 +220,12 @@ class LogFilesReader:
         if not found:
             return ""
         return (
-            f"{file} has no column {', '.join(found)}; it has {', '.join(found.values())}. What it holds there is not "
-            "learned: give columns the same names in all files"
+            f"{file} has no column {', '.join(found)}; it has {', '.join(found.values())}, which "
+            "training ignores. Use the same column names in all files"
         )
 
     def _log(self) -> _Part | None:
-        """Some file that is a part of the log; None: none is known."""
+        """Return the description of a file that belongs to the data set, or None if none is found."""
         if self._part is None:
             for file in self._files():
                 try:
@@ -237,7 +239,7 @@ class LogFilesReader:
 
 
 class LogFinder:
-    """The files of a path but for checksums of others, of which there may be as many; a line says so once."""
+    """A callable that lists a path's files without their checksum files, which it warns about once."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -253,7 +255,7 @@ class LogFinder:
         if checksums and not self._has_told:
             self._has_told = True
             logger.warning(
-                "%d checksums of other files, such as %s, are passed over",
+                "skipping %d checksum files, such as %s",
                 len(checksums),
                 next(file for file in suspects if file.path in checksums),
             )
@@ -261,7 +263,7 @@ class LogFinder:
 
 
 class _Part:
-    """What a file of the log is like. kind: see DataFile."""
+    """The suffix and columns of a typical data file."""
 
     def __init__(self, kind: str, columns: frozenset[str]) -> None:
         self.kind = kind
@@ -269,7 +271,7 @@ class _Part:
 
 
 def note_of(head: EventChunk) -> str | None:
-    """What is noteworthy of the columns of a file, by its head; whoever asks tells it."""
+    """Return the note about renamed columns from a file's head, if any. The caller must report it."""
     found = (head.columns.schema.metadata or {}).get(_NOTE)
     if found is None:
         return None
@@ -279,7 +281,7 @@ def note_of(head: EventChunk) -> str | None:
 
 
 def _likely_name(name: str, others: Sequence[str]) -> str | None:
-    """What others may call a column: USER, userId and user_id are likely names for user."""
+    """Return the name in `others` that probably means `name`, such as userId or user_id for user."""
     own = _letters(name)
     by_letters = {_letters(other): other for other in reversed(others)}
     if own in by_letters:
@@ -292,7 +294,7 @@ def _likely_name(name: str, others: Sequence[str]) -> str | None:
 
 
 def _is_longer(name: str, short: str) -> bool:
-    """Whether a name is another with something before or behind it."""
+    """Return whether `name` is `short` with a prefix or suffix added."""
     return len(short) > 2 and (name.startswith(short) or name.endswith(short))
 
 
@@ -301,7 +303,7 @@ def _letters(name: str) -> str:
 
 
 def _is_value(name: str) -> bool:
-    """Whether a name is a number: no header has one."""
+    """Return whether a name is a number, which no header contains."""
     try:
         float(name)
     except ValueError:

@@ -1,7 +1,7 @@
-"""What the partitions of logs are called: NAME@IDENTITY+FIRST.
+"""The partition names of logs, in the form NAME@IDENTITY+FIRST.
 
-The log's record FIRST is record 0 of the partition; 0 is left out. So a job that goes on finds its place wherever it
-reads, and takes no new log for an old one.
+The log's record FIRST is the partition's record 0, and "+0" is omitted. A resumed job therefore finds its
+position wherever it reads the log, and never mistakes a new log for an old one.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ _PARTITION = re.compile(r".*@(?P<identity>[0-9a-f]{12})(?:\+(?P<first>[0-9]+))?"
 
 
 def partition_name(log: str, identity: str, first: int) -> str:
-    """The partition of a log that begins with its record `first`."""
+    """Return the name of the partition that starts at a log's record `first`."""
     return f"{log}@{identity}" + (f"+{first}" if first else "")
 
 
 def log_of(partition: str) -> tuple[str, int] | None:
-    """The identity of a partition's log, and which of its records is the partition's first; None: it has none."""
+    """Parse a partition name into its log's identity and first record, or return None."""
     found = _PARTITION.fullmatch(partition)
     return None if found is None else (found["identity"], int(found["first"] or 0))
 
 
 class LogNames:
-    """The partitions of some logs by the logs' identities. A partition keeps the name it was begun under."""
+    """The partition names of logs, by log identity. A partition keeps the name that it started with."""
 
     def __init__(self) -> None:
         self._names: dict[str, str] = {}
@@ -41,16 +41,16 @@ class LogNames:
         return self._names[identity]
 
     def add(self, log: str, identity: str, first: int) -> None:
-        """Name the partition of a log that is new here."""
+        """Assign a partition name to a log, unless it already has one."""
         self._names.setdefault(identity, partition_name(log, identity, first))
 
     def keep_to(self, known: Collection[str]) -> None:
-        """Call partitions by the names under which they are known."""
+        """Adopt the partition names that are already in use."""
         for partition in known:
             found = log_of(partition)
             if found is not None and found[0] in self._names:
                 self._names[found[0]] = partition
 
     def in_order(self) -> list[str]:
-        """All partitions, as people count."""
+        """Return all partition names in natural order."""
         return sorted(self._names.values(), key=natural_key)

@@ -1,4 +1,4 @@
-"""One embedded log as a partition: its records from an offset on, in chunks."""
+"""Reading one embedded log as a partition, in chunks from an offset."""
 
 from __future__ import annotations
 
@@ -37,9 +37,10 @@ _FAULTS = (CorruptSegmentError, RecordsGoneError, OSError, pa.ArrowException)
 
 @dataclass(frozen=True, slots=True)
 class LogView:
-    """How a log is read. columns: see ingest.sources.columnar; None: all. skip_lost: pass over records that
-    were deleted or damaged; else that is an error. chunk_rows: small appends are joined up to so many. is_timed: say of
-    each record when it was appended.
+    """The settings for reading a log. For `columns`, see ingest.sources.columnar.
+
+    skip_lost: Skip deleted or corrupt records instead of raising an error.
+    chunk_rows, is_timed: The size up to which appends are merged, and whether to report append times.
     """
 
     columns: tuple[str, ...] | None
@@ -49,10 +50,7 @@ class LogView:
 
 
 class LogPartition:
-    """Reads a log from a record of a partition on, and goes on where it was when asked again.
-
-    name: the partition's. first: the log's record that is record 0 of the partition.
-    """
+    """A resumable reader of one log as the partition `name`, whose record 0 is the log's record `first`."""
 
     def __init__(self, name: str, log: LogReader, first: int, begin: int, view: LogView) -> None:
         self._name = name
@@ -62,19 +60,19 @@ class LogPartition:
         self._next = first + begin
         self._cursor = LogCursor(log, self._next, is_timed=view.is_timed)
         self._names = list(view.columns or ())
-        # Of the records read last, and where the columns are in it.
+        # The schema of the last records read, and the paths of the selected columns in it.
         self._schema: pa.Schema | None = None
         self._paths: Sequence[ColumnPath | None] = ()
 
     @property
     def next(self) -> int:
-        """The partition's record that comes next."""
+        """The partition offset of the next record."""
         return self._next - self._first
 
     def read_to(self, end: Watermark) -> Iterator[EventChunk]:
-        """The records from here to a watermark of the log.
+        """Yield chunks up to a watermark of the log.
 
-        Raises SourceError where one cannot be read, after what came before it.
+        Raises SourceError at an unreadable record, after yielding the earlier ones.
         """
         if self._next > end.end:
             raise CutShortError(
@@ -104,7 +102,7 @@ class LogPartition:
                 yield from self._pass_over(failure)
 
     def close(self) -> None:
-        """Let go of the log's files."""
+        """Close the log's files."""
         self._cursor.close()
 
     def _chunk(self, columns: pa.RecordBatch) -> EventChunk:
@@ -118,7 +116,7 @@ class LogPartition:
         )
 
     def _written_us(self, rows: int) -> I64 | None:
-        """When the last so many records were appended, int64[rows]."""
+        """Return the append times of the last `rows` records."""
         written = self._cursor.written
         if written is None:
             return None
@@ -128,21 +126,21 @@ class LogPartition:
         return found
 
     def _pass_over(self, error: Exception) -> Iterator[EventChunk]:
-        """Go on behind records that cannot be read, as skipped ones; or raise SourceError."""
+        """Skip unreadable records if the settings allow it, or else raise SourceError."""
         lost = 0
         is_lost = isinstance(error, CorruptSegmentError | RecordsGoneError)
         if self._view.skip_lost and is_lost and not isinstance(error, NewerSegmentError):
             lost = self._cursor.skip_lost()
         if not lost:
             raise SourceError(self._name, self.next, f"{error}{_advice(error)}") from error
-        logger.warning("%s; %d records are passed over", error, lost)
+        logger.warning("%s; skipping %d records", error, lost)
         begin = self.next
         for chunk in lost_chunks(self._name, begin, begin + lost, self._view.columns or ()):
             self._next = self._first + chunk.span.end
             yield chunk
 
     def _projected(self, records: pa.RecordBatch) -> pa.RecordBatch:
-        """The columns that were asked for; one that the records lack is null."""
+        """Return the selected columns, with nulls for those that the records lack."""
         names = self._view.columns
         if names is None:
             return records
@@ -157,9 +155,7 @@ class LogPartition:
 
 def _advice(error: Exception) -> str:
     if isinstance(error, RecordsGoneError):
-        return (
-            "; keep records longer, or set source.on_lost: skip to go on with the oldest there is"
-        )
+        return "; keep records longer, or set source.on_lost: skip to resume at the oldest remaining record"
     if isinstance(error, CorruptSegmentError) and not isinstance(error, NewerSegmentError):
-        return "; put the file back from a copy, or set source.on_lost: skip to go on behind it"
+        return "; restore the file from a backup, or set source.on_lost: skip to resume after the damage"
     return ""

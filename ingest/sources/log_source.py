@@ -1,4 +1,4 @@
-"""A source over the embedded log, read as it grows."""
+"""A source that reads an embedded log as it grows."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import EventChunk
 
-# How often a log is looked at for new records; a look takes microseconds. A stream of many logs has a reader for each,
-# and they poll less often, so that together they cost about the same.
+# The interval of polling a log, which takes microseconds. With many logs, each reader polls less often, so
+# that the total cost stays about the same.
 _POLL_S, _SLOWEST_POLL_S = 0.002, 0.02
-# Clients try for so long to send their records (ingest.events_service.sender).
+# How long clients retry sending their records (ingest.events_service.sender).
 _HELD_US = 180_000_000
 
 
 class WriterWatch:
-    """Looks at the writer of a log, for one reader in one thread.
+    """A monitor of a log writer's heartbeats, for one reader. Not thread-safe.
 
-    A writer that never gives signs of life cannot be told to hang. A log has no more that had no writer since the watch began,
-    or whose writer has gone for longer than clients try.
+    A writer that never sends heartbeats is assumed healthy. A log counts as complete if it has had no writer
+    since the watch began, or if its writer has been gone for longer than clients retry.
     """
 
     def __init__(self, log: LogReader) -> None:
@@ -44,7 +44,7 @@ class WriterWatch:
         self._first = self._heard = log.signs_of_life()
 
     def is_silent(self) -> bool:
-        """Whether its writer, or the next one, may yet take what others hold. Raises OSError."""
+        """Return whether clients may hold records that a stalled or absent writer has yet to append."""
         found = self._log.signs_of_life()
         if not found[1] or found != self._heard:
             self._heard = found
@@ -57,9 +57,9 @@ class WriterWatch:
 
 
 class LogSource:
-    """A stream whose partitions are the log in its folder and the logs in its numbered subfolders.
+    """A source whose partitions are the log in a folder and the logs in its numbered subfolders.
 
-    Its partitions are called as ingest.sources.log_names says. For any thread.
+    Thread-safe. See ingest.sources.log_names for the partition names.
     """
 
     def __init__(
@@ -74,11 +74,11 @@ class LogSource:
         is_timed: bool = False,
         pause: Callable[[float], object] = time.sleep,
     ) -> None:
-        """columns: to read, by name, "user.id" for members; None: all. follow: go on as the log grows; one
-        that does not exist is made then. begin: where a log is begun that nothing was read of. skip_lost, is_timed:
-        see LogView. pause: waits so many seconds.
+        """Open the logs. Raises SourceError if there is none or one cannot be opened.
 
-        Raises SourceError if there is no log, or it cannot be opened.
+        columns: The columns to read, such as "user.id", or None for all. For further options, see LogView.
+        follow: Wait for new records, and create the log if it does not exist.
+        begin: Where to start in a log that has not been read before.
         """
         self._path = path
         self._view = LogView(
@@ -87,7 +87,7 @@ class LogSource:
         self._follow = follow
         self._begin = begin
         self._pause = pause
-        # By identity: the logs, their partitions' names, and which thread read each up to where.
+        # By log identity: the reader, the partition name, and the last reading thread with its offset.
         self._logs: dict[str, LogReader] = {}
         self._names = LogNames()
         self._read_to: dict[str, tuple[int, int]] = {}
@@ -101,11 +101,11 @@ class LogSource:
 
     @property
     def is_live(self) -> bool:
-        """Whether it goes on as the logs grow."""
+        """Whether the source follows new records."""
         return self._follow
 
     def partitions(self) -> Sequence[str]:
-        """One for each log; where a folder of logs is followed, it may get more."""
+        """Return one partition per log. A followed folder may gain more logs."""
         if self._follow:
             self._find()
         return self._names.in_order()
@@ -130,7 +130,7 @@ class LogSource:
             commit_offset(log.folder, consumer, first + offset)
 
     def known_columns(self) -> list[str]:
-        """The columns of recent records; none if there are no records yet. Raises SourceError."""
+        """Return the columns of recent records, if there are any. Raises SourceError."""
         found: dict[str, None] = {}
         for identity, log in list(self._logs.items()):
             try:
@@ -138,7 +138,7 @@ class LogSource:
             except (CorruptSegmentError, OSError) as error:
                 raise SourceError(self._names[identity], 0, str(error)) from error
             found |= dict.fromkeys(name for schema in schemas for name in column_names(schema))
-            # What lies in maps and in texts that are objects, no schema tells.
+            # Schemas do not list the keys inside maps and JSON strings.
             found |= dict.fromkeys(
                 name
                 for name in self._view.columns or ()
@@ -185,7 +185,7 @@ class LogSource:
                 self._read_to.pop(log.identity, None)
 
     def _log(self, partition: str, begin: int) -> tuple[LogReader, int]:
-        """The log of a partition, and which of its records is the partition's first."""
+        """Return a partition's log, and the log offset of the partition's first record."""
         found = log_of(partition)
         if found is not None and found[0] not in self._logs:
             self._find()
@@ -193,13 +193,13 @@ class LogSource:
             raise SourceError(
                 partition,
                 begin,
-                f"{self._path} holds no log of this identity; what was left of it is lost",
+                f"{self._path} no longer holds this log; its unread records are lost",
             )
         identity, first = found
         return self._logs[identity], first
 
     def _find(self) -> None:
-        """Open logs that are new here."""
+        """Open any new logs."""
         with self._finding:
             self._open_new({log.folder for log in self._logs.values()})
 
@@ -220,10 +220,10 @@ class LogSource:
         return log.first if self._begin == "beginning" else log.present_end().end
 
     def _make_empty(self) -> None:
-        """Records may come later, and the writer that brings them finds this log."""
+        """Create an empty log, which a later writer will append to."""
         try:
             LogWriter(self._path, SystemClock()).close()
         except LogInUseError:
-            pass  # the writer is there already
+            pass  # a writer has already opened it
         except SinkError as error:
             raise SourceError(self._path.name, 0, str(error)) from error

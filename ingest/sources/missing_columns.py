@@ -1,4 +1,4 @@
-"""Columns that a job names and no file of its source has."""
+"""Detection of columns that a job uses but no file of its source has."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.reader import Reader
 
-# How many files of JSON lines have their first records parsed for the names of members.
+# The number of JSON lines files whose first records are sampled for member names.
 _SAMPLED_FILES = 8
-# A member may turn up anywhere, so its name is looked for in the text: a second or two at most.
+# A member may first appear anywhere, so the raw text is searched, for a second or two at most.
 _SEARCHED_BYTES = 2 << 30
 
 
 def missing_columns(
     files: Sequence[DataFile], reader: Reader, wanted: Iterable[str]
 ) -> tuple[Sequence[str], Sequence[str]]:
-    """The wanted columns that neither a file nor its path has, and the names that there are.
+    """Return the wanted columns that no file or file path has, and the column names that exist.
 
-    Files are looked at until all columns are found, mostly one. Files that cannot be read are passed
-    over; where none can be, nothing is missing.
+    Files are inspected until all columns are found. Unreadable files are skipped, and if all are unreadable,
+    no column is reported missing.
     """
     missing = list(wanted)
     known: dict[str, None] = {}
@@ -36,7 +36,7 @@ def missing_columns(
     for file in files[:_SAMPLED_FILES] if is_json else files:
         try:
             names = reader.columns(file)
-        except SourceError:  # told when the file is read
+        except SourceError:  # reported when the file is read
             continue
         known |= dict.fromkeys([*names, *path_values(file.path)] if names else names)
         missing = [name for name in missing if name not in known]
@@ -48,12 +48,12 @@ def missing_columns(
 
 
 def _never_mentioned(files: Sequence[DataFile], names: list[str]) -> list[str]:
-    """The names that stand nowhere in the text of the files, as far as it is searched."""
+    """Return the names that do not occur in the searched part of the files' text."""
     needles = {
         name: (
             json.dumps(last).encode(),
             json.dumps(last, ensure_ascii=False).encode(),
-            json.dumps(last).encode()[:-1] + b'\\"',  # within JSON that is kept as text
+            json.dumps(last).encode()[:-1] + b'\\"',  # inside JSON that is stored as a string
         )
         for name in names
         for last in [name.rpartition(".")[2]]
@@ -73,6 +73,6 @@ def _never_mentioned(files: Sequence[DataFile], names: list[str]) -> list[str]:
                     if not needles or searched > _SEARCHED_BYTES:
                         return []
                     before = text[-longest:]
-        except (SourceError, BrokenStreamError):  # told when the file is read
+        except (SourceError, BrokenStreamError):  # reported when the file is read
             continue
     return list(needles)

@@ -1,4 +1,4 @@
-"""MovieLens and MovieTweetings as published: ratings joined with attributes of users and movies."""
+"""Sources for the published MovieLens and MovieTweetings ratings, with user and movie attributes."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ _TITLE_AND_YEAR = re.compile(r"^(.*?)\s*\((\d{4})\)\s*$")
 
 
 def open_movielens(path: str, *, order_by: str | None = "timestamp") -> Source:
-    """MovieLens ratings, with attributes of users and movies if their files are in the same folder.
+    """Open MovieLens ratings, joined with user and movie attributes from the same folder, if present.
 
-    path: `ratings.dat` ("user::movie::rating::timestamp", as in 1M and 10M), or the atomic file
-    `*.inter` of the 100K set, plain or compressed. Columns, as text: user_id, movie_id, rating,
-    timestamp (s); with the users' file also gender, age, occupation and zip; with the movies' file
-    also title, year and genres (a list). order_by: the column to sort by; None: the order of the
-    file, which is by user, read without holding the file in memory.
+    The string columns are user_id, movie_id, rating and timestamp (seconds). The users file adds gender, age,
+    occupation and zip. The movies file adds title, year and genres (a list).
+
+    path: `ratings.dat` of the 1M and 10M sets, or `*.inter` of the 100K set, plain or compressed.
+    order_by: The column to sort by. None streams the file in its own order, which is by user.
     """
     file = _only_file(path)
     if ".inter" in file.suffixes:
@@ -56,9 +56,9 @@ def open_movielens(path: str, *, order_by: str | None = "timestamp") -> Source:
 
 
 def open_movietweetings(path: str, *, order_by: str | None = "timestamp") -> Source:
-    """MovieTweetings `ratings.dat` ("user::movie::rating::timestamp", ratings 0 to 10).
+    """Open MovieTweetings `ratings.dat` ("user::movie::rating::timestamp", ratings 0 to 10).
 
-    Columns as in open_movielens, without attributes of users: its users.dat holds Twitter ids only.
+    The columns are those of open_movielens without user attributes, since users.dat has only Twitter IDs.
     """
     file = _only_file(path)
     movies = _movies(file, "utf-8")
@@ -78,7 +78,7 @@ def _ratings(
 
 
 def _movies(ratings: DataFile, encoding: str) -> list[Attributes]:
-    """movies.dat: "id::Title (year)::Genre|Genre"."""
+    """Read movies.dat, whose lines are "id::Title (year)::Genre|Genre"."""
     stored = _read_beside(ratings, "movies.dat", _double_colon(_MOVIES, encoding))
     if stored is None:
         return []
@@ -88,7 +88,7 @@ def _movies(ratings: DataFile, encoding: str) -> list[Attributes]:
 
 
 def _atomic_attributes(ratings: DataFile) -> list[Attributes]:
-    """NAME.user and NAME.item beside NAME.inter: typed headers, genres separated by spaces."""
+    """Read NAME.user and NAME.item next to NAME.inter, with typed headers and space-separated genres."""
     name = PurePosixPath(ratings.path).name.partition(".inter")[0]
     atomic = DelimitedFormat("\t", quote=None, typed_header=True)
     attributes: list[Attributes] = []
@@ -121,7 +121,7 @@ def _movie_attributes(
 def _read_beside(
     file: DataFile, name: str, file_format: DelimitedFormat, select: Sequence[str] | None = None
 ) -> pa.RecordBatch | None:
-    """The whole table called name in the folder of file; None if there is no such file."""
+    """Read the whole table called `name` in the folder of `file`, or return None if it is missing."""
     beside = file.beside(name)
     if beside is None:
         return None
@@ -134,7 +134,9 @@ def _read_beside(
 def _only_file(path: str) -> DataFile:
     files = find_files(path)
     if len(files) > 1:
-        raise SourceError(path, 0, "there are several files; name the one that holds the ratings")
+        raise SourceError(
+            path, 0, "the path matches several files; use the path of the ratings file"
+        )
     return files[0]
 
 
@@ -143,23 +145,23 @@ def _double_colon(columns: Sequence[str], encoding: str = "utf-8") -> DelimitedF
 
 
 def _title_and_year(text: str) -> tuple[str, str | None]:
-    """("Toy Story", "1995") from "Toy Story (1995)"."""
+    """Split "Toy Story (1995)" into ("Toy Story", "1995")."""
     match = _TITLE_AND_YEAR.match(text)
     return (match[1], match[2]) if match else (text, None)
 
 
 @dataclass(frozen=True, slots=True)
 class Attributes:
-    """A small table in memory: the other columns for each value of column key."""
+    """A small in-memory lookup table, keyed by the column `key`."""
 
     key: str
     table: pa.RecordBatch
 
 
 class JoinedReader:
-    """Another reader's chunks with the columns of some Attributes added.
+    """A reader wrapper that adds columns from lookup tables.
 
-    A record whose key a table lacks gets nulls. If a table has a key twice, the first row counts.
+    A record whose key is not in a table gets nulls. For a duplicate key, the first row is used.
     """
 
     def __init__(self, reader: Reader, attributes: Sequence[Attributes]) -> None:
@@ -171,11 +173,10 @@ class JoinedReader:
         return list(dict.fromkeys([*self._reader.columns(file), *joined]))
 
     def head(self, file: DataFile) -> EventChunk | None:
-        """Without the added columns."""
+        """Return the first records, without the added columns."""
         return self._reader.head(file)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """The inner reader's chunks with the added columns; see ingest.sources.reader.Reader."""
         for chunk in self._reader.read(file, begin):
             columns = {name: chunk.columns[name] for name in chunk.columns.schema.names}
             for each in self._attributes:

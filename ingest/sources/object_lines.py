@@ -1,4 +1,4 @@
-"""JSON objects that have no lines of their own, given one each: back to back, in an array, over several lines."""
+"""Conversion of concatenated, pretty-printed or array-wrapped JSON objects to one object per line."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, U8, Bool
 
-# What may stand between two objects.
+# The characters allowed between two objects.
 _BETWEEN = b" \t\r\n,[]"
 _QUOTE, _BACKSLASH, _OPENS, _CLOSES = b'"\\{}'
 _DECODER = json.JSONDecoder()
-# Where text breaks off within true, -Infinity or \ud83d, its parser blames the beginning of that.
+# If the text ends inside true, -Infinity or an escape, the parser reports the start of that token.
 _LONGEST_WORD = 12
-# The first member of an object, by which one is found again behind a damage.
+# An object's first member, which is used to resynchronize after corrupt data.
 _FIRST_MEMBER = re.compile(rb'\{\s*("(?:[^"\\]|\\.)*"\s*:)')
-# Longer than the first member of any object that has to be found again.
+# Longer than any first member used for resynchronization.
 _MOST_NAME_BYTES = 1 << 10
 
 
 class ObjectLines:
-    """Gives every object of a text a line, unless the text has one record a line, as its beginning tells.
+    """A filter that puts each JSON object on its own line, unless the text starts as JSON lines.
 
-    An object that is never closed costs itself, up to the next one with the same first member.
-    most_bytes: how much is held to find the end of one.
+    An unclosed object extends to the next object with the same first member. `most_bytes` limits the data
+    buffered while searching for an object's end.
     """
 
     def __init__(self, most_bytes: int) -> None:
         self._most_bytes = most_bytes
-        # Whether lines come as they are, so that their places are those of the text.
+        # Whether lines pass through unchanged, so that their byte positions match the file.
         self.are_own = False
         self._first_member = _FIRST_MEMBER
 
     def lines(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
-        """The text of blocks, in others. An empty block is passed on at once: there is no more at present."""
+        """Yield the converted text in blocks. An empty block, which means idle, is passed on at once."""
         head = b""
         for block in blocks:
             if not block:
@@ -66,7 +66,8 @@ class ObjectLines:
             self._first_member = re.compile(rb"\{\s*" + re.escape(found[1]))
         data, is_lost = b"", False
         while True:
-            # A line end within a text is as wrong as a carriage return there, and elsewhere both are blanks.
+            # A carriage return is equivalent to a newline here: invalid in a string, and whitespace
+            # elsewhere.
             data += head.replace(b"\n", b"\r")
             if is_lost and (again := self._first_member.search(data)):
                 yield b"\n"
@@ -94,14 +95,14 @@ class ObjectLines:
             yield lines + data
 
     def _without_damage(self, data: bytes) -> tuple[bytes, bytes]:
-        """Lines of what seem to be objects, where the first is never closed; and the last of them."""
+        """Split data after an unclosed object at likely object starts. Return the lines and the rest."""
         begins = [found.start() for found in self._first_member.finditer(data, 1)]
         cuts = [0, *begins]
         return b"".join(data[a:b] + b"\n" for a, b in pairwise(cuts)), data[cuts[-1] :]
 
 
 def json_records(blocks: Iterator[bytes], most_bytes: int = 64 << 20) -> Iterator[bytes]:
-    """The records of a text of JSON, as soon as each has come; blank lines are none."""
+    """Yield each record of a JSON text as soon as it is complete, skipping blank lines."""
     rest = b""
     for block in ObjectLines(most_bytes).lines(blocks):
         *lines, rest = (rest + block).split(b"\n")
@@ -111,11 +112,11 @@ def json_records(blocks: Iterator[bytes], most_bytes: int = 64 << 20) -> Iterato
 
 
 def _has_lines(head: bytes) -> bool | None:
-    """Whether a text that begins so has one record a line; None: that takes more of it."""
+    """Return whether a text with this start has one record per line, or None if more is needed."""
     text = head.lstrip()
     line, end, others = text.partition(b"\n")
     if _is_object(others.partition(b"\n")[0]) and line.strip() != b"[":
-        return True  # whatever happened to the first
+        return True  # even if the first line is corrupt
     if text.startswith(b"["):
         inner = text.lstrip(_BETWEEN)
         return not inner.startswith(b"{") if inner else None
@@ -138,8 +139,8 @@ def _is_object(line: bytes) -> bool:
 
 
 def _object_end(text: bytes) -> tuple[int | None, bool]:
-    """Where the first value of a text ends. None: nowhere; and whether only its end is missing."""
-    # Of one sign a byte, so that places are those of bytes.
+    """Return the end of a text's first value or None, and whether the value is only incomplete."""
+    # Latin-1 has one character per byte, so string indices are byte positions.
     decoded = text.decode("latin-1")
     try:
         return _DECODER.raw_decode(decoded)[1], False
@@ -151,7 +152,7 @@ def _object_end(text: bytes) -> tuple[int | None, bool]:
 
 
 def _complete(data: bytes) -> tuple[bytes, bytes]:
-    """Lines of the objects that are closed, and of what stands between them; and the rest."""
+    """Return the complete objects and any stray text between them as lines, and the remaining data."""
     found = []
     at = 0
     for begin, end in zip(*_outermost(data), strict=False):
@@ -165,7 +166,7 @@ def _complete(data: bytes) -> tuple[bytes, bytes]:
 
 
 def _outermost(data: bytes) -> tuple[list[int], list[int]]:
-    """Where objects begin that are in no other, and where they end; the last may have no end."""
+    """Return the starts and ends of the top-level objects. The last may have no end."""
     raw = np.frombuffer(data, np.uint8)
     quotes = np.flatnonzero(raw == _QUOTE)
     if b'\\"' in data:
@@ -174,7 +175,7 @@ def _outermost(data: bytes) -> tuple[list[int], list[int]]:
     braces = braces[np.searchsorted(quotes, braces) % 2 == 0]
     opens = raw[braces] == _OPENS
     depth = np.cumsum(np.where(opens, 1, -1))
-    # One that closes nothing counts for nothing.
+    # Ignore unmatched closing braces.
     depth -= np.minimum.accumulate(np.minimum(depth, 0))
     before = np.append(0, depth[:-1])
     begins = braces[opens & (depth == 1)]
@@ -182,7 +183,7 @@ def _outermost(data: bytes) -> tuple[list[int], list[int]]:
 
 
 def _are_escaped(raw: U8, quotes: I64) -> Bool:
-    """Whether an odd number of backslashes stands before each quote."""
+    """Return whether each quote follows an odd number of backslashes."""
     others = np.where(raw == _BACKSLASH, -1, np.arange(len(raw)))
     last = np.maximum.accumulate(others)[quotes - 1]
     are_odd: Bool = (quotes - 1 - last) % 2 == 1

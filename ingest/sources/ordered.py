@@ -1,4 +1,4 @@
-"""Files sorted by a column, for data that is stored in another order."""
+"""Reading files sorted by a column, for data that is stored in another order."""
 
 from __future__ import annotations
 
@@ -28,24 +28,23 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.reader import Reader
     from trilith.model.event_time import EventTimeSpec
 
-# No file has as many records.
+# More records than any file has.
 _BEYOND = 1 << 60
 _NEAR_US = 30 * 86_400_000_000
 _NUMBER = r"^-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
 
 
 class OrderedReader:
-    """Another reader's records, each partition sorted by one column; equal values keep their order.
+    """A reader wrapper that sorts each partition by one column, with a stable sort.
 
-    An offset is a record's place in this order, which holds for the records that were sorted: a file that grows is
-    read in parts (ingest.sources.parts). Rejected records have no place in it and come last.
+    Offsets are positions in the sorted order, so a growing file is read in parts (ingest.sources.parts).
+    Rejected records come last, including those with an empty or null sort value.
 
-    The column of the event time is sorted by the time that training reads, however it is written. Of any
-    other, if at least half of the values are numbers, it is sorted as numbers, and other values
-    are rejected; likewise if they are times. Otherwise it is sorted as text. Empty and null values are rejected.
+    The event time column is sorted by its parsed time. Another column is sorted as numbers, or as times, if
+    at least half of its values are, and the other values are rejected. Otherwise it is sorted as strings.
 
-    Memory: the whole file in Arrow (a MovieLens rating of four short texts: about 45 bytes),
-    twice while it is sorted. Every call of read sorts again.
+    Every read() sorts again and holds the whole file in memory, twice while sorting. A MovieLens rating takes
+    about 45 bytes.
     """
 
     def __init__(
@@ -56,7 +55,7 @@ class OrderedReader:
         *,
         chunk_rows: int = DEFAULT_CHUNK_ROWS,
     ) -> None:
-        """event_time: how to read the column, where it is that of the event time."""
+        """event_time: How to parse the column, if it is the event time."""
         self._reader = PartReader(reader)
         self._by = by
         self._event_time = event_time
@@ -66,9 +65,9 @@ class OrderedReader:
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Chunks of chunk_rows records from place begin; see ingest.sources.reader.Reader.
+        """Yield chunks of `chunk_rows` records from the sorted position `begin`.
 
-        If the file cannot be read to its end, nothing is yielded: a part cannot be sorted.
+        Yields nothing if the file cannot be read to its end, because a partial file cannot be sorted.
         """
         chunks = list(self._reader.read(file, 0))
         if not chunks and not begin:
@@ -96,18 +95,18 @@ class OrderedReader:
         try:
             next(self._reader.read(file, _BEYOND), None)
         except CutShortError as error:
-            end = max(0, error.records - 1)  # the last one may still be half a record
+            end = max(0, error.records - 1)  # the last record may still be incomplete
         for chunk in self._reader.read(file, end):
             end = chunk.span.end
         return end
 
     def was_learned_in_place(self, file: DataFile, records: int, until_us: int) -> bool:
-        """Without the event times nobody can tell."""
+        """Return whether training followed the file's own order. This needs event times."""
         if self._event_time is None:
             return False
         for chunk in self._reader.read(file, 0):
             times = np.array(readable_times(chunk, self._event_time, records), np.int64)
-            # What lies far ahead has no time that anybody learned: see ingest.stream.event_times.
+            # Ignore times far in the future, which training corrects (ingest.stream.event_times).
             if ((times > until_us) & (times < until_us + _NEAR_US)).any():
                 return False
             if chunk.span.end >= records:
@@ -137,14 +136,16 @@ class OrderedReader:
             order = pc.sort_indices(keys.filter(pa.array(usable)))
         except (pa.ArrowNotImplementedError, TypeError) as error:
             raise SourceError(
-                file.partition, 0, f"{self._by} holds {keys.type}, which has no order"
+                file.partition,
+                0,
+                f"cannot order by {self._by}: its type {keys.type} is not sortable",
             ) from error
         n = len(order)
         rejected = [replace(one, offset=n + i) for i, one in enumerate(usable_only.rejected)]
         return usable_only.columns.take(order), rejected
 
     def _keys(self, columns: pa.RecordBatch) -> tuple[ArrowArray, Mapping[int, str]]:
-        """What to sort by, and why rows do not have it."""
+        """Return the sort keys, and a rejection reason for each row without a key."""
         if self._event_time is None:
             keys, usable = _comparable(columns[self._by])
             nothing = f"{self._by} has no value to order by"
@@ -158,7 +159,7 @@ class OrderedReader:
 
 
 def _comparable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
-    """The column in a type that sorts correctly, and which of its values are usable: bool[n]."""
+    """Return the column in a type that sorts correctly, and a mask of its usable values."""
     kind = column.type
     if pa.types.is_string(kind) or pa.types.is_large_string(kind):
         return _comparable_text(column)

@@ -1,8 +1,8 @@
-"""Parts of files: partitions that are some of a file's records.
+"""Partitions that cover a range of a file's records.
 
-A file that is read in its own order is one partition, however it grows. One that is sorted is cut where it ends when it
-is looked at: "orders.csv@0123456789ab~0-1000" are its first thousand records, sorted by themselves, and
-"orders.csv@0123456789ab~1000-1200" those that had been appended by the next run. So a position names a record for good.
+A file that is read in its own order is one partition, however it grows. A sorted file is split at the length
+it had in each run. "orders.csv@0123456789ab~0-1000" is its first 1,000 records, sorted separately, and
+"…~1000-1200" is those appended before the next run. A position therefore always means the same record.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _NAME = re.compile(r"(?P<file>.*)~(?P<first>[0-9]+)-(?P<end>[0-9]*)", re.DOTALL)
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Records [first, end) of a file, by their places in it; end None: all from `first` on, also what is appended later.
+    """The records [first, end) of a file. If `end` is None, records appended later are included.
 
-    file: the name of the partition that the whole file would be.
+    file: The partition name of the whole file.
     """
 
     file: str
@@ -44,7 +44,7 @@ class Part:
 
     @property
     def is_whole(self) -> bool:
-        """Whether it is the file, however long it gets."""
+        """Whether the part is the whole file, however long it grows."""
         return self.first == 0 and self.end is None
 
     @property
@@ -55,28 +55,29 @@ class Part:
 
 @runtime_checkable
 class SortsFiles(Reader, Protocol):
-    """A reader whose offsets hold for the records that there are: it reads a file part by part."""
+    """A reader that sorts records, so its offsets are valid only for a fixed part of a file."""
 
     def count(self, file: DataFile) -> int:
-        """How many records a whole file holds now. Raises ingest.errors.SourceError if it is damaged."""
+        """Return a file's current record count. Raises ingest.errors.SourceError if it is corrupt."""
         ...
 
     def was_learned_in_place(self, file: DataFile, records: int, until_us: int) -> bool:
-        """Whether somebody who has learned so many records of a partition without an end has learned those that come
-        first in it, not those that come first when all are sorted. until_us: the largest event time they learned.
+        """Return whether the first `records` trained records of an open-ended part were in file order.
+
+        The alternative is sorted order. `until_us` is the latest event time that was trained on.
         """
         ...
 
 
 @runtime_checkable
 class GoesOn(Protocol):
-    """A source whose partitions depend on what was learned of them."""
+    """A source whose partitions depend on how far training has progressed."""
 
     def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        """Take up what a store holds, before anybody asks for partitions.
+        """Restore the training progress from a store. Call this before partitions().
 
-        learned: by partition, up to where nothing is left to learn of it in any pass. event_ts_us: the largest event
-        time that was learned from; None if a worker calls, which reads the partitions that it was assigned.
+        learned: By partition, the position that every pass has reached.
+        event_ts_us: The latest event time trained on. Workers pass None and read their assigned partitions.
         """
         ...
 
@@ -87,7 +88,7 @@ def go_on(source: Source, learned: Mapping[str, int], event_ts_us: int | None) -
 
 
 def parts_in_order(file: str, known: Iterable[Part], learned: Mapping[str, int]) -> Sequence[Part]:
-    """The partitions of a file that is read in its own order; see parts_sorted()."""
+    """Return the partitions of a file that is read in its own order. See parts_sorted()."""
     closed, last = _closed(known)
     if last is None:
         last = Part(file, max((part.end or 0 for part in closed), default=0))
@@ -101,10 +102,10 @@ def parts_sorted(
     count: Callable[[], int],
     was_learned_in_place: Callable[[Part, int], bool],
 ) -> Sequence[Part]:
-    """The partitions of a file that is sorted: those that are known and not done with, and what has come since.
+    """Return the partitions of a sorted file: the unfinished known parts, and a part for new records.
 
-    known: those that are in use. learned: up to where nothing is left of each; some may be lacking. A
-    part without an end was read in the order of the file, or by a version that sorted all there was.
+    `known` holds the parts in use, and `learned` their positions, where known. An open-ended part was read in
+    file order, or by a release that sorted the whole file.
     """
     closed, last = _closed(known)
     end = max((part.end or 0 for part in closed), default=0)
@@ -120,7 +121,7 @@ def parts_sorted(
 
 
 def _closed(known: Iterable[Part]) -> tuple[list[Part], Part | None]:
-    """Those with an end, and the one without that is still one: others have gone on behind where it was left."""
+    """Return the closed parts, and the open-ended part unless a closed part has superseded it."""
     parts = sorted(known, key=lambda part: part.first)
     closed = [part for part in parts if part.end is not None]
     last = next((part for part in reversed(parts) if part.end is None), None)
@@ -130,12 +131,12 @@ def _closed(known: Iterable[Part]) -> tuple[list[Part], Part | None]:
 
 
 def _left(closed: Iterable[Part], learned: Mapping[str, int]) -> list[Part]:
-    """Those of which there is something left to learn, as far as is known."""
+    """Return the parts that are not known to be fully trained on."""
     return [part for part in closed if learned.get(part.name, 0) < (part.end or 0) - part.first]
 
 
 class PartReader:
-    """Another reader's records; of a partition that is a part of its file, those of the part."""
+    """A reader wrapper that restricts a partition to its part of the file."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
@@ -149,7 +150,7 @@ class PartReader:
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Chunks from record `begin` of the partition on; see ingest.sources.reader.Reader."""
+        """Yield chunks from the partition's record `begin`."""
         part = Part.named(file.partition)
         return self._reader.read(file, begin) if part.is_whole else self._read(file, part, begin)
 
@@ -172,7 +173,7 @@ class PartReader:
 
 
 def _moved(chunk: EventChunk, first: int) -> EventChunk:
-    """The same records, counted from `first` on."""
+    """Return the chunk with its offsets counted from `first`."""
     span = chunk.span
     return replace(
         chunk,
@@ -183,7 +184,7 @@ def _moved(chunk: EventChunk, first: int) -> EventChunk:
 
 
 def _up_to(chunk: EventChunk, end: int) -> EventChunk:
-    """The records before offset `end`."""
+    """Return the records before the offset `end`."""
     if chunk.span.end == end:
         return chunk
     rows = int((chunk.offsets < end).sum())

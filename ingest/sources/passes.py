@@ -1,7 +1,6 @@
-"""Further passes over a source, each under partition names of its own.
+"""Repeated passes over a source, each with its own partition names.
 
-Shards keep one position per partition name, so a record that was learned from in one pass does not
-count as learned from in the next.
+Shards keep one position per partition name, so a record from one pass is trained on again in the next.
 """
 
 from __future__ import annotations
@@ -19,23 +18,23 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
 
 
-# The names of later passes: see name_in_pass().
+# The partition names of later passes. See name_in_pass().
 _LATER = re.compile(r"(.*)#([1-9][0-9]*)", re.DOTALL)
 
 
 def name_in_pass(partition: str, number: int) -> str:
-    """The name of a partition in a pass: its own name in pass 0, "name#number" in later ones."""
+    """Return a partition's name in a pass: unchanged in pass 0, and "name#number" in later passes."""
     return f"{partition}#{number}" if number else partition
 
 
 def pass_of(name: str) -> int:
-    """The pass that a partition's name belongs to."""
+    """Return the number of the pass that a partition name belongs to."""
     found = _LATER.fullmatch(name)
     return int(found[2]) if found else 0
 
 
 def name_in_source(name: str) -> str:
-    """The partition of the source that name_in_pass() gave this name."""
+    """Return a partition name without its pass suffix."""
     found = _LATER.fullmatch(name)
     return found[1] if found else name
 
@@ -50,10 +49,9 @@ def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[s
 
 
 def skips_in_pass(skips: Skips, number: int) -> Skips:
-    """The ranges to skip in pass `number`.
+    """Return the ranges to skip in pass `number`.
 
-    The ranges of a partition p hold in every pass over p; those of a name such as "p#2" hold in
-    that pass only.
+    The ranges of a partition p apply in every pass. Those of a name such as "p#2" apply in that pass only.
     """
     if number == 0:
         return skips
@@ -62,20 +60,18 @@ def skips_in_pass(skips: Skips, number: int) -> Skips:
 
 
 class SourcePass:
-    """Pass `number` (from 1) over a source: partition p is called "p#number"."""
+    """A later pass over a source, in which partition p is named "p#number"."""
 
     def __init__(self, source: Source, number: int) -> None:
         self._source = source
         self._suffix = f"#{number}"
 
     def partitions(self) -> Sequence[str]:
-        """The names of the source's partitions in this pass."""
         return [partition + self._suffix for partition in self._source.partitions()]
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         return preview(self._source, partition.removesuffix(self._suffix))
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """The source's chunks under the names of this pass; see ingest.stream.events.Source."""
         for chunk in self._source.read(partition.removesuffix(self._suffix), begin):
             yield chunk.renamed(partition)

@@ -1,7 +1,7 @@
-"""JSON lines by Arrow's parser, where it is sure to give what ours would: most chunks of most logs.
+"""A fast path for JSON lines with Arrow's parser, used if its result must equal the reference parser's.
 
-It makes no Python object of a value, and needs no interpreter's lock. It does not check what it skips, so msgspec does that
-first. Chunks with a fault, or a column of mixed kinds, are left to ingest.sources.json_records, which is the reference.
+Arrow creates no Python objects and releases the GIL. It does not validate skipped members, so msgspec does
+that first. Chunks with errors or mixed types go to the reference parser, ingest.sources.json_records.
 Benchmark: benchmarks.streams, follow_vs_pyarrow.
 """
 
@@ -17,27 +17,27 @@ import pyarrow.json as pj
 
 from trilith.ingest.arrow import one_batch
 
-# Fewer bytes are not worth the checks.
+# Smaller chunks are not worth the checks.
 LEAST_BYTES = 16 << 10
 _BLOCK_BYTES = 256 << 10
 _PLAIN = frozenset([pa.int64(), pa.float64(), pa.string(), pa.bool_(), pa.null()])
-# Half of a pair is no text; parsers differ in where they look for that.
+# Parsers differ in how they treat lone surrogates.
 _SURROGATE = re.compile(rb"\\u[dD]")
 _NEWLINE, _RETURN, _OPENS, _CLOSES = b"\n\r{}"
 _check_objects = msgspec.json.Decoder(msgspec.defstruct("Any", [], gc=False)).decode_lines
-# A float64 holds every whole number below.
+# A float64 represents every smaller integer exactly.
 _EXACT = 2.0**53
 
 
 def is_plain(schema: pa.Schema) -> bool:
-    """Whether columns like these can be read here: members of the outermost object, with one value each."""
+    """Return whether the fast path supports a schema, which needs scalar top-level members."""
     names = schema.names
     is_flat = len(set(names)) == len(names) > 0 and not any("." in name for name in names)
     return is_flat and _PLAIN.issuperset(schema.types)
 
 
 def plain_columns(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
-    """The members of lines that each end with a newline, if all are of these types; None: look more closely."""
+    """Parse newline-terminated lines with this schema. Return None if they need the reference parser."""
     if not _has_an_object_a_line(data):
         return None
     try:
@@ -53,7 +53,7 @@ def plain_columns(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
 
 
 def _has_an_object_a_line(data: bytes) -> bool:
-    """Whether each line is one object of valid JSON."""
+    """Return whether each line is one valid JSON object."""
     if b"\\" in data and _SURROGATE.search(data):
         return False
     try:
@@ -65,13 +65,13 @@ def _has_an_object_a_line(data: bytes) -> bool:
     raw = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(raw == _NEWLINE)
     lasts = ends - 1 - (raw[ends - 1] == _RETURN)
-    # Within an object, no `{` follows a `}`: none goes on in the next line.
+    # Inside an object, `{` never follows `}`, so no object continues on the next line.
     are_closed = (raw[lasts] == _CLOSES).all() and (raw[ends[:-1] + 1] == _OPENS).all()
     return bool(are_closed) and objects == len(ends)
 
 
 def _has_own_type(column: Any) -> bool:
-    """Whether the values alone would give the column its type, and these bits (ingest.sources.json_columns)."""
+    """Return whether ingest.sources.json_columns would infer the same type and bits from the values."""
     if column.null_count == len(column):
         return bool(column.type == pa.null())
     if column.type != pa.float64():

@@ -1,4 +1,4 @@
-"""Numbers in text as people write them, with decimal commas or signs between thousands, made plain."""
+"""Normalization of localized numbers with decimal commas or thousands separators."""
 
 from __future__ import annotations
 
@@ -19,24 +19,25 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.stream.events import EventChunk
 
-# Signs of these kinds are written in several ways.
+# Separators that have several Unicode variants.
 _ALIKE = {" ": "[ \u00a0\u2009\u202f]", "'": "['\u2019]"}
 _PLAIN = r"^\s*[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?\s*$"
-# How many records of a file are looked at for what its numbers look like.
+# The number of records sampled to detect a file's number format.
 _LOOKED_AT = 1_000
-# What a number is that has a comma or a dot, the first that matches.
+# Classifies a number by its commas and dots. The first match applies.
 _KINDS = re.compile(
     r"\s*[-+]?(?:(?P<comma>\d{1,3}(?:\.\d{3})+,\d*|\d+,(?:\d{1,2}|\d{4,}))|(?P<groups>[1-9]\d{0,2}(?:\.\d{3})+)"
     r"|(?P<small>\d{1,3})|(?P<plain>\d+|\d*\.\d+|\d+\.\d*))\s*"
 )
-# Fewer whole numbers with dots prove nothing.
+# Fewer numbers with dot groups are inconclusive.
 _LEAST_GROUPS = 8
 
 
 @dataclass(frozen=True, slots=True)
 class NumberMarks:
-    """How numbers are written in text. None: nobody says; a dot is the decimal sign then, or a comma where dots
-    stand between thousands.
+    """The decimal and thousands separators of numbers in text, or None if unspecified.
+
+    The default decimal separator is a dot, or a comma if the thousands separator is a dot.
     """
 
     decimal: str | None = None
@@ -45,15 +46,16 @@ class NumberMarks:
     def __post_init__(self) -> None:
         if self.thousands is not None and self.thousands == self.decimal:
             raise SourceSpecError(
-                f"decimal and thousands are both {self.decimal!r}; give each the sign that the files have"
+                f"decimal and thousands are both {self.decimal!r}; set each to the character that the "
+                "files use"
             )
 
 
 class PlainNumbers:
-    """Makes the numbers of some columns plain: 1.234,50 becomes 1234.50.
+    """A normalizer of the numbers in some columns, which turns 1.234,50 into 1234.50.
 
-    A text that is a number by other marks than these is none. Where nobody says the marks, a file whose numbers
-    can hardly mean what they seem to is refused.
+    A number with other separators is invalid. If none are configured, a file that seems to need them is
+    rejected.
     """
 
     def __init__(self, columns: Collection[str], marks: NumberMarks) -> None:
@@ -71,7 +73,7 @@ class PlainNumbers:
         self._pattern = rf"^\s*[-+]?(?:{groups if self._thousands else ''}\d*)(?:{decimal}\d*)?(?:[eE][-+]?\d+)?\s*$"
 
     def plain(self, chunk: EventChunk) -> EventChunk:
-        """The same records with plain numbers."""
+        """Return the chunk with normalized numbers."""
         if self._is_plain:
             return chunk
         columns = {
@@ -81,7 +83,7 @@ class PlainNumbers:
         return replace(chunk, columns=pa.RecordBatch.from_pydict(columns))
 
     def check(self, file: DataFile, columns: pa.RecordBatch) -> None:
-        """Look at the first records of a file. Raises SourceError where its numbers would be misread."""
+        """Check a file's first records. Raises SourceError if its numbers would be misread."""
         if self._marks != NumberMarks():
             return
         for name in columns.schema.names:
@@ -110,7 +112,7 @@ class PlainNumbers:
 
 
 def _advice(texts: list[str]) -> str | None:
-    """Which settings numbers need that nobody has told how to read; None: they are plain."""
+    """Return advice on the separator settings that these numbers need, or None if they are plain."""
     kinds: Counter[str] = Counter()
     examples: dict[str, str] = {}
     for text in texts:
@@ -123,14 +125,14 @@ def _advice(texts: list[str]) -> str | None:
     commas, groups = kinds["comma"], kinds["groups"]
     if commas and (groups or 2 * commas >= len(texts)):
         return (
-            f"has decimal commas, such as {examples['comma']}: set source.decimal: ',' and, where dots stand "
-            "between thousands, source.thousands: '.'"
+            f"has decimal commas, such as {examples['comma']}: set source.decimal: ',' and, if dots "
+            "separate thousands, source.thousands: '.'"
         )
     ends_in_zero = any(text.strip().endswith("0") for text in texts if "." in text)
     if groups >= _LEAST_GROUPS and kinds["small"] > 1 and not kinds["plain"] and ends_in_zero:
         return (
-            f"has {examples['groups']} beside {examples['small']}: set source.thousands: '.' if the dot stands "
-            "between thousands, or source.decimal: '.' if it is a decimal point"
+            f"has both {examples['groups']} and {examples['small']}: set source.thousands: '.' if the "
+            "dot separates thousands, or source.decimal: '.' if it is a decimal point"
         )
     return None
 

@@ -1,6 +1,4 @@
-"""Quotes in delimited text: where a record ends that has line ends within them, and fields whose quotes are escaped or have
-blanks around them, written again as RFC 4180 has them.
-"""
+"""Quote handling in delimited text: finding the ends of multi-line records, and normalizing to RFC 4180."""
 
 from __future__ import annotations
 
@@ -15,10 +13,10 @@ if TYPE_CHECKING:
 
 
 class FieldRewriter:
-    """Rewrites records that only make sense with backslashes as escapes, as Spark, Hive and MySQL write them.
+    """A converter of backslash-escaped records, as Spark, Hive and MySQL write them, to RFC 4180.
 
-    A record that has as many fields as it should where quotes are doubled stays as it is: C:\\temp\\ ends
-    with a backslash. width: of a record. is_spaced: blanks around a field are no part of it.
+    A record that already has `width` fields under RFC 4180 stays unchanged, so a value may end with a
+    backslash. If `is_spaced`, spaces around fields are stripped.
     """
 
     def __init__(self, delimiter: str, quote: str, width: int, *, is_spaced: bool) -> None:
@@ -27,7 +25,7 @@ class FieldRewriter:
         self._delimiter, self._quote = delimiter.encode(), quote.encode()
         self._width = width
         self._is_spaced = is_spaced
-        # Backslashes count in pairs where they could take the meaning from what follows.
+        # Backslashes pair up only before a character that they could escape.
         self._in_quotes = re.compile(rb"(\\+)(%b|$)|%b(%b)" % (mark, mark, mark))
         self._in_plain = re.compile(rb"(\\+)(%b|%b)" % (mark, sign))
         self._doubled, self._escaped = (
@@ -43,13 +41,13 @@ class FieldRewriter:
         )
 
     def may_change(self, text: bytes) -> bool:
-        """Whether any record of a text may have to be written again."""
+        """Return whether any record in a text may need rewriting."""
         if self._is_spaced and self._quote in text:
             return True
         return b"\\" in text and (b"\\" + self._quote in text or b"\\" + self._delimiter in text)
 
     def rewritten(self, record: bytes) -> bytes:
-        """A record, with its line end, so that doubled quotes are its only escapes."""
+        """Return a record, with its line end, in which doubled quotes are the only escapes."""
         if not self.may_change(record):
             return record
         line = record.rstrip(b"\r\n")
@@ -66,7 +64,7 @@ class FieldRewriter:
     def _fields(
         self, line: bytes, pattern: re.Pattern[bytes], *, are_escaped: bool
     ) -> list[bytes] | None:
-        """The values of a line; None: it cannot be read so."""
+        """Return a line's values, or None if the line does not parse with this pattern."""
         fields: list[bytes] = []
         at = 0
         while found := pattern.match(line, at):
@@ -96,10 +94,10 @@ def _without_escape(found: re.Match[bytes]) -> bytes:
 def record_ends(
     data: bytes, ends: I64, quote: str, delimiter: str, *, is_whole: bool = False
 ) -> I64:
-    """Which line ends of a text end a record; without those from the first on that more text must tell of.
+    """Return the line ends that end a record, up to the first that needs more text to decide.
 
-    ends: int64[n], where lines end. is_whole: no more text belongs to its last record. A quote opens a value only at its beginning, and what it opens must be closed as
-    RFC 4180 has it: inches, and a quote that is never closed, cost no more than their line.
+    `ends` holds all line ends, and `is_whole` means that the last record is complete. A quote opens a value
+    only at its start and must close as in RFC 4180, so an inch mark or unclosed quote affects only its line.
     """
     quotes = np.flatnonzero(np.frombuffer(data, np.uint8) == ord(quote))
     before = np.searchsorted(quotes, ends)
@@ -124,7 +122,7 @@ def record_ends(
 
 @lru_cache(maxsize=8)
 def _patterns(quote: str, delimiter: str) -> tuple[re.Pattern[bytes], re.Pattern[bytes]]:
-    """What a whole record looks like, and a line that ends within quotes."""
+    """Return patterns for a complete record, and for a line that ends inside quotes."""
     mark, sign = re.escape(quote.encode()), re.escape(delimiter.encode())
     opened = rb" *+%b(?:[^%b]|%b%b)*+" % (mark, mark, mark, mark)
     field = rb"(?:%b%b[ \r]*+|(?! *%b)[^%b\n]*+)" % (opened, mark, mark, sign)

@@ -1,4 +1,4 @@
-"""A reader: it turns one file of its format into chunks of raw columns."""
+"""The interface of readers, which turn one file into chunks of raw columns."""
 
 from __future__ import annotations
 
@@ -12,33 +12,30 @@ if TYPE_CHECKING:
 
 
 class Reader(Protocol):
-    """Reads the files of one format; it knows nothing of features, other files or their order.
+    """A reader for one file format. It knows nothing about features or other files.
 
-    Columns come in whatever type is natural to the file, which may differ from chunk to chunk.
+    Columns have the file's natural types, which may differ between chunks.
     """
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Chunks from record begin to the end of the file, in order, without gaps.
+        """Yield chunks from record `begin` to the end of the file, in order and without gaps.
 
-        Spans and rejected records bear file.partition. The reason of a rejected record is of a kind:
-        few distinct texts, without values of the record. A selected column that the file lacks is
-        null. An empty file yields nothing.
-
-        Raises ingest.errors.SourceError if the file cannot be read to its end, with the record up to
-        which it was; chunks that were yielded before stay valid. The file is opened once, through
-        file.open().
+        Spans and rejected records carry file.partition. Rejection reasons are a few fixed strings without
+        record values. A selected column that the file lacks is null, and an empty file yields nothing. The
+        file is opened once, with file.open(). Raises ingest.errors.SourceError, with the offset reached, if
+        the file cannot be read to its end. Earlier chunks stay valid.
         """
         ...
 
     def head(self, file: DataFile) -> EventChunk | None:
-        """The first PREVIEWED_RECORDS of a file, or more, as cheaply as can be; None: it has none.
+        """Return at least a file's first PREVIEWED_RECORDS records cheaply, or None if it is empty.
 
         Raises SourceError if the file cannot be read.
         """
         ...
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """The names by which columns of the file can be selected; none if it is empty.
+        """Return the names of a file's selectable columns, or none if it is empty.
 
         Raises SourceError if the file cannot be read.
         """

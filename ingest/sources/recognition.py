@@ -1,4 +1,4 @@
-"""Which files are which partitions: those that are known by now, copies of others, and new ones."""
+"""Matching of files to partitions, as known files, copies of other files, or new files."""
 
 from __future__ import annotations
 
@@ -22,16 +22,17 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.files import DataFile
 
-# Files that begin with the same so many bytes are compared; the heads of thousands are not kept.
+# Files are compared if this many first bytes match. Keeping thousands of full heads is too costly.
 _START_BYTES = 2 << 10
-# With how many others that begin alike: more than these have a long header in common, and are no copies.
+# If more files than this start alike, they share a long header and are not copies.
 _MOST_COMPARED = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What is remembered of a file's head. known: partitions that it may be, the best fit first. cut: those
-    of this name of which it may be the rest.
+    """A summary of a file's head. `known` lists the partitions that it may be, best match first.
+
+    cut: The partitions with this file name of which it may be a truncation.
     """
 
     file: KnownFile
@@ -41,7 +42,7 @@ class Look:
 
 
 class KnownPartitions:
-    """Partitions that are in use, by the names of their files and by their fingerprints."""
+    """The partitions in use, indexed by file name and by fingerprint."""
 
     def __init__(self, names: Collection[str]) -> None:
         self._by_file: dict[str, list[tuple[str, Fingerprint | None]]] = defaultdict(list)
@@ -60,7 +61,7 @@ class KnownPartitions:
         return [partition for partition, _ in self._by_file.get(name, ())]
 
     def look(self, file: DataFile, head: bytes) -> Look:
-        """Compare a file that begins so with all of them."""
+        """Compare a file's head with all known partitions."""
         beginnings = Fingerprint.of_beginnings(head, self._lengths)
         fitting = [
             partition
@@ -68,7 +69,7 @@ class KnownPartitions:
             for partition in self._by_fingerprint.get(beginning, ())
         ]
         own = self._by_file.get(file.partition, ())
-        # Stores of earlier versions have names without a fingerprint.
+        # Stores from earlier releases have names without a fingerprint.
         fitting += [partition for partition, fingerprint in own if fingerprint is None]
         same_name = self.of_file(file.partition)
         fitting = [one for one in fitting if not _differ(parse_name(one)[0], file.path)]
@@ -84,10 +85,10 @@ class KnownPartitions:
 def name_partitions(
     looks: Sequence[Look], known: KnownPartitions
 ) -> tuple[Mapping[str, KnownFile], list[str]]:
-    """The files by the names of their partitions, and what is noteworthy, in words.
+    """Return the files by partition name, and notes for the user.
 
-    Raises MovedError where somebody has renamed, replaced or deleted files meanwhile, so that they must be
-    looked at again: else a file that was being copied, and has lost its original since, would be a new one.
+    Raises MovedError if files were renamed, replaced or deleted meanwhile and must be scanned again.
+    Otherwise a partial copy whose original has since been deleted would count as a new file.
     """
     notes: list[str] = []
     left = list(_without_copies(looks, notes))
@@ -108,7 +109,7 @@ def name_partitions(
         named[look.file.fingerprint.name(name)] = look.file
         if any(partition not in named for partition in known.of_file(name)):
             notes.append(
-                f"{look.file} holds other records than before; they are read from the first"
+                f"{look.file} holds different records than before, so it is read from the beginning"
             )
     return named, notes
 
@@ -129,17 +130,17 @@ def _was_cut(look: Look, known: KnownPartitions) -> Iterable[str]:
 
 
 def _without_copies(looks: Sequence[Look], notes: list[str]) -> Iterator[Look]:
-    """All but files that hold what others hold, or begin with: somebody copies or compresses them."""
+    """Yield all files except duplicates and prefixes of others, such as copies in progress."""
     order = sorted(
         range(len(looks)), key=lambda i: (looks[i].start, looks[i].file.fingerprint.length, -i)
     )
     copies = set()
-    # Files that the one at hand may begin with: in this order, they come right before it.
+    # The files that may be prefixes of the current one, which sort directly before it.
     beginnings: list[int] = []
     for i in order:
         start = looks[i].start
         if not start:
-            continue  # nobody can read it, which is told when it is its turn
+            continue  # unreadable, which is reported when the file is read
         while beginnings and not start.startswith(looks[beginnings[-1]].start):
             beginnings.pop()
         for j in beginnings[-_MOST_COMPARED:]:
@@ -150,7 +151,7 @@ def _without_copies(looks: Sequence[Look], notes: list[str]) -> Iterator[Look]:
                 copy, original = (j, i) if shorter is looks[j].file else (i, j)
                 if copy not in copies:
                     notes.append(
-                        f"{looks[copy].file} holds the same as {looks[original].file}, and is passed over"
+                        f"{looks[copy].file} is a copy of {looks[original].file} and is skipped"
                     )
                 copies.add(copy)
         beginnings.append(i)
@@ -158,13 +159,13 @@ def _without_copies(looks: Sequence[Look], notes: list[str]) -> Iterator[Look]:
 
 
 def _differ(one: str, other: str) -> bool:
-    """Whether the folders of two paths say otherwise of their records: country=DE, and country=FR."""
+    """Return whether two paths have conflicting partition values, such as country=DE and country=FR."""
     values, others = path_values(one), path_values(other)
     return any(values[name] != others[name] for name in values.keys() & others.keys())
 
 
 def _shorter(one: KnownFile, other: KnownFile) -> KnownFile | None:
-    """The one with which the other begins, or which is the same; None: they differ."""
+    """Return the file that is a prefix of the other or equal to it, or None if they differ."""
     if one.fingerprint.length == other.fingerprint.length and one.fingerprint != other.fingerprint:
         return None
     for a, b in zip_longest(blocks_of(one), blocks_of(other), fillvalue=b""):

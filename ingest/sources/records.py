@@ -1,4 +1,4 @@
-"""Text records with exact ordinals, cut from a stream of bytes in bounded memory."""
+"""Splitting of a byte stream into exactly numbered text records, in bounded memory."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _NEWLINE = 10
 _RETURN = 13
 # A chunk of very long records ends early, so that memory is bounded in bytes as well.
 _MAX_CHUNK_BYTES = 64 << 20
-# Read at a time where only the first records are wanted.
+# The block size if only the first records are needed.
 PREVIEW_BYTES = 4 << 10
 # How many bytes of a record are shown in the dead-letter file.
 REJECTED_TEXT_BYTES = 1_000
@@ -33,12 +33,11 @@ REJECTED_TEXT_BYTES = 1_000
 
 @dataclass(frozen=True, slots=True)
 class RecordText:
-    """Records [begin, end) of a partition, as text.
+    """The records [begin, end) of a partition, as text.
 
-    data: n records, each ended by a newline, none blank. offsets: int64[n], the offset of each
-    record in data. rejected: the records of [begin, end) that are not in data. ended: False for the
-    last record of a file, alone, whose line end is missing: whoever writes the file may not be done
-    with it, so it counts only if it is whole.
+    data, offsets: The n non-blank, newline-terminated records, and their offsets, int64[n].
+    rejected: The records of the range that are not in `data`.
+    ended: False for a file's unterminated last record, which comes alone and may be incomplete.
     """
 
     begin: int
@@ -50,17 +49,17 @@ class RecordText:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether it only says that a followed file holds no more at present."""
+        """Whether this only signals that a followed file has no new records."""
         return self.begin == self.end
 
 
 @dataclass(frozen=True, slots=True)
 class Framing:
-    """Where a record ends.
+    """The rules that determine where a record ends.
 
-    quote: a newline within a value between two of these belongs to the record; None: every line is a
-    record. delimiter: between values. max_record_bytes: longer records are rejected without being held in memory. objects: records are
-    JSON objects, whether they have lines of their own or not.
+    quote: Newlines between two of these belong to the record. If None, every line is a record.
+    max_record_bytes: Longer records are rejected without being held in memory.
+    objects: Records are JSON objects, which need not have their own lines.
     """
 
     quote: str | None = None
@@ -76,13 +75,11 @@ class Framing:
 
 @dataclass(slots=True)
 class _Cut:
-    """Complete records found in data: record i is data[starts[i]:ends[i]].
+    """Complete records found in `data`, where record i is data[starts[i]:ends[i]].
 
-    ends_at: of one without records, the present end of a followed file: the byte at which the next record
-    begins, where it is known.
-
-    If refused is set, it is the reason why one record is rejected; data is the head of that record.
-    ended: False for a single record that the file breaks off after.
+    refused: If set, the reason why a single record is rejected. `data` is then that record's start.
+    ended: False for a single unterminated record at the end of the file.
+    ends_at: At the current end of a followed file, the byte position of the next record, if known.
     """
 
     data: bytes
@@ -95,21 +92,21 @@ class _Cut:
 
 
 def printable(record: bytes) -> str:
-    """A record as readable text: cut to REJECTED_TEXT_BYTES, undecodable bytes escaped."""
+    """Return a record as text, cut to REJECTED_TEXT_BYTES and with undecodable bytes escaped."""
     return record[:REJECTED_TEXT_BYTES].decode("utf-8", "backslashreplace").rstrip("\r\n")
 
 
 def split_records(data: bytes, framing: Framing) -> list[bytes]:
-    """The records of RecordText.data, each with its line end."""
+    """Split RecordText.data into records, each with its line end."""
     starts, ends, _ = _boundaries(data, framing, is_whole=True)
     return [data[s : e + 1] for s, e in zip(starts.tolist(), ends.tolist(), strict=True)]
 
 
 class Records:
-    """The records of one file, read once from its beginning; a context manager that closes the file.
+    """A single pass over one file's records. Use it as a context manager to close the file.
 
-    Blank lines are no records. A last record without a line end is left out while a process of this
-    machine has the file open for writing; else it comes alone, see RecordText.ended.
+    Blank lines are skipped. An unterminated last record is withheld while a local process has the file open
+    for writing. Otherwise it is yielded alone (see RecordText.ended).
     """
 
     def __init__(
@@ -119,7 +116,7 @@ class Records:
         encoding: str = "utf-8",
         block_bytes: int = BLOCK_BYTES,
     ) -> None:
-        """block_bytes: how much is read at a time; little where the first records will do."""
+        """block_bytes: The read size, which should be small if only the first records are needed."""
         self._file = file
         self._framing = framing
         self._content = TextContent(file, encoding, block_bytes)
@@ -137,14 +134,13 @@ class Records:
 
     @property
     def encoding(self) -> str:
-        """The encoding of the text, once something has been read."""
+        """The text's encoding, known after the first read."""
         return self._content.encoding
 
     def first(self, most: int) -> list[bytes]:
-        """The first records without their line ends, up to so many; none: the file has none.
+        """Peek at up to `most` first records, without their line ends.
 
-        Whoever reads on gets them as well, but for those that drop() takes off. Raises SourceError if the first
-        cannot be read.
+        read() returns them again unless drop() removes them. Raises SourceError if the first is unreadable.
         """
         try:
             for cut in self._cuts:
@@ -163,17 +159,16 @@ class Records:
         return []
 
     def drop(self, count: int) -> None:
-        """Take off some of the records that first() gave."""
+        """Discard the first `count` records that first() returned."""
         if self._first is not None:
             cut = self._first
             self._first = _Cut(cut.data, cut.starts[count:], cut.ends[count:])
 
     def read(self, begin: int, chunk_rows: int) -> Iterator[RecordText]:
-        """Records from ordinal begin on, chunk_rows at a time, or fewer if they are very long.
+        """Yield the records from number `begin`, `chunk_rows` at a time, or fewer if they are very long.
 
-        What drop() took off does not count. At the present end of a file that is followed, an empty RecordText
-        comes each time one asks. Records before begin are read and skipped. Raises SourceError for
-        a file that is damaged, after yielding its whole records, or that ends before begin.
+        Dropped records are not numbered. At the current end of a followed file, yields empty RecordTexts.
+        Raises SourceError if the file ends before `begin`, or after the valid records of a corrupt file.
         """
         pending = _Pending(self._file.partition, begin)
         ordinal = self._skip(begin)
@@ -211,7 +206,7 @@ class Records:
             raise CutShortError(self._file.partition, begin, str(self._file), ordinal)
 
     def _skip(self, begin: int) -> int:
-        """Go near record `begin` of a followed file, as far as is known; the ordinal one is at."""
+        """Seek to the bookmark before record `begin` of a followed file, and return its record number."""
         if self._file.bookmarks is None or self._file.codec is not None:
             return 0
         ordinal, byte = self._file.bookmarks.before(begin)
@@ -219,7 +214,7 @@ class Records:
             self._cuts.close()
             self._first = None
             self._content.go_to(byte)
-            self._lines = None  # it has lines of its own, else nobody would know the byte
+            self._lines = None  # a bookmark exists only if each object has its own line
             self._cuts = self._cut(self._framing)
         return ordinal
 
@@ -228,9 +223,9 @@ class Records:
         return self._content.place() if has_places else None
 
     def _cut(self, framing: Framing) -> Generator[_Cut, None, None]:
-        """Complete records in file order; data always ends with a newline."""
+        """Yield complete records in file order. The data always ends with a newline."""
         rest = b""
-        head: bytes | None = None  # the head of a line too long to hold, until its end is found
+        head: bytes | None = None  # the start of an overlong line, kept until its end is found
         blocks = self._content.blocks()
         for block in blocks if self._lines is None else self._lines.lines(blocks):
             if not block:
@@ -299,7 +294,7 @@ class _Pending:
         self.n_bytes += len(piece)
 
     def take(self, *, ended: bool = True) -> RecordText:
-        """The assembled chunk; the next one begins where it ends."""
+        """Return the assembled chunk, and start the next one at its end."""
         end = self._begin + self.count
         offsets = np.concatenate(self._offsets) if self._offsets else np.empty(0, np.int64)
         chunk = RecordText(self._begin, end, b"".join(self._pieces), offsets, self._rejected, ended)
@@ -309,7 +304,7 @@ class _Pending:
 
 
 def _cut_block(data: bytes, framing: Framing, limit: int) -> Generator[_Cut, None, bytes]:
-    """Cut the complete records; returns the rest: an unfinished line, or at most limit bytes."""
+    """Yield the complete records, and return the rest: an unfinished line, or at most `limit` bytes."""
     while True:
         starts, ends, rest_at = _boundaries(data, framing)
         yield from _separate_long(data, starts, ends, framing)
@@ -323,7 +318,7 @@ def _cut_block(data: bytes, framing: Framing, limit: int) -> Generator[_Cut, Non
 
 
 def _boundaries(data: bytes, framing: Framing, *, is_whole: bool = False) -> tuple[I64, I64, int]:
-    """Starts and ends of the complete, non-blank records, and where the rest begins."""
+    """Return the starts and ends of the complete non-blank records, and the start of the rest."""
     raw = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(raw == _NEWLINE)
     if framing.quote is not None and framing.quote.encode() in data:

@@ -1,8 +1,7 @@
-"""History, then the live stream: two sources as one, each event taken from exactly one of them.
+"""A source that reads historical data and then a live stream, taking each event from exactly one.
 
-The boundary is an event time. History is learned up to it, the live stream from it on; what either holds beyond is
-passed over. That is a function of the record alone, so it does not matter when, how often or by whom it is read. Events
-of one moment are all on one side.
+The boundary is an event time. History supplies the events before it, and the live stream supplies the rest.
+The decision depends only on a record's own time, so it is the same for every reader and every replay.
 """
 
 from __future__ import annotations
@@ -36,15 +35,15 @@ if TYPE_CHECKING:
     from trilith.model.event_time import EventTimeSpec
     from trilith.ps.stream import Stage
 
-# No partition has as many records.
+# More records than any partition has.
 _BEYOND = 1 << 60
 
 
 class StagedSource:
-    """Both stages; of() gives one of them, to be read. For any thread.
+    """A source with a history stage and a live stage. of() returns one stage for reading. Thread-safe.
 
-    Its partitions bear stage and boundary in their names. A boundary that names in use bear holds, whatever is wanted
-    by now: what was learned was cut there.
+    Partition names include the stage and the boundary. The boundary in existing names overrides the
+    configured one, because training has already used it.
     """
 
     def __init__(
@@ -56,20 +55,21 @@ class StagedSource:
         since_us: int | None = None,
         until_us: Callable[[], int],
     ) -> None:
-        """since_us: history begins there; None: with its first record. until_us: the boundary that is wanted; called
-        once at most, where no names in use say it. It may read all of history, and raise SourceError.
+        """since_us: The start of history, or None for its first record.
+        until_us: Computes the boundary if no existing name has it. It may read all history and raise
+            SourceError.
         """
         self._sources: dict[Stage, Source] = {"history": history, "live": live_stream}
         self._event_time = event_time
         self._since_us = since_us
         self._wanted = until_us
         self._until_us: int | None = None
-        # Whether names of the live stream are in use.
+        # Whether partition names of the live stage are in use.
         self._has_gone_over = False
 
     @property
     def until_us(self) -> int:
-        """The boundary: the first event time that belongs to the live stream."""
+        """The boundary, which is the first event time that belongs to the live stream."""
         if self._until_us is None:
             self._until_us = self._wanted()
         return self._until_us
@@ -95,13 +95,13 @@ class StagedSource:
         )
 
     def of(self, partitions: Sequence[str]) -> StageSource:
-        """The stage that these partitions are of; of none: the live stream."""
+        """Return the stage of these partitions, or the live stage if the list is empty."""
         recognise(self, partitions)
         found = stage_of(partitions[0]) if partitions else None
         return self.stage("live" if found is None else found[0])
 
     def partitions(self) -> Sequence[str]:
-        """Those of both stages. Raises SourceError where history is not there, though somebody may need it still."""
+        """Return both stages' partitions. Raises SourceError if history is missing but may be needed."""
         try:
             past = self.stage("history").partitions()
         except SourceError:
@@ -117,7 +117,7 @@ class StagedSource:
         return self.of([partition]).read(partition, begin)
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """First of all by the boundary that the names bear."""
+        """Adopt the boundary from the known names, and pass the names on to their stages."""
         by_stage: dict[Stage, list[str]] = {"history": [], "live": []}
         for name in known:
             found = stage_of(name)
@@ -142,7 +142,7 @@ class StagedSource:
         return self.of([partition]).records(partition)
 
     def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
-        """Of the live stream, where that deletes old records."""
+        """Forward retention requests to the live stream, if it deletes old records."""
         stream = retained(self._sources["live"])
         if stream is not None:
             named = ((stage_of(name), at) for name, at in positions.items())
@@ -152,9 +152,9 @@ class StagedSource:
 
 
 class StageSource:
-    """One stage: the records of a source whose event time is in [begin_us, end_us), None: without end.
+    """One stage of a StagedSource: the records with an event time in [begin_us, end_us).
 
-    What is beyond counts as skipped. A record whose time cannot be read is left for whoever reads it to reject.
+    None means no bound. Other records count as skipped, but those with an unreadable time are passed on.
     """
 
     def __init__(
@@ -174,7 +174,7 @@ class StageSource:
 
     @property
     def is_live(self) -> bool:
-        """History ends."""
+        """Whether this is the live stage of a live source."""
         return self.stage == "live" and live(self._source) is not None
 
     def wait(self, timeout_s: float) -> None:
@@ -186,7 +186,7 @@ class StageSource:
         return [staged_name(self.stage, self._until_us, one) for one in self._source.partitions()]
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        """With what is beyond, since no more than a lower bound is made of it."""
+        """Yield the first records unfiltered, because they are used only for a lower bound."""
         for chunk in preview(self._source, _own(partition)):
             yield chunk.renamed(partition)
 
@@ -195,7 +195,7 @@ class StageSource:
             yield self._within(chunk.renamed(partition))
 
     def records(self, partition: str) -> int:
-        """How many records a partition has, those beyond included. Raises SourceError if it is damaged."""
+        """Return a partition's record count, including skipped ones. Raises SourceError if it is corrupt."""
         own = _own(partition)
         if isinstance(self._source, KnownByContent):
             return self._source.records(own)
@@ -206,7 +206,7 @@ class StageSource:
         return _BEYOND
 
     def first_us(self) -> int | None:
-        """About when it begins, by the first records of each partition; None: nobody can tell."""
+        """Estimate the stage's first event time from each partition's first records, or return None."""
         times: list[int] = []
         for partition in self._source.partitions():
             chunk = next(iter(preview(self._source, partition)), None)
@@ -243,12 +243,12 @@ class StageSource:
 
 
 def staged(source: Source) -> StagedSource | None:
-    """The source if it has stages, else None."""
+    """Return the source if it has stages, or else None."""
     return source if isinstance(source, StagedSource) else None
 
 
 def source_of(source: Source, partitions: Sequence[str]) -> tuple[Source, Stage | None]:
-    """What these partitions are read from: of a source with stages, the one that they are of. And which that is."""
+    """Return the source to read these partitions from, and its stage if it has stages."""
     both = staged(source)
     if both is None:
         return source, None
@@ -257,7 +257,7 @@ def source_of(source: Source, partitions: Sequence[str]) -> tuple[Source, Stage 
 
 
 class AbsentHistory:
-    """In place of a history that is not there: whoever has learned it does not need it. Else its error is raised."""
+    """A placeholder for missing history, which raises the original error only if it is read."""
 
     def __init__(self, error: SourceError) -> None:
         self._error = error
@@ -271,8 +271,9 @@ class AbsentHistory:
 
 
 def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: int | None) -> int:
-    """The largest event time of a source that ends, which is read whole. Absurd ones (ingest.stream.event_times) do
-    not count. Raises SourceError, also where it has none.
+    """Read a finite source in full and return its latest plausible event time.
+
+    Raises SourceError if it is unreadable or has no event times.
     """
     newest = BEFORE_ALL
     for partition in source.partitions():
@@ -281,12 +282,14 @@ def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: in
                 newest = max(newest, int(chunk.keys[-1]))
     if newest == BEFORE_ALL:
         raise SourceError(
-            "history", 0, "it holds no event with a time, so nobody can tell where it ends"
+            "history",
+            0,
+            "no historical record has an event time, so the end of the history is unknown",
         )
     return newest
 
 
 def _own(partition: str) -> str:
-    """The name that the source itself has for a partition."""
+    """Return a partition's name without its stage prefix."""
     found = stage_of(partition)
     return partition if found is None else found[2]

@@ -1,4 +1,4 @@
-"""Columns of stored record batches: members and entries of maps by dotted name, and text that is no text."""
+"""Selection of nested Arrow columns by dotted name, and detection of invalid UTF-8."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ if TYPE_CHECKING:
 
     from trilith.ingest.arrow import ArrowArray
 
-    # A column and the names of the members in it.
+    # A column name followed by the names of nested members.
     ColumnPath = tuple[str, ...]
 
-# So many rows are looked at for the keys of maps.
+# The number of rows sampled for map keys.
 _NAMED_ROWS = 1_000
 
 
 def column_names(schema: pa.Schema) -> list[str]:
-    """The names by which columns can be selected, members of structs among them."""
+    """Return the names of a schema's selectable columns, including struct members."""
     fields: Any = schema
     return [name for field in fields for name in _names_in(field)]
 
 
 def names_within(batch: pa.RecordBatch, wanted: Iterable[str] = ()) -> list[str]:
-    """column_names(), and those of entries of maps and of objects kept as text, as far as these rows have them.
+    """Return column_names() plus the keys that these rows have in maps and JSON strings.
 
-    wanted: names that are in the list as well if they lie in a column that holds such: other rows may have more.
+    Names in `wanted` are included if they lie inside such a column, because other rows may have them.
     """
     names = dict.fromkeys(column_names(batch.schema))
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
@@ -52,7 +52,7 @@ def names_within(batch: pa.RecordBatch, wanted: Iterable[str] = ()) -> list[str]
 
 
 def is_list_in(schema: pa.Schema, path: ColumnPath) -> bool:
-    """Whether there is a list on the way to a member, or something else that is read whole."""
+    """Return whether the path to a member crosses a list or another type that is read whole."""
     kind: Any = schema.field(path[0]).type
     for name in path[1:]:
         if not pt.is_struct(kind):
@@ -62,10 +62,9 @@ def is_list_in(schema: pa.Schema, path: ColumnPath) -> bool:
 
 
 def locate(fields: Iterable[pa.Field[Any]], name: str) -> ColumnPath | None:
-    """Where the column "user.id" is: a field of this name, a member of a struct or of its list, an entry of a
-    map, or something within a text that may be an object.
+    """Return the path of a dotted column name such as "user.id", or None if there is no such column.
 
-    None: there is no such column.
+    The name may be a field, a member of a struct or list of structs, a map key, or a key in a JSON string.
     """
     kinds = {field.name: field.type for field in fields}
     if name in kinds:
@@ -80,7 +79,7 @@ def locate(fields: Iterable[pa.Field[Any]], name: str) -> ColumnPath | None:
 
 
 def _located_in(kind: Any, name: str) -> ColumnPath | None:
-    """Where it is within values of a type."""
+    """Return the path of a name inside values of a type, or None."""
     whole = kind
     while _is_list(kind):
         kind = kind.value_type
@@ -92,7 +91,7 @@ def _located_in(kind: Any, name: str) -> ColumnPath | None:
     if entries is not None:
         value = entries[1].type
         for i, sign in enumerate(name):
-            # Keys may have dots: "http.method" is one, where values are no objects.
+            # A key such as "http.method" may contain dots if the values are not objects.
             if sign == "." and not is_text(value):
                 below = _located_in(value, name[i + 1 :])
                 if below is not None:
@@ -104,7 +103,7 @@ def _located_in(kind: Any, name: str) -> ColumnPath | None:
 def project(
     batch: pa.RecordBatch, paths: Sequence[ColumnPath | None], names: Sequence[str]
 ) -> pa.RecordBatch:
-    """The columns at paths under the given names; one without a path is null."""
+    """Return the columns at `paths` under the given names. A column without a path is null."""
     stored = dict(zip(batch.schema.names, batch.columns, strict=True))
     columns: list[ArrowArray] = []
     for path in paths:
@@ -121,9 +120,9 @@ def project(
 
 
 def undecodable_rows(batch: pa.RecordBatch) -> dict[int, str]:
-    """Reasons for the rows that hold text which is not UTF-8, by row.
+    """Return the rejection reason of each row with a string that is not UTF-8.
 
-    Raises pa.ArrowInvalid if the batch is damaged otherwise: nothing may touch it then.
+    Raises pa.ArrowInvalid if the batch is otherwise corrupt, and therefore unsafe to access.
     """
     reasons: dict[int, str] = {}
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
@@ -163,7 +162,7 @@ def _names_in(field: pa.Field[Any], prefix: str = "") -> list[str]:
 
 
 def _member(column: ArrowArray, name: str) -> ArrowArray:
-    """The member of every struct, in lists if the structs are in lists; or the entry of every map."""
+    """Return a member of every struct, keeping any list nesting, or an entry of every map."""
     if is_text(column.type):
         return within_texts(column, name)
     if entry_fields(column.type) is not None and not _is_member(column.type, name):
@@ -185,7 +184,7 @@ def _member(column: ArrowArray, name: str) -> ArrowArray:
 
 
 def _is_member(kind: Any, name: str) -> bool:
-    """Whether the structs of a list have this member."""
+    """Return whether a type is a list of structs with this member."""
     return _is_list(kind) and kind.value_type.get_field_index(name) >= 0
 
 
@@ -194,7 +193,7 @@ def _is_list(kind: pa.DataType) -> bool:
 
 
 def _as_bytes(column: ArrowArray) -> ArrowArray:
-    """The same buffers, with bytes where there is text. Raises pa.ArrowInvalid if it holds none."""
+    """View a column's strings as bytes. Raises pa.ArrowInvalid if it has no strings."""
     whole: Any = column
     if pt.is_dictionary(column.type):
         whole.indices.validate(full=True)
@@ -225,7 +224,7 @@ def _binary_type(kind: Any) -> Any:
 
 
 def _is_text(value: Any) -> bool:
-    """Whether all bytes in a value are UTF-8."""
+    """Return whether all bytes in a value are UTF-8."""
     match value:
         case bytes():
             try:

@@ -1,4 +1,4 @@
-"""Entries of maps in stored columns, by their key: of Arrow maps, of lists of key and value, of objects kept as text."""
+"""Lookup by key in Arrow maps, key-value lists, and strings that contain JSON objects."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def entry_fields(kind: Any) -> tuple[Any, Any] | None:
-    """The fields of key and value of a map, or of a list of such structs; None: it is neither."""
+    """Return the key and value fields of a map or key-value list, or None for other types."""
     if pt.is_map(kind):
         return kind.key_field, kind.item_field
     if not (pt.is_list(kind) or pt.is_large_list(kind)) or not pt.is_struct(kind.value_type):
@@ -34,19 +34,19 @@ def entry_fields(kind: Any) -> tuple[Any, Any] | None:
 
 
 def is_text(kind: Any) -> bool:
-    """Whether values may be objects that are kept as text."""
+    """Return whether a type holds strings, which may contain JSON objects."""
     if pt.is_list(kind) or pt.is_large_list(kind) or pt.is_dictionary(kind):
         return is_text(kind.value_type)
     return pt.is_string(kind) or pt.is_large_string(kind) or pt.is_string_view(kind)
 
 
 def within_texts(column: ArrowArray, name: str) -> ArrowArray:
-    """What member() finds within each text."""
+    """Look up a member in the JSON object of each string."""
     return json_column([member(value, name) for value in column.to_pylist()])
 
 
 def entry(column: ArrowArray, name: str) -> ArrowArray:
-    """The value of a key in each map, the last one where there are several; null where there is none."""
+    """Return each map's last value for a key, or null if it has none."""
     maps: Any = column if pt.is_map(column.type) else _as_maps(column)
     try:
         key: Any = pa.scalar(name).cast(maps.type.key_type)
@@ -57,13 +57,13 @@ def entry(column: ArrowArray, name: str) -> ArrowArray:
 
 
 def keys_of(column: ArrowArray, name: str) -> Iterator[str]:
-    """The names by which something within the values of a column can be selected; none of plain texts."""
+    """Yield the dotted names that can be selected inside a column's values."""
     for value in column.to_pylist():
         yield from names_within(value, name)
 
 
 def has_keys(kind: Any) -> bool:
-    """Whether there may be names in the values of a column that its type does not tell."""
+    """Return whether values of a type may contain keys that the type does not list."""
     if is_text(kind) or entry_fields(kind) is not None:
         return True
     if pt.is_struct(kind):
@@ -72,10 +72,10 @@ def has_keys(kind: Any) -> bool:
 
 
 def _as_maps(column: Any) -> Any:
-    """Lists of key and value as maps; entries without a key are left out."""
+    """Convert key-value lists to maps, dropping entries without a key."""
     fields = entry_fields(column.type)
     if fields is None:
-        raise TypeError(f"{column.type} has no entries")
+        raise TypeError(f"{column.type} is not a map or a key-value list")
     structs = column.flatten()
     lengths = pc.list_value_length(column).fill_null(0).to_numpy(zero_copy_only=False)
     keys, values = (pc.struct_field(structs, [field.name]) for field in fields)
@@ -89,7 +89,7 @@ def _as_maps(column: Any) -> Any:
 
 
 def typed_value(column: Any) -> ArrowArray:
-    """Of structs with a member for each type, the one that is there; another column as it is."""
+    """Unwrap structs with one field per type to the field that is set. Other columns are unchanged."""
     kind = column.type
     names = [kind.field(i).name for i in range(kind.num_fields)] if pt.is_struct(kind) else []
     typed = [pc.struct_field(column, [name]) for name in names if TYPED_VALUE.fullmatch(name)]

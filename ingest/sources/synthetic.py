@@ -1,4 +1,4 @@
-"""Synthetic click logs: the true click probability is known, any offset can be generated first."""
+"""Synthetic click logs with a known true click probability and random access by offset."""
 
 from __future__ import annotations
 
@@ -35,81 +35,106 @@ _INTEGER_COLUMNS = (
     "item_category",
     "position",
 )
-# Of an effect on the logit.
+# The size of an effect on the logit.
 _Effect = Annotated[float, bounded(ge=0, le=100)]
 
 
 @section
 class ClickEffects:
-    """What the logit of a synthetic click is made of."""
+    """The effects that add up to the logit of a synthetic click."""
 
     schema_name = "SyntheticEffects"
 
-    bias: float = key("Added to every logit.", -4.0, ge=-100, le=100, default=-2.3)
-    user: _Effect = key("Standard deviation over users.", 0.5, default=0.25)
-    item: _Effect = key("Standard deviation over items.", 1.0, default=0.6)
+    bias: float = key(
+        "The constant that is added to every logit.", -4.0, ge=-100, le=100, default=-2.3
+    )
+    user: _Effect = key("The standard deviation of the per-user effect.", 0.5, default=0.25)
+    item: _Effect = key("The standard deviation of the per-item effect.", 1.0, default=0.6)
     drift: _Effect = key(
-        "Amplitude of the slow wave on which each item's effect rises and falls.", 0.5, default=0.15
+        "The amplitude of the slow oscillation of each item's effect.", 0.5, default=0.15
     )
     kind: _Effect = key(
-        "Standard deviation over user segments, devices and item categories.", 0.2, default=0.35
+        "The standard deviation of the effects of user segment, device and item category.",
+        0.2,
+        default=0.35,
     )
-    tag: _Effect = key("Standard deviation over an item's tags.", 0.2, default=0.4)
-    position: _Effect = key("Gained with each step up the page.", 0.1, default=0.25)
-    hour: _Effect = key("Amplitude over the day.", 0.5, default=0.25)
+    tag: _Effect = key("The standard deviation of the effect of an item's tags.", 0.2, default=0.4)
+    position: _Effect = key(
+        "The logit gained for each position higher in the slate.", 0.1, default=0.25
+    )
+    hour: _Effect = key("The amplitude of the time-of-day effect.", 0.5, default=0.25)
     interaction: _Effect = key(
-        "Standard deviation over pairs of user segment and item category.", 0.3, default=0.08
+        "The standard deviation of the interaction between user segment and item category.",
+        0.3,
+        default=0.08,
     )
-    number: _Effect = key("Slope over age and log price.", 0.5, default=0.2)
+    number: _Effect = key("The slope of the logit in user age and log price.", 0.5, default=0.2)
     drift_period_s: Duration = key(
-        "Event time from crest to crest of `drift`.", "1d", name="drift_period", default=7_200.0
+        "The period of the `drift` oscillation, in event time.",
+        "1d",
+        name="drift_period",
+        default=7_200.0,
     )
 
 
 @section
 class _StreamSpec:
-    """What all synthetic click logs have."""
+    """The settings that all synthetic click logs share."""
 
     records: Count | None = key(
-        "Records in all partitions. null: without end.", 1_000_000, default=None
+        "The total number of records in all partitions. null means an endless stream.",
+        1_000_000,
+        default=None,
     )
-    seed: int = key("Where records are drawn from.", 7, ge=0, lt=1 << 63, default=1)
-    partitions: int = key("Partitions of the stream.", 4, ge=1, le=65_536, default=1)
-    records_per_s: RatePerS = key("Records in a second of event time.", 100, default=1_000.0)
+    seed: int = key("The random seed.", 7, ge=0, lt=1 << 63, default=1)
+    partitions: int = key("The number of partitions in the stream.", 4, ge=1, le=65_536, default=1)
+    records_per_s: RatePerS = key(
+        "The number of records per second of event time.", 100, default=1_000.0
+    )
 
 
 @section
 class ClickStreamSpec(_StreamSpec):
-    """Synthetic clicks whose true probability is known: ids come and go, preferences drift."""
+    """Synthetic clicks with known true probabilities, changing users and items, and drifting preferences."""
 
     schema_name = "SyntheticSource"
 
     format: Literal["synthetic"] = tag_key("synthetic")
-    # Popularity is Zipf over slots. An id occupies a slot for its life, then fades out over a quarter of it while its
-    # successor fades in.
-    users: int = key("Users who are about at once.", 100_000, ge=1, lt=1 << 24, default=5_000)
-    user_life_s: Duration = key(
-        "Event time that a user stays.", "7d", name="user_life", default=6_000.0
+    # Popularity is Zipf-distributed over slots. An ID occupies a slot for its lifetime, then fades out over a
+    # quarter of that time while its successor fades in.
+    users: int = key(
+        "The number of users that are active at any time.", 100_000, ge=1, lt=1 << 24, default=5_000
     )
-    items: int = key("Items that are about at once.", 20_000, ge=1, lt=1 << 24, default=1_500)
+    user_life_s: Duration = key(
+        "How long a user stays active, in event time.", "7d", name="user_life", default=6_000.0
+    )
+    items: int = key(
+        "The number of items that are active at any time.", 20_000, ge=1, lt=1 << 24, default=1_500
+    )
     item_life_s: Duration = key(
-        "Event time that an item stays.", "1d", name="item_life", default=3_000.0
+        "How long an item stays active, in event time.", "1d", name="item_life", default=3_000.0
     )
     growth_per_million: float = key(
-        "Growth of the numbers of users and items over a million records, as a share.",
+        "The fraction by which the numbers of users and items grow per million records.",
         0.1,
         ge=0,
         le=1_000,
         default=0.02,
     )
     noise_columns: int = key(
-        "Columns of numbers that mean nothing.", 10, ge=0, le=10_000, default=0
+        "The number of extra columns with random numbers that do not affect clicks.",
+        10,
+        ge=0,
+        le=10_000,
+        default=0,
     )
     malformed_share: float = key(
-        "Share of records that cannot be read.", 0.01, ge=0, lt=1, default=0.0
+        "The fraction of records that are deliberately malformed.", 0.01, ge=0, lt=1, default=0.0
     )
     effects: ClickEffects = key(
-        "What the logit is made of.", {"bias": -4, "item": 1}, default=ClickEffects()
+        "The sizes of the effects that determine the click probability.",
+        {"bias": -4, "item": 1},
+        default=ClickEffects(),
     )
     start_us: int = _START_US
     user_exponent: float = 1.0
@@ -132,16 +157,20 @@ class ClickStreamSpec(_StreamSpec):
 
 @section
 class WideStreamSpec(_StreamSpec):
-    """Synthetic clicks with many fields, for throughput: C1.. ids and I1.. numbers."""
+    """Synthetic clicks with many columns, for throughput tests: IDs C1, C2, … and numbers I1, I2, …."""
 
     schema_name = "SyntheticWideSource"
 
     format: Literal["synthetic-wide"] = tag_key("synthetic-wide")
-    # Of Zipf-like frequencies, and cardinalities that grow geometrically.
-    n_categorical: int = key("Columns of ids, C1 and on.", 100, ge=0, le=10_000, default=26)
-    n_numeric: int = key("Columns of numbers, I1 and on.", 0, ge=0, le=10_000, default=13)
+    # Frequencies are Zipf-like, and cardinalities grow geometrically.
+    n_categorical: int = key(
+        "The number of ID columns, named C1, C2 and so on.", 100, ge=0, le=10_000, default=26
+    )
+    n_numeric: int = key(
+        "The number of numeric columns, named I1, I2 and so on.", 0, ge=0, le=10_000, default=13
+    )
     max_cardinality: int = key(
-        "Different ids of the last column; the first has 10.",
+        "The number of distinct IDs in the last ID column. The first has 10.",
         10_000,
         ge=10,
         le=1 << 40,
@@ -156,9 +185,13 @@ class WideStreamSpec(_StreamSpec):
 
     def __post_init__(self) -> None:
         if self.partitions < 1 or self.n_categorical < 0 or self.n_numeric < 0:
-            raise SourceSpecError("partitions must be 1 or more, field counts 0 or more")
+            raise SourceSpecError(
+                "partitions must be at least 1, and n_categorical and n_numeric must be at least 0"
+            )
         if self.n_categorical + self.n_numeric == 0:
-            raise SourceSpecError("give at least one field: n_categorical or n_numeric")
+            raise SourceSpecError(
+                "the stream needs at least one column; raise n_categorical or n_numeric"
+            )
         if self.max_cardinality < 10:
             raise SourceSpecError("max_cardinality must be 10 or more")
         _check_stream(self.records, self.malformed_share)
@@ -168,10 +201,10 @@ SpecT = TypeVar("SpecT", ClickStreamSpec, WideStreamSpec)
 
 
 class _SyntheticSource(ABC, Generic[SpecT]):
-    """The partitions synthetic-0, synthetic-1, ... of a stream.
+    """The base class of synthetic sources, whose partitions are named synthetic-0, synthetic-1 and so on.
 
-    Record k of partition p is record k * partitions + p of the whole stream. Its values depend on
-    the seed and on that number only, not on what was read before.
+    Record k of partition p is record k * partitions + p of the whole stream. Its values depend only on the
+    seed and that number.
     """
 
     def __init__(self, spec: SpecT, chunk_rows: int) -> None:
@@ -179,11 +212,9 @@ class _SyntheticSource(ABC, Generic[SpecT]):
         self._chunk_rows = chunk_rows
 
     def partitions(self) -> Sequence[str]:
-        """synthetic-0, synthetic-1, ..."""
         return [f"synthetic-{i}" for i in range(self.spec.partitions)]
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """Chunks from offset begin on; see ingest.stream.events.Source."""
         names = self.partitions()
         if partition not in names:
             raise SourceError(
@@ -202,7 +233,7 @@ class _SyntheticSource(ABC, Generic[SpecT]):
             at = end
 
     def _records_of(self, number: int) -> int | None:
-        """How many records partition number has; None: it is endless."""
+        """Return a partition's record count, or None if it is endless."""
         if self.spec.records is None:
             return None
         return len(range(number, self.spec.records, self.spec.partitions))
@@ -212,11 +243,11 @@ class _SyntheticSource(ABC, Generic[SpecT]):
 
 
 class SyntheticClicks(_SyntheticSource[ClickStreamSpec]):
-    """A Source of clicks as ClickStreamSpec describes them.
+    """A source of synthetic clicks, configured by a ClickStreamSpec.
 
-    Columns: event_ts_us, user_id, item_id, user_segment, device, item_category, position (int64);
-    item_tags, user_interests (list of int64, one to three each); user_age, item_price (float32);
-    noise_0.. (int64); click (int8); true_probability (float64), which no model may see.
+    Columns: event_ts_us, user_id, item_id, user_segment, device, item_category, position (int64); item_tags,
+        user_interests (lists of one to three int64); user_age, item_price (float32); noise_0.. (int64); click
+        (int8); and true_probability (float64), which must not be used as a feature.
     """
 
     def __init__(
@@ -271,10 +302,10 @@ class SyntheticClicks(_SyntheticSource[ClickStreamSpec]):
 
 
 class WideSyntheticClicks(_SyntheticSource[WideStreamSpec]):
-    """A Source of clicks as WideStreamSpec describes them.
+    """A source of synthetic clicks with many columns, configured by a WideStreamSpec.
 
-    Columns: event_ts_us (int64), C1.. (int64), I1.. (float32), click (int8), true_probability
-    (float64), which no model may see.
+    Columns: event_ts_us (int64), C1.. (int64), I1.. (float32), click (int8), and true_probability (float64),
+        which must not be used as a feature.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Folders that are tables of Delta Lake, Iceberg or Hudi: a log in them says which of their files count."""
+"""Detection of folders that are Delta Lake, Iceberg or Hudi tables, whose log lists the current files."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 DELTA, ICEBERG, HUDI = "a Delta table", "an Iceberg table", "a Hudi table"
-# The folder of the log.
+# The name of each format's log folder.
 DELTA_LOG, _HUDI_LOG, ICEBERG_LOG = "_delta_log", ".hoodie", "metadata"
 ICEBERG_SUFFIXES = (".metadata.json", ".metadata.json.gz")
-# The folder of an Iceberg table's data files, beside that of its log.
+# The folder of an Iceberg table's data files, next to its log folder.
 ICEBERG_DATA = "data"
-# In how many folders the files that match a pattern are looked at for a log.
+# The number of folders that are checked for a table log when files match a pattern.
 _MOST_FOLDERS = 32
 
 
 def tables_among(paths: Iterable[str]) -> dict[str, str]:
-    """The folders of tables whose logs are among these files, with the kind of each."""
+    """Return the folder and format of each table whose log is among these files."""
     found = {}
     for path in paths:
         if f"/{DELTA_LOG}/" in path:
@@ -33,7 +33,7 @@ def tables_among(paths: Iterable[str]) -> dict[str, str]:
 
 
 def table_at(filesystem: Any, folder: str) -> str | None:
-    """The kind of the table that a folder is; None: it is none."""
+    """Return the table format of a folder, or None if the folder is not a table."""
     if filesystem.isdir(f"{folder}/{DELTA_LOG}"):
         return DELTA
     if filesystem.isdir(f"{folder}/{_HUDI_LOG}"):
@@ -50,7 +50,7 @@ def metadata_files(filesystem: Any, folder: str) -> list[str]:
 
 
 def tables_around(filesystem: Any, paths: Iterable[str]) -> dict[str, str]:
-    """The tables that some files seem to be of, though only a pattern has found them, with the kind of each."""
+    """Return the folder and format of each table that these pattern-matched files seem to belong to."""
     folders: dict[str, None] = {}
     for folder in dict.fromkeys(path.rpartition("/")[0] for path in paths):
         parts = PurePosixPath(folder).parts

@@ -1,4 +1,4 @@
-"""Members of objects that are kept as text in a field, for formats that have nothing but text."""
+"""Selection of members from JSON strings in text-only formats such as CSV."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 
 
 def with_members(make: Callable[[Sequence[str]], Reader], select: Sequence[str]) -> Reader:
-    """A reader of these columns, of which "user.id" may be member id of the objects in user.
+    """Return a reader of `select`, in which "user.id" may be member id of the JSON objects in user.
 
-    make: a reader of some columns by their own names, which are null where a file lacks them.
+    make: Creates a reader of literal column names, which are null if a file lacks them.
     """
     return TextMembersReader(make, select) if any("." in name for name in select) else make(select)
 
 
 class TextMembersReader:
-    """See with_members(), and ingest.sources.reader.Reader."""
+    """A reader wrapper that resolves dotted names inside JSON strings. See with_members()."""
 
     def __init__(self, make: Callable[[Sequence[str]], Reader], select: Sequence[str]) -> None:
         outer = [name[:i] for name in select for i, sign in enumerate(name) if sign == "." and i]
@@ -37,7 +37,7 @@ class TextMembersReader:
         self._select = select
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """Where a column is lacking, also the members in the first records."""
+        """Return the column names, plus the first records' members if a selected column is missing."""
         names = self._reader.columns(file)
         lacking = [name for name in self._select if name not in names]
         head = self._reader.head(file) if any("." in name for name in lacking) else None
@@ -66,7 +66,7 @@ class TextMembersReader:
 
 
 def _column(there: dict[str, ArrowArray], name: str, size: int) -> ArrowArray:
-    """A column by its own name, or what lies within the texts of another; else null."""
+    """Return the column with this name, or a member of another column's JSON strings, or nulls."""
     if name in there:
         return there[name]
     for i in range(len(name) - 1, 0, -1):

@@ -26,15 +26,15 @@ LEAST_NEIGHBOURS, _RARITY = 32, 8
 _LEVEL = 9
 # A jump is this many times as large as three quarters of the steps around it.
 _UNUSUAL, _STEPS_AROUND = 8, 32
-# At the end of a log, a gap is believed once more than this many event times follow it.
+# At the end of a log, a gap is trusted once more than this many event times follow it.
 _LONGEST_TAIL = 4
 
 
 def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
-    """Return for each record the time to use instead of its own, or BELIEVED: int64[n].
+    """Return each record's corrected time, or BELIEVED if its own time is trusted, as int64[n].
 
-    offsets, times: int64[n], of the records of one partition, in its order. jump_us: the smallest error to find.
-    now_us: the wall clock, which only decides about the last records.
+    offsets, times: The records of one partition, in order.
+    jump_us, now_us: The smallest error to detect, and the wall clock, which only affects the last records.
     """
     corrected = np.full(len(times), BELIEVED)
     for begin in _jumps(offsets, times, jump_us).tolist():
@@ -48,7 +48,7 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
             length = len(after) if _is_false_end(before, after, jump_us, now_us) else 0
         if length and offsets[begin + length - 1] - at < _LONGEST_RUN:
             nearest = before[-_LEVEL:] if len(before) else after[length : length + _LEVEL]
-            # Those that are nearer to the wrong time than to the log may be wrong themselves.
+            # Neighbors that are closer to the wrong time than to the log may be wrong themselves.
             usual = nearest[2 * nearest <= _median(nearest) + max(after[0], _median(nearest))]
             run = corrected[begin : begin + length]
             run[run == BELIEVED] = usual.max() if len(before) else usual[0]
@@ -86,7 +86,7 @@ def _jumps(offsets: I64, times: I64, jump_us: int) -> I64:
 
 
 def _excursion(before: I64, after: I64, length: int, jump_us: int) -> int:
-    """Return how many records from a jump on are ahead of the log. length: how many come before the first fall."""
+    """Return how many records after a jump are ahead of the log. `length` precede the first fall."""
     resumed = max(_median(after[length:][:count]) for count in (_LEVEL, 2 * length + _LEVEL))
     level = resumed
     if len(before):

@@ -1,9 +1,9 @@
-"""Read the event times of a partition, and replace those that are wrong (ADR 0078).
+"""Reading a partition's event times, and replacing implausible ones (ADR 0078).
 
-One time in the future would expire rows and empty every window. Each time is therefore compared with its neighbours
-in the partition, so a stream that is read again gets the same verdicts. Two tests apply: ingest.stream.clock_errors
-finds short runs that are slightly ahead, and absurd_times() finds long bursts that are far ahead. The record itself
-is kept, because a test can be wrong, for example in a log that is sorted by user.
+A single time in the future would expire rows and empty every window. Each time is therefore compared with its
+neighbors in the partition, which gives the same result when the stream is reread. ingest.stream.clock_errors
+finds short runs that are slightly ahead, and absurd_times() finds long bursts that are far ahead. The record
+itself is kept, because a test can be wrong, for example in a log that is sorted by user.
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
     from trilith.model.event_time import EventTimeSpec
 
-    # A chunk, and for its rows int64[3, n]: offsets, event times, and 1 for those that are only counted.
+    # A chunk, and int64[3, n] with its rows' offsets, event times, and a flag for count-only rows.
     Read = tuple[EventChunk, I64]
 
-# The key of records that come before any with a time.
+# The merge key of records that precede the first record with a time.
 BEFORE_ALL = int(np.iinfo(np.int64).min)
-# Every 16 records are judged together, by 64 of the 1,024 that follow them: a burst of 500 absurd times is
-# still seen through, at the cost of one small sort. No record further away has a say.
+# Each group of 16 records is checked against 64 of the next 1,024. That detects a burst of 500 implausible
+# times for the cost of one small sort. More distant records have no influence.
 _STEP, _WITNESSES = 16, 64
 _REACH = _STEP * (_WITNESSES + 1)
-# Near the end of a partition, where fewer than these follow, records before it are asked as well. So a
-# gap is believed where at least five records come after it.
+# If fewer records follow, earlier records are used too. So a gap is trusted if at least five records follow
+# it.
 _NEAREST = 8
-# In a partition without order, times fall back again and again: at more than one witness in seven. How
-# far they commonly do, this many times over, is no mistake (a year ahead where they fall back a day).
+# In an unordered partition, times fall back at more than one in seven sampled records. A time may then be
+# ahead by this multiple of the typical fall, such as a year if times fall back by a day.
 _RARE = 7
 _AHEAD_PER_FALL = 365
-# Stands in for an unknown wall clock: no event time is near it, or after it.
+# A placeholder for an unknown wall clock, later than any event time.
 _NEVER = 1 << 62
 
 
@@ -61,9 +61,8 @@ _NEVER = 1 << 62
 class TimedChunk:
     """A chunk of one partition with its event times.
 
-    event_ts_us: int64[n], of each row; negative if it is not believed (see ingest.stream.events.replaced). keys: int64[len(span)], by which
-    partitions are merged: for every record the largest time up to it, so that one without a time goes with
-    the one before.
+    event_ts_us: Each row's time, which is negative if it is not trusted (see ingest.stream.events.replaced).
+    keys: The merge key of every record in the span, which is the running maximum of the times.
     """
 
     chunk: EventChunk
@@ -71,7 +70,7 @@ class TimedChunk:
     keys: I64
 
     def within(self, begin: int, end: int | None) -> TimedChunk:
-        """The records of offsets [begin, end); end None: to the end."""
+        """Return the records at the offsets [begin, end), or up to the chunk's end if `end` is None."""
         span = self.chunk.span
         begin, end = max(begin, span.begin), span.end if end is None else min(end, span.end)
         if (begin, end) == (span.begin, span.end):
@@ -93,7 +92,7 @@ class TimedChunk:
         )
 
     def copied(self) -> TimedChunk:
-        """The same in memory of its own, so that the file's can go."""
+        """Return a copy that owns its memory, so that the file's buffers can be freed."""
         rows = np.arange(self.chunk.columns.num_rows)
         columns = self.chunk.columns.take(arrow_array(rows))
         return TimedChunk(
@@ -105,9 +104,9 @@ class TimedChunk:
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The evidence about event times that lies outside their partition.
+    """Evidence about event times from outside their partition.
 
-    now_us: returns the wall clock. first_times: returns the first event times of the whole source, int64[n].
+    now_us, first_times: Return the wall clock, and the first event times of the whole source.
     """
 
     now_us: Callable[[], int] = lambda: _NEVER
@@ -121,14 +120,14 @@ def timed(
     max_jump_us: int | None,
     context: Context | None = None,
 ) -> Iterator[TimedChunk]:
-    """A partition from record `begin` on, with event times; records with an unreadable one are rejected.
+    """Yield a partition's chunks from record `begin` with event times, rejecting unreadable times.
 
-    read: its chunks from an offset on, which may lie before begin: some records are only asked about
-    others. A time is absurd if it lies more than max_jump_us ahead of most records around it, and not in a
-    long run of records that agree within max_jump_us. None turns off all tests of plausibility. What such a run shows is not held back
-    until later records come. Nor is a live partition's present end: its last records are judged by those
-    before them. A stream without event times has 0 everywhere, and keeps its order. A SourceError is
-    raised after what was read before it.
+    A time is implausible if it is more than `max_jump_us` ahead of most nearby records and is not part of a
+    long run that agrees within that limit. None disables the checks. Records in such a run, or at a live
+    partition's current end, are yielded without waiting for later ones. A stream without event times gets 0
+    everywhere and keeps its order. A SourceError is raised after the records read before it.
+
+    read: Yields the partition's chunks from an offset, which may precede `begin` to provide context.
     """
     if isinstance(spec, OffsetClock):
         for chunk in read(begin):
@@ -143,7 +142,7 @@ def timed(
     chunks = (_read(chunk, spec, first_times) for chunk in read(end))
 
     def agree(held: Iterable[Read]) -> bool:
-        """Whether what is known by now is one long run: then nothing of it is absurd."""
+        """Return whether the records seen so far form one long run, so that none is implausible."""
         parts = [part for part in (behind, *(marks for _, marks in held)) if part.shape[1]]
         return max_jump_us is not None and _is_long_run(parts, max_jump_us)
 
@@ -168,17 +167,17 @@ def timed(
             continue
         keys = np.full(chunk.span.end - chunk.span.begin, largest)
         keys[marks[0] - chunk.span.begin] = np.where(marks[1] < 0, BEFORE_ALL, marks[1])
-        # What comes before begin has no say in the order of what follows.
+        # Records before `begin` must not affect the order of later ones.
         keys[: max(0, begin - chunk.span.begin)] = BEFORE_ALL
         keys = np.maximum.accumulate(np.maximum(keys, largest))
         largest = int(keys[-1])
         yield TimedChunk(chunk, marks[1], keys).within(begin, None)
     if end < begin:
-        next(read(begin), None)  # the source itself says why it ends before
+        next(read(begin), None)  # lets the source raise its own error for ending early
 
 
 def _judged(around: I64, first: int, count: int, max_jump_us: int, context: Context) -> I64:
-    """Return the times of `count` records from number `first` on, as TimedChunk has them. around: see Read."""
+    """Return the checked times of `count` records from index `first`, encoded as in TimedChunk."""
     own = slice(first, first + count)
     offsets, times, is_tally = around
     corrected = np.empty_like(times)
@@ -192,10 +191,10 @@ def _judged(around: I64, first: int, count: int, max_jump_us: int, context: Cont
 
 
 def _is_stray(around: I64, context: Context, *, is_live: bool) -> bool:
-    """Return whether a partition has too few records to vouch for its times in the future.
+    """Return whether a partition has too few records to justify its future times.
 
-    Such times are believed only if the whole source begins in the future, as a simulation may. A live stream must show that by
-    several records.
+    Such times are trusted only if the whole source starts in the future, as a simulation may. A live stream
+    needs several records to show that.
     """
     offsets, times, _ = around
     latest_us = context.now_us() + LEAST_JUMP_US
@@ -206,11 +205,10 @@ def _is_stray(around: I64, context: Context, *, is_live: bool) -> bool:
 
 
 def absurd_times(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
-    """Which of some event times are too far ahead of most of their neighbours: bool[count].
+    """Return a mask of the event times that are too far ahead of most of their neighbors.
 
-    around: int64[2, n], offsets and event times of consecutive records, of which `count` from number
-    `first` on are judged. The neighbours of a record are those that follow it; near the end of a
-    partition the nearest on both sides.
+    around: The offsets and times of consecutive records, int64[2, n], of which `count` from index `first` are
+        checked. Neighbors are the following records, or both sides near a partition's end.
     """
     if count == 0:
         return np.zeros(0, np.bool_)
@@ -221,7 +219,7 @@ def absurd_times(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
     begins = np.searchsorted(offsets, ends)
     follow = np.searchsorted(offsets, ends + _STEP * _WITNESSES) - begins
     is_near_end = (follow < _WITNESSES)[steps]
-    # Nobody is far ahead who is not far ahead of something that comes later; near the end, of anything.
+    # A time can be far ahead only if it is far ahead of a later one or, near the end, of any.
     lowest = np.minimum.accumulate(times[::-1])[::-1][own]
     lowest[is_near_end] = times.min()
     absurd: Bool = times[own] - lowest > max_jump_us
@@ -251,7 +249,7 @@ def absurd_times(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
 
 
 def _is_long_run(parts: Sequence[I64], max_jump_us: int) -> bool:
-    """Whether consecutive records, none of the parts empty, agree, and are as many as have a say."""
+    """Return whether these non-empty parts form a run of agreeing times that spans _REACH records."""
     if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
         return False
     _, times, is_tally = np.concatenate(parts, axis=1)
@@ -262,15 +260,14 @@ def _is_long_run(parts: Sequence[I64], max_jump_us: int) -> bool:
 
 
 def _kinds(is_tally: I64) -> Sequence[Bool | slice]:
-    """Return the rows of each kind. A joiner writes tallies at once and examples a window later, so each has its own order."""
+    """Split count-only rows from examples. A joiner writes them at different delays."""
     return (is_tally == 0, is_tally == 1) if is_tally.any() else (slice(None),)
 
 
 def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
-    """Up to when an event time is believed, by its witnesses, int64[..., w].
+    """Return the latest plausible event time, given the sampled times `witnesses`, int64[..., w].
 
-    sequence: int64[..., s], times in the order of the partition, which show whether it has any order. Those
-    up to their median do: no absurd time is among them, unless half of all are.
+    sequence: Times in partition order, which show how ordered it is. Only those up to the median are used.
     """
     w, s = witnesses.shape[-1], sequence.shape[-1]
     median = np.partition(witnesses, w // 2)[..., w // 2]
@@ -288,7 +285,7 @@ def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
 
 
 def readable_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> list[int]:
-    """The event times of a chunk's rows before offset `stop`, without those that cannot be read."""
+    """Return the readable event times of a chunk's rows before the offset `stop`."""
     offsets, times, _ = _read(chunk, spec)[1]
     found: list[int] = times[offsets < stop].tolist()
     return found
@@ -297,7 +294,7 @@ def readable_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> list[in
 def _read(
     chunk: EventChunk, spec: EventTimeSpec, first_times: Callable[[], I64] | None = None
 ) -> Read:
-    """Return the rows with a readable time. first_times: see Context; None: the unit is not checked."""
+    """Return the rows with a readable time. Time units are checked only if `first_times` is given."""
     if chunk.is_quiet:
         return chunk, np.empty((3, 0), np.int64)
     rows = Rows(chunk.columns, np.empty(0, np.int64))
@@ -316,9 +313,9 @@ def _read(
 def _with_following(
     chunks: Iterator[Read], reach: int, is_settled: Callable[[Iterable[Read]], bool]
 ) -> Iterator[tuple[Read, Sequence[Read]]]:
-    """Every chunk with those after it, up to `reach` records beyond its end, or until that is settled.
+    """Yield each chunk with its lookahead of `reach` records, or fewer once `is_settled` is true.
 
-    A live partition that is quiet holds nothing back: its last records are judged by what there is.
+    An idle live partition does not wait for lookahead.
     """
     held: deque[Read] = deque()
     is_open, failure = True, None

@@ -1,4 +1,4 @@
-"""Events as a source yields them: raw columns with the offset of every row."""
+"""The Source interface, and the chunks of raw columns with offsets that sources yield."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ if TYPE_CHECKING:
     from trilith.ingest.errors import SourceError
 
 
-# How many records are looked at to see when a partition begins.
+# The number of records that are previewed to find a partition's start time.
 PREVIEWED_RECORDS = 16
-# How many records a source puts into a chunk unless told otherwise.
+# The default number of records per chunk.
 DEFAULT_CHUNK_ROWS = 8_192
 # How many characters of a row are shown in the dead-letter file.
 _MAX_RECORD_CHARS = 1_000
 
 
-# How a record counts for the statistics of its ids, which are known sooner than an example is due: NOT as one that is learned from;
-# SHOWN and ACTED as one that only says so.
+# The column that says how a record updates statistics, which are known before its example is due. NOT marks a
+# training example that is not counted. SHOWN and ACTED mark count-only records.
 TALLY = "tally"
 NOT, SHOWN, ACTED = "not", "shown", "acted"
-# Offsets without a record are passed over in chunks of at most so many.
+# The maximum length of a chunk that skips offsets without records.
 _LOST_AT_ONCE = 65_536
 _NO_COLUMNS = pa.RecordBatch.from_pydict({"nothing": pa.nulls(0)})
-# The event time of a record whose own cannot be true; see ingest.stream.event_times.
+# The event time of a record whose own time is implausible. See ingest.stream.event_times.
 NO_TIME = int(np.iinfo(np.int64).min)
 
 
 def replaced(event_ts_us: I64) -> I64:
-    """Return event times with the replacement for each one that is not believed, or NO_TIME if it has none.
+    """Return event times with each untrusted time replaced, or NO_TIME if it has no replacement.
 
     A negative time other than NO_TIME is the bitwise complement of its replacement.
     """
@@ -51,10 +51,9 @@ def replaced(event_ts_us: I64) -> I64:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """A record that cannot be used for training: its place in the stream, the reason, its text.
+    """A record that cannot be used for training, with its position, the reason and its text.
 
-    reason: one of few texts, so that they can be counted. value: what of the record is to blame, where
-    that is known.
+    `reason` is one of a few fixed strings, so that reasons can be counted. `value` is the offending value.
     """
 
     partition: str
@@ -66,13 +65,14 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True)
 class EventChunk:
-    """Consecutive records of one partition, parsed into columns; the caller owns it.
+    """Consecutive records of one partition, parsed into columns. The caller owns the chunk.
 
-    Every record of span is a row, or rejected, or skipped. offsets: int64[n], the offset of each
-    row of columns, strictly increasing. rejected: records that cannot be used, by ascending offset.
-    skipped: how many records were dropped on purpose (worker.stream.skip_ranges). is_silent: of a quiet chunk, that whoever
-    keeps the partition did not answer: it may hold more. written_us: int64[n], when each row was appended, by the clock of
-    whoever keeps the partition; None: nobody asked for it, or it is not known.
+    Every record in `span` is either a row, rejected or skipped.
+
+    offsets, rejected: Each row's offset, int64[n], and the unusable records, both in ascending order.
+    skipped: The number of records that were dropped on purpose (worker.stream.skip_ranges).
+    is_silent: For an empty chunk, whether the partition's server did not respond and may have more records.
+    written_us: Each row's append time by the server's clock, int64[n], if it was requested and is known.
     """
 
     span: Span
@@ -85,11 +85,11 @@ class EventChunk:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether it only says that a live partition holds no more at present; see LiveSource."""
+        """Whether this chunk only signals that a live partition has no new records. See LiveSource."""
         return self.span.begin == self.span.end
 
     def renamed(self, partition: str) -> EventChunk:
-        """The same records of a partition that is called otherwise."""
+        """Return the same records under another partition name."""
         return replace(
             self,
             span=replace(self.span, partition=partition),
@@ -98,7 +98,7 @@ class EventChunk:
 
 
 def quiet_chunk(partition: str, end: int, *, is_silent: bool = False) -> EventChunk:
-    """What a live source yields where a partition has been read to its present end, or does not answer."""
+    """Return the empty chunk that a live source yields if a partition is idle or does not respond."""
     span = Span(partition, end, end)
     return EventChunk(span, np.empty(0, np.int64), _NO_COLUMNS, is_silent=is_silent)
 
@@ -106,7 +106,7 @@ def quiet_chunk(partition: str, end: int, *, is_silent: bool = False) -> EventCh
 def lost_chunks(
     partition: str, begin: int, end: int, columns: Sequence[str] = ()
 ) -> Iterator[EventChunk]:
-    """Chunks without rows over offsets that hold no record any more, or never did."""
+    """Yield chunks without rows that cover offsets whose records are deleted or never existed."""
     nothing = (
         pa.RecordBatch.from_pydict({name: pa.nulls(0) for name in columns})
         if columns
@@ -118,59 +118,59 @@ def lost_chunks(
 
 
 def close_stream(items: object) -> None:
-    """Close a generator that may be left before its end; whatever else gives items has nothing to close."""
+    """Close an iterator if it has a close() method, as generators do."""
     close = getattr(items, "close", None)
     if close is not None:
         close()
 
 
 class Source(Protocol):
-    """A replayable stream: an offset of a partition always names the same record."""
+    """A replayable stream, in which a partition and an offset always identify the same record."""
 
     def partitions(self) -> Sequence[str]:
-        """The names of the partitions, in a fixed order."""
+        """Return the partition names, in a fixed order."""
         ...
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """Chunks from offset begin to the end of the partition, in order, without gaps.
+        """Yield chunks from the offset `begin` to the end of the partition, in order and without gaps.
 
-        Raises ingest.errors.SourceError if the partition cannot be read, or not to its end; chunks
-        that were yielded before stay valid.
+        Raises ingest.errors.SourceError if the partition cannot be read to its end. Earlier chunks stay
+        valid.
         """
         ...
 
 
 @runtime_checkable
 class LiveSource(Source, Protocol):
-    """A source to which records are still added.
+    """A source that can still receive records and partitions.
 
-    Where `is_live`, partitions may be added, and read() does not end: once it has yielded all that a
-    partition holds at present, it yields a quiet chunk at once (quiet_chunk), and goes on when it is
-    asked again. So history is read as a finished source would yield it. Where nobody answers for a while, that chunk is
-    silent: others need not wait, but nothing may be concluded from it.
+    If `is_live`, read() never ends. It yields existing records as a finite source would, then immediately
+    yields an empty chunk (quiet_chunk), and polls again when it is resumed. If the server does not respond,
+    that chunk has `is_silent` set. Other partitions need not wait for it, but it does not prove that the
+    partition is idle.
     """
 
     @property
     def is_live(self) -> bool:
-        """Whether anybody may still add records."""
+        """Whether records may still be added."""
         ...
 
     def wait(self, timeout_s: float) -> None:
-        """Return as soon as there may be more to read in any partition, or after timeout_s."""
+        """Block until any partition may have new records, or for at most `timeout_s` seconds."""
         ...
 
 
 def live(source: Source) -> LiveSource | None:
-    """The source if records are still added to it, else None."""
+    """Return the source if it is live, or else None."""
     return source if isinstance(source, LiveSource) and source.is_live else None
 
 
 @runtime_checkable
 class Interruptible(Protocol):
-    """A live source that has nothing new while it cannot be read, and goes on by itself."""
+    """A live source that appears idle during an outage and recovers by itself."""
 
     def why_unread(self) -> str | None:
-        """Why there may be records that cannot be read for now; None: it can be read. Never waits."""
+        """Return why the source is currently unreadable, or None if it is readable. Does not block."""
         ...
 
 
@@ -179,9 +179,9 @@ def why_unread(source: Source) -> str | None:
 
 
 class Unread:
-    """Why records of a source cannot be read for now, as far as those know who read it in this process; None: all can be.
+    """A thread-safe callable that reports why parts of a source cannot be read in this process.
 
-    For any thread. A partition that broke off is not read on until begin().
+    A failed partition stays unread until begin() is called.
     """
 
     def __init__(self, source: Source) -> None:
@@ -189,32 +189,32 @@ class Unread:
         self._broken: dict[str, str] = {}
 
     def begin(self) -> None:
-        """All partitions are tried again."""
+        """Clear the recorded failures, because all partitions are about to be retried."""
         self._broken = {}
 
     def note(self, error: SourceError) -> None:
-        """A partition could not be read on; the others are."""
+        """Record that one partition has failed while the others continue."""
         self._broken = {**self._broken, error.partition: str(error)}
 
     def __call__(self) -> str | None:
-        """Why there may be records that are not read."""
+        """Return why some records cannot be read, or None if all can."""
         return why_unread(self._source) or "; ".join(self._broken.values()) or None
 
 
 @runtime_checkable
 class Previewed(Protocol):
-    """A source that shows how partitions begin without reading them."""
+    """A source that can return the first records of a partition cheaply."""
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        """The first PREVIEWED_RECORDS of a partition, or more, as cheaply as can be.
+        """Yield at least the first PREVIEWED_RECORDS records of a partition, as cheaply as possible.
 
-        Raises ingest.errors.SourceError if it cannot be read.
+        Raises ingest.errors.SourceError if the partition cannot be read.
         """
         ...
 
 
 def preview(source: Source, partition: str) -> Iterator[EventChunk]:
-    """The first records of a partition; see Previewed.preview."""
+    """Yield the first records of a partition, cheaply if the source supports it."""
     if isinstance(source, Previewed):
         return source.preview(partition)
     return source.read(partition, 0)
@@ -222,49 +222,49 @@ def preview(source: Source, partition: str) -> Iterator[EventChunk]:
 
 @runtime_checkable
 class KnownByContent(Protocol):
-    """A source whose partitions are known by what they hold."""
+    """A source that identifies its partitions by their content instead of their names."""
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Call partitions by the names under which they are known; what is noteworthy, in words.
+        """Match partitions to known names by content, and return notes for the user.
 
-        known: names that something was learned from, or that somebody was given to read.
+        known: The names of the partitions that were trained on or assigned.
         """
         ...
 
     def records(self, partition: str) -> int:
-        """How many records a partition has now. Raises ingest.errors.SourceError if it is damaged."""
+        """Return a partition's current record count. Raises ingest.errors.SourceError if it is corrupt."""
         ...
 
 
 @runtime_checkable
 class Retained(Protocol):
-    """A source that deletes old records, but none that somebody still needs."""
+    """A source that deletes old records, except those that a consumer still needs."""
 
     def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
-        """Keep records from these positions on, by partition, until this consumer says otherwise.
+        """Retain each partition's records from these positions on, until this consumer updates them.
 
-        Raises ingest.errors.SinkError, OSError.
+        Raises ingest.errors.SinkError or OSError.
         """
         ...
 
 
 def retained(source: Source) -> Retained | None:
-    """The source if it deletes old records, else None."""
+    """Return the source if it deletes old records, or else None."""
     return source if isinstance(source, Retained) else None
 
 
 def recognise(source: Source, known: Collection[str]) -> list[str]:
-    """Have a source keep to the known names, if its partitions could get others."""
+    """Make a source use the known partition names, if it identifies partitions by content."""
     return source.recognise(known) if isinstance(source, KnownByContent) else []
 
 
 def reject_rows(
     chunk: EventChunk, reasons: Mapping[int, str], values: Mapping[int, str] | None = None
 ) -> EventChunk:
-    """The chunk with some rows turned into rejected records.
+    """Return the chunk with some rows moved to its rejected records.
 
-    reasons: why, by row number; values: Rejected.value likewise. The text of such a record is its row as
-    JSON, cut to 1,000 characters.
+    `reasons` and `values` are keyed by row number. A record's text is its row as JSON, cut to 1,000
+    characters.
     """
     if not reasons:
         return chunk
@@ -291,7 +291,7 @@ def reject_rows(
 
 
 def row_text(columns: pa.RecordBatch, row: int) -> str:
-    """A row as JSON, cut to 1,000 characters. Never raises."""
+    """Return a row as JSON, cut to 1,000 characters. Never raises."""
     named = zip(columns.schema.names, columns.columns, strict=True)
     record = {name: python_value(column[row]) for name, column in named}
     return json.dumps(record, default=str)[:_MAX_RECORD_CHARS]

@@ -1,4 +1,4 @@
-"""A thread that makes the next items of an iterator while the current one is used."""
+"""A background thread that prefetches the items of an iterator."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
-# How long close() waits for the item that is being made; a source may block for ever.
+# How long close() waits for the item in progress, because a source may block forever.
 _CLOSE_S = 1.0
 
 
@@ -31,16 +31,14 @@ IDLE: Final = Idle.IDLE
 
 
 class Prefetcher(Generic[T]):
-    """An iterator whose items one thread makes ahead from another iterator; a context manager.
+    """An iterator that buffers up to `depth` items of another iterator, using a background thread.
 
-    At most depth finished items wait, in order. An exception of the inner iterator is raised here,
-    after the items before it. Leaving the context, or close(), stops the thread, which closes the
-    inner iterator, and waits for it for at most close_s. A thread that is blocked in its source for
-    longer is left behind: it is a daemon, and ends when the source returns.
+    An exception from the inner iterator is raised after the items before it. close(), or leaving the `with`
+    block, stops the thread and closes the inner iterator. A thread that stays blocked for `close_s` is
+    abandoned, and ends when its source returns.
 
-    Items go from thread to thread without the lock, which is for waiting alone: who waits says so first
-    and then looks again, who gives or takes does that first and then looks whether somebody waits. So only
-    one thread may take items, and close.
+    Items are passed without the lock, which is used only for waiting. A waiter sets its flag and then
+    rechecks, and the other side acts and then checks the flag. So only one thread may take items and close.
     """
 
     def __init__(self, items: Iterator[T], depth: int = 2, *, close_s: float = _CLOSE_S) -> None:
@@ -54,7 +52,7 @@ class Prefetcher(Generic[T]):
         self._failure: BaseException | None = None
         self._finished = False
         self._closed = False
-        # Whether the one who takes waits for an item, and the one who makes them for room.
+        # Whether the consumer is waiting for an item, and whether the producer is waiting for space.
         self._is_awaited = self._is_full = False
         self._thread = threading.Thread(target=self._run, name="prefetch", daemon=True)
         self._thread.start()
@@ -74,9 +72,9 @@ class Prefetcher(Generic[T]):
         return item
 
     def next_within(self, timeout_s: float) -> T | Literal[Idle.IDLE]:
-        """The next item, or IDLE if it is not ready within timeout_s.
+        """Return the next item, or IDLE if it is not ready within `timeout_s`.
 
-        Raises StopIteration after the last item, and whatever the inner iterator raises.
+        Raises StopIteration after the last item, and any error of the inner iterator.
         """
         return self._next(timeout_s)
 
@@ -88,7 +86,7 @@ class Prefetcher(Generic[T]):
                     lambda: self._ready or self._finished or self._closed, timeout_s
                 )
                 self._is_awaited = False
-        # Looked at first: what was made last is there by then.
+        # Read this flag first, so that the last item is already queued if it is set.
         has_ended = self._finished
         if self._closed:
             raise StopIteration
@@ -109,7 +107,7 @@ class Prefetcher(Generic[T]):
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Stop and drop the waiting items; returns when the thread has ended or is left behind."""
+        """Drop the buffered items and stop the thread, waiting at most `close_s` for it."""
         with self._changed:
             self._closed = True
             self._ready.clear()
@@ -118,7 +116,7 @@ class Prefetcher(Generic[T]):
             self._thread.join(self._close_s)
             if self._thread.is_alive():
                 logger.warning(
-                    "the source did not return from reading within %g s; its thread is left behind",
+                    "a read from the source did not return within %g s; abandoning its thread",
                     self._close_s,
                 )
 

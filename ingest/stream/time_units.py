@@ -1,4 +1,4 @@
-"""Recognise event times that are written in a larger unit than the job declares.
+"""Detection of event times that are written in a larger unit than the job declares.
 
 Seconds that are read as milliseconds fall in January 1970. The opposite mistake gives no valid time at all.
 """
@@ -23,10 +23,10 @@ _FIRST_LIKELY_US, _LAST_LIKELY_US = 32 * _YEAR_US, 70 * _YEAR_US
 
 
 def wrong_units(times: I64, spec: EventTimeSpec, first_times: Callable[[], I64]) -> dict[int, str]:
-    """Return the reason, by row, for each time that is plausible only in another unit.
+    """Return the rejection reason of each row whose time is plausible only in another unit.
 
-    times: int64[n], in microseconds, as `spec` reads them. first_times: returns the first times of the source. A source that
-    counts from an origin of its own passes through 1970 legitimately, and nothing of it is rejected.
+    `times` is in microseconds, as `spec` reads them. `first_times` returns the source's first times. A source
+    that counts from its own origin legitimately passes through 1970, and none of its rows is rejected.
     """
     if spec.format not in _UNITS or times.min(initial=_YEAR_US) >= _YEAR_US:
         return {}

@@ -40,10 +40,10 @@ class Windows(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Cutting:
-    """The rules by which a stream is cut into batches.
+    """The rules for cutting a stream into batches.
 
-    times: returns the event time of each row, in microseconds. size_at: returns the most examples that are read at once,
-    from a place on. sizes: see worker.stream.batching. first_tick: is added to all ticks.
+    times, sizes: Return each row's event time in microseconds, and its number of examples.
+    size_at, first_tick: Returns the batch size limit at a stream position, and an offset for all ticks.
     """
 
     times: Callable[[MicroBatch], I64]
@@ -100,7 +100,7 @@ class _Buffer:
         self._cutting = cutting
         self._held: MicroBatch | None = None
         self._ticks: I64 = np.empty(0, np.int64)
-        # For each record and for the end: how many examples come before, and the first record of its slate.
+        # For each record and for the end: the number of earlier examples, and its slate's first record.
         self._before: I64 = np.zeros(1, np.int64)
         self._slate_begins: I64 = np.zeros(1, np.int64)
         self._latest = cutting.first_tick

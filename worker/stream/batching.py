@@ -1,4 +1,4 @@
-"""Batches of batch_size examples each, however the stream comes in pieces."""
+"""Regrouping of a stream's pieces into batches of `batch_size` examples."""
 
 from __future__ import annotations
 
@@ -21,17 +21,16 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.worker.stream.micro_batch import MicroBatch
 
-    # How many examples each of n records becomes, at least 1: int64[n].
+    # Returns the number of examples that each record becomes, at least 1, as int64[n].
     Sizes = Callable[[pa.RecordBatch], I64]
 
-# Small batches are read and prepared together, up to so many records of them: what a call costs is then
-# shared by all. More would wait longer for those that learn, and gain little. Benchmark: benchmarks.train,
-# lr_default_batch_vs_vw.
+# Small batches are read and prepared together, up to this many records, to amortize call overhead. More would
+# add latency for little gain. Benchmark: benchmarks.train, lr_default_batch_vs_vw.
 _RECORDS_AT_ONCE = 8_192
 
 
 def batches_at_once(batch_size: int) -> int:
-    """How many batches of this size are best read and prepared together."""
+    """Return how many batches of this size to read and prepare together."""
     return max(1, _RECORDS_AT_ONCE // batch_size)
 
 
@@ -43,18 +42,19 @@ def batches(
     sizes: Sizes | None = None,
     at_once: int = 1,
 ) -> Iterator[MicroBatch]:
-    """The records of a stream from place begin on, gapless and in order, in batches.
+    """Yield a stream's records from position `begin` to `stop` (exclusive) in batches, without gaps.
 
-    pieces: they follow one another from begin on; None: no more come at present, so nothing is kept waiting
-    for a full batch. sizes: None: every record is one example. A batch has
-    as many whole records as make batch_size examples at most, but at least one. The last batch is shorter
-    where the stream, or stop (exclusive; None: the end of the stream), cuts it. The batches depend on the
-    records alone, not on how they come in pieces. at_once: where every record is one example, up to so
-    many whole batches that lie in one piece come as one, for MicroBatch.split_every(). A SourceError is raised after the batch of the records
-    that were read before it.
+    A batch holds as many whole records as fit into `batch_size` examples, but at least one. Batches do not
+    depend on the sizes of the pieces. A SourceError is raised after the batch of the records read before it.
+
+    pieces: Consecutive pieces from `begin`. None means that the stream is idle, and flushes a partial batch.
+    sizes: Returns each record's number of examples. If None, every record is one example.
+    at_once: Without `sizes`, up to this many batches from one piece come as one, for split_every().
     """
     if batch_size < 1 or begin < 0:
-        raise ValueError(f"batch_size {batch_size} must be above 0 and begin {begin} at least 0")
+        raise ValueError(
+            f"batch_size must be above 0 and begin at least 0, not {batch_size} and {begin}"
+        )
     if stop is not None and begin >= stop:
         return
     parts: list[MicroBatch] = []
@@ -104,10 +104,11 @@ def batches_of_slates(
     stop: int | None,
     sizes: Sizes | None = None,
 ) -> Iterator[MicroBatch]:
-    """Yield batches of as many whole slates as fit, but at least one. Slates that overlap stay in one batch.
+    """Yield batches of as many whole slates as fit, but at least one. Overlapping slates stay together.
 
-    pieces: they end between slates (worker.stream.slates). size_at: returns the most examples of a batch, by the place where it
-    begins. stop: a slate that continues beyond it comes after it, unless the stream begins with it.
+    pieces: Pieces that end between slates (worker.stream.slates).
+    size_at: Returns the maximum number of examples in the batch that starts at a position.
+    stop: The end position. A slate that crosses it is left out, unless the stream starts with that slate.
     """
     if stop == 0:
         return
@@ -144,7 +145,7 @@ def batches_of_slates(
 
 
 def examples_before(piece: MicroBatch, sizes: Sizes | None) -> I64:
-    """How many examples the first i records come to: int64[n + 1]. One without a row counts as one."""
+    """Return the cumulative example counts, int64[n + 1]. A record without a row counts as one."""
     if sizes is None:
         return np.arange(piece.end - piece.begin + 1)
     each = np.ones(piece.end - piece.begin, np.int64)

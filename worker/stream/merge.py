@@ -1,11 +1,9 @@
-"""Partitions merged into one stream by event time, record by record.
+"""Merging of partitions into one stream by event time.
 
-The next record is always the one with the earliest key, of the partitions' next records; of equal keys
-the partition that comes first in the list. So the order is a function of where each partition stands and
-of what it holds, not of what was read before or in which chunks.
-
-A live partition that has been read to its present end is quiet: the others go on without it, and what it gets later comes
-after what was read of them meanwhile.
+The next record is always the one with the smallest key, and ties go to the partition that is listed first.
+The order therefore depends only on the partitions' positions and content, not on chunk sizes or earlier
+reads. An idle live partition does not block the others, so its later records follow those read in the
+meantime.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I32, I64
     from trilith.ingest.stream.event_times import TimedChunk
 
-    # Waits a little for more records of a live stream; False: nobody wants more.
+    # Waits briefly for new records of a live stream. Returns False if reading should stop.
     Wait = Callable[[], bool]
 
 logger = logging.getLogger(__name__)
@@ -41,10 +39,9 @@ _WAITING_RECORDS = 1 << 18
 
 @dataclass(frozen=True, slots=True)
 class Feed:
-    """One partition to merge, from record `begin` on.
+    """One partition to merge, starting at record `begin`. `open` yields its chunks from an offset.
 
-    earliest: no record of it that has a time has a lower key; it is not opened before the stream gets
-    there. open: its chunks from an offset on.
+    earliest: A lower bound on its keys. The partition is not opened until the merge reaches that time.
     """
 
     partition: str
@@ -62,15 +59,15 @@ def merged(
     wait: Wait | None = None,
     on_broken: Callable[[SourceError], object] | None = None,
 ) -> Iterator[MicroBatch | None]:
-    """The records of all feeds in the order of time, in pieces of any size.
+    """Yield the records of all feeds in event-time order, in pieces of any size.
 
-    place: how many records of the stream come before. Partitions of the same hours are read side by side.
-    Where they are more than most_open, the files of the others are closed between two looks, and about
-    waiting_records of these together wait in memory. A partition that cannot be read to its end is left there, and the
-    others go on. Raises ingest.errors.SourceError for it, once they have ended.
+    If more than `most_open` partitions overlap in time, the excess files are closed between reads and buffer
+    about `waiting_records` records in total. If a partition fails, the others continue, and its SourceError
+    is raised after they end.
 
-    wait: of a live stream, which keeps all files open and tells of a broken partition at once. It is called where all feeds are
-    quiet, after None was yielded: there is no more at present. on_broken: told of a partition that a live stream goes on without.
+    place: The stream position of the first record.
+    wait: Set for a live stream, which keeps all files open. It is called after yielding None for idle feeds.
+    on_broken: Called as soon as a partition of a live stream fails.
     """
     if wait is not None:
         most_open = len(feeds)
@@ -88,7 +85,7 @@ def merged(
             active = _filled(active, most_open, waiting_records, failures)
             while wait is not None and failures:
                 failure = failures.pop()
-                logger.error("%s; the other partitions are read on", failure)
+                logger.error("%s; continuing with the other partitions", failure)
                 if on_broken is not None:
                     on_broken(failure)
             ready = [one for one in active if not one.is_quiet]
@@ -103,7 +100,7 @@ def merged(
                 continue
             limit = min((int(one.keys[-1]), one.rank) for one in ready)
             if waiting and (waiting[-1].feed.earliest, waiting[-1].rank) < limit:
-                # Up to where the next one may begin; then it is opened.
+                # Merge up to the next partition's earliest time, then open that partition.
                 limit = (waiting[-1].feed.earliest, waiting[-1].rank)
                 parts = [(one, one.count_to(limit)) for one in ready]
                 active.append(waiting.pop())
@@ -124,7 +121,7 @@ def merged(
 def _filled(
     active: Sequence[_Reading], most_open: int, waiting_records: int, failures: list[SourceError]
 ) -> list[_Reading]:
-    """Read on where nothing waits; those that have not ended. Whoever has a file open keeps it."""
+    """Refill empty buffers, and return the partitions that have not ended. Open files stay open."""
     budget = max(1, waiting_records // max(1, len(active) - most_open))
     room = most_open - sum(one.is_open for one in active)
     filled = []
@@ -140,35 +137,35 @@ def _filled(
 
 
 class _Reading:
-    """A feed, and those of its next records that have been read."""
+    """A feed with its buffered records."""
 
     def __init__(self, rank: int, feed: Feed) -> None:
         self.rank = rank
         self.feed = feed
         self.position = feed.begin
-        # Whether it held no more when it was last asked.
+        # Whether the last poll returned no records.
         self.is_quiet = False
         self._chunks: Iterator[TimedChunk] | None = None
-        # The first has a record that waits, or is the only one.
+        # The first chunk has an unread record, unless it is the only chunk.
         self._waiting: deque[TimedChunk] = deque()
 
     @property
     def is_open(self) -> bool:
-        """Whether its file is."""
+        """Whether the partition's file is open."""
         return self._chunks is not None
 
     @property
     def keys(self) -> I64:
-        """int64[m], of the next records that wait; at least one after fill()."""
+        """The merge keys of the next buffered records, of which there is at least one after fill()."""
         if not self._waiting:
             return np.empty(0, np.int64)
         first = self._waiting[0]
         return first.keys[self.position - first.chunk.span.begin :]
 
     def fill(self, budget: int | None) -> bool:
-        """Read on where nothing waits; False: the partition has ended.
+        """Read more if the buffer is empty. Return False if the partition has ended.
 
-        budget: how many records may wait, with the file closed; None: a chunk, with the file open.
+        budget: Buffer this many records and close the file. If None, read one chunk and keep the file open.
         """
         self.is_quiet = False
         while len(self.keys) == 0:
@@ -200,26 +197,26 @@ class _Reading:
         except SourceError:
             if not self._waiting:
                 raise
-            # It is met again once what came before it has been taken.
+            # The error recurs once the earlier records have been taken.
 
     def count_to(self, limit: tuple[int, int]) -> int:
-        """How many of the records that wait come at (key, rank) or before it."""
+        """Return how many buffered records sort at or before (key, rank)."""
         key, rank = limit
         return int(np.searchsorted(self.keys, key, "right" if self.rank <= rank else "left"))
 
     def take(self, count: int) -> TimedChunk:
-        """The next records, at least one."""
+        """Remove and return the next `count` records, at least one."""
         begin, self.position = self.position, self.position + count
         return self._waiting[0].within(begin, self.position)
 
     def close(self) -> None:
-        """Close the file; fill() opens it again."""
+        """Close the file. fill() reopens it."""
         close_stream(self._chunks)
         self._chunks = None
 
 
 def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
-    """The next records of one or more readings, as many as are said of each, in order."""
+    """Merge the given number of records from each partition into one piece."""
     parts = sorted(parts, key=lambda part: part[0].rank)
     offsets = tuple(one.position for one, _ in parts)
     keys = np.concatenate([one.keys[:count] for one, count in parts]) if len(parts) > 1 else None
@@ -258,7 +255,7 @@ def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
 
 
 def _alone(part: TimedChunk, place: int) -> MicroBatch:
-    """Records of one partition: nothing is copied."""
+    """Build a piece from one partition without copying."""
     chunk = part.chunk
     shift = place - chunk.span.begin
     return MicroBatch(

@@ -1,4 +1,4 @@
-"""The micro-batch: consecutive records of a worker's stream, whatever partitions they are of."""
+"""The micro-batch, which holds consecutive records of a worker's merged stream."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Misfit(NamedTuple):
-    """A record that cannot be used, and its place in the stream."""
+    """An unusable record and its position in the merged stream."""
 
     place: int
     record: Rejected
@@ -30,16 +30,16 @@ class Misfit(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MicroBatch:
-    """The records [begin, end) of a worker's stream, which merges partitions; the caller owns it.
+    """The records [begin, end) of a worker's stream, merged from its partitions. The caller owns it.
 
-    A place counts the records of the stream that come before. Every place is a row, or a misfit, or
-    skipped; once records are exploded, it may be several rows. places: int64[n], the place of each row,
-    ascending. event_ts_us: int64[n], negative if a record's own is not believed (ingest.stream.events.replaced).
-    origins: int32[end - begin], the number in `partitions` of the partition that each record is of;
-    None: all are of the first. offsets: by number, where the partition stands before the first.
-    skipped: how many records were dropped on purpose (worker.stream.skip_ranges). slates: int64[n], the place at which
-    each row's slate begins (worker.stream.slates); None: each record is a slate.
-    ranks: by partition, its place among all of the source, from 1 on; None: this worker reads all partitions.
+    A "place" is a position in the merged stream. Each record is a row, rejected or skipped, and an exploded
+    record may be several rows.
+
+    places, event_ts_us: Each row's place, ascending, and its time, which is negative if it is not trusted.
+    origins: Each record's index into `partitions`, int32[end - begin], or None if all are from the first.
+    offsets: Each partition's offset at the start of the batch.
+    slates: The place at which each row's slate begins, or None if each record is its own slate.
+    ranks: Each partition's 1-based rank in the source, or None if this worker reads all partitions.
     """
 
     begin: int
@@ -66,7 +66,7 @@ class MicroBatch:
 
     @property
     def slate_starts(self) -> I64:
-        """The place at which each row's slate begins: int64[n]."""
+        """The place at which each row's slate begins, int64[n]."""
         return self.places if self.slates is None else self.slates
 
     def slates_at(self, rows: slice | I64 | Bool) -> I64 | None:
@@ -75,7 +75,7 @@ class MicroBatch:
 
     @property
     def spans(self) -> Spans:
-        """What it covers, one span for each partition that it has records of."""
+        """The offset ranges that the batch covers, one for each partition that has records in it."""
         return tuple(
             Span(partition, begin, begin + count)
             for partition, begin, count in zip(
@@ -86,19 +86,16 @@ class MicroBatch:
 
     @property
     def rejected(self) -> list[Rejected]:
-        """The records that cannot be used, in the order of the stream."""
+        """The unusable records, in stream order."""
         return [misfit.record for misfit in self.misfits]
 
     def source_of(self, place: int) -> tuple[str, int]:
-        """The partition of a record, and its offset there."""
+        """Return the partition and offset of the record at a place."""
         number = 0 if self.origins is None else int(self.origins[place - self.begin])
         return self.partitions[number], self.offsets[number] + self._counts(place)[number]
 
     def split_at(self, place: int) -> tuple[MicroBatch, MicroBatch]:
-        """The records before a place, and those from it on; columns are shared, not copied.
-
-        No record may have several rows.
-        """
+        """Split the batch at a place without copying columns. No record may have several rows."""
         row = int(np.searchsorted(self.places, place))
         cut = place - self.begin
         misfits = [misfit for misfit in self.misfits if misfit.place < place]
@@ -129,9 +126,9 @@ class MicroBatch:
         return before, after
 
     def split_every(self, n: int) -> Iterator[tuple[slice, MicroBatch]]:
-        """Its records n at a time, each part with its rows here; columns are shared, not copied.
+        """Yield parts of n records, each with its slice of this batch's rows, without copying columns.
 
-        No record may have several rows, and no slate several records.
+        No record may have several rows, and no slate may have several records.
         """
         cuts = np.append(np.arange(self.begin, self.end, n), self.end)
         rows = np.searchsorted(self.places, cuts).tolist()
@@ -158,7 +155,7 @@ class MicroBatch:
             yield own, part
 
     def offsets_of(self, at: I64) -> I64:
-        """The offsets, each in its partition, of records: int64[n], ascending, counted from the first."""
+        """Return the partition offsets of the records at the ascending indices `at`."""
         if self.origins is None:
             return self.offsets[0] + at
         numbers = self.origins[at]
@@ -170,7 +167,7 @@ class MicroBatch:
         return offsets
 
     def only(self, rows: I64) -> MicroBatch:
-        """With some of its rows, int64[k], ascending; the records of the others teach nothing."""
+        """Return the batch with only these rows, int64[k], ascending. Its spans do not change."""
         chosen = np.zeros(len(self.places), np.bool_)
         chosen[rows] = True
         return replace(
@@ -184,9 +181,9 @@ class MicroBatch:
     def reject(
         self, reasons: Mapping[int, str], values: Mapping[int, str] | None = None
     ) -> MicroBatch:
-        """With some records turned into misfits; see ingest.stream.events.reject_rows.
+        """Return the batch with some records rejected. See ingest.stream.events.reject_rows.
 
-        Of several rows of a record the first with a reason tells it, and all go.
+        If a record has several rows, all are removed, and the first with a reason is reported.
         """
         if not reasons:
             return self
@@ -213,7 +210,7 @@ class MicroBatch:
         )
 
     def _offsets_at(self, places: I64) -> I64:
-        """Where the partitions stand before each of k places: int64[k, partitions]."""
+        """Return each partition's offset at each of k places, int64[k, partitions]."""
         offsets = np.tile(np.array(self.offsets, np.int64), (len(places), 1))
         if self.origins is None:
             offsets[:, 0] += places - self.begin
@@ -224,7 +221,7 @@ class MicroBatch:
         return offsets
 
     def _counts(self, place: int) -> list[int]:
-        """By number of the partition, how many of its records come before a place."""
+        """Return how many of each partition's records come before a place."""
         if self.origins is None:
             return [place - self.begin, *[0] * (len(self.partitions) - 1)]
         before = self.origins[: place - self.begin]
@@ -233,7 +230,7 @@ class MicroBatch:
 
 
 def joined(batches: Sequence[MicroBatch]) -> MicroBatch:
-    """One of one or more that follow one another; columns are copied unless there is only one."""
+    """Concatenate one or more consecutive micro-batches. A single batch is not copied."""
     filled = [batch for batch in batches if batch.begin < batch.end] or list(batches[:1])
     if len(filled) == 1:
         return filled[0]

@@ -1,6 +1,6 @@
-"""Sampled negatives: which of them are learned from is a function of their place in the stream.
+"""Negative downsampling, decided by a hash of each example's position in the stream.
 
-So whoever reads a record again decides the same, in whatever batch it comes.
+A record that is read again therefore gets the same decision, whichever batch it is in.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 def sampled(
     records: MicroBatch, batch: Batch, sampling: NegativeSampling
 ) -> tuple[MicroBatch, Batch, I64 | None]:
-    """All positives, and a share of the negatives; row i of both is the same example. Positions move past the others.
+    """Keep all positives and a fraction of the negatives. Positions still advance past the rest.
 
-    Also which rows these are, int64[k]; None: all.
+    Returns the kept records, the matching batch, and the kept row indices, or None if all were kept.
     """
     labels = batch.labels
     if labels is None or not batch.size:
@@ -44,7 +44,7 @@ def sampled(
 
 
 def keys_of_rows(records: MicroBatch) -> U64:
-    """A number for each row, uint64[n], of its partition, its offset there and its place in the record."""
+    """Return a hash of each row's partition, offset and index within its record, uint64[n]."""
     at = records.places - records.begin
     offsets, salts = records.offsets_of(at), np.empty(len(at), np.uint64)
     numbers = np.zeros(len(at), np.int32) if records.origins is None else records.origins[at]

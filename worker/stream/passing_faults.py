@@ -1,4 +1,4 @@
-"""Faults that pass, as where a network file system hangs: a live partition is read on after them."""
+"""Retries for live partitions after transient errors, such as a hung network file system."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ _PASSING = frozenset(
         errno.ENETRESET,
     }
 )
-# Between two attempts a partition is passed over, twice as often each time, and this often at most: about a second.
+# The backoff between attempts, counted in idle polls, doubles up to this limit of about a second.
 _MOST_PASSED_OVER = 64
 
 
 def is_passing(error: BaseException | None) -> bool:
-    """Whether the machine or the network is at fault, and not what is read."""
+    """Return whether an error comes from the machine or the network instead of the data."""
     while error is not None:
         if isinstance(error, OSError) and error.errno in _PASSING:
             return True
@@ -54,10 +54,9 @@ def read_on(
     *,
     most_attempts: int | None = None,
 ) -> Iterator[EventChunk]:
-    """The chunks of a live partition from `begin` on. While it cannot be read, it is silent.
+    """Yield a live partition's chunks from `begin`, and silent chunks during transient errors.
 
-    read: its chunks from an offset on. most_attempts: so often it is tried where it stands; None: for ever. Raises SourceError
-    for faults that do not pass.
+    Raises SourceError for other errors, or after `most_attempts` failures at the same offset.
     """
     attempts = 0
     while True:
@@ -71,7 +70,7 @@ def read_on(
             if not is_passing(error) or attempts == most_attempts:
                 raise
             if attempts == 1:
-                logger.warning("%s; it is tried again", error)
+                logger.warning("%s; retrying", error)
         else:
             return
         finally:

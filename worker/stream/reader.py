@@ -1,8 +1,8 @@
-"""The stream reader: some partitions of a source as one stream, from where the shards stand.
+"""The stream reader, which reads a source's partitions as one stream from the shards' positions.
 
-Shards may stand at different positions, after one was restored. A batch that some of them have applied
-and others not must be the same batch again, and no batch may straddle where any shard stands. So the
-stream is read in stages: from the oldest positions to those of the next shard, and so on; then to its end.
+After a restore, shards may be at different positions. A batch that only some shards have applied must be
+rebuilt identically, and no batch may cross a shard's position. So the stream is read in stages, from the
+oldest positions to those of each next shard, and then to its end.
 """
 
 from __future__ import annotations
@@ -49,23 +49,23 @@ if TYPE_CHECKING:
     from trilith.worker.stream.batching import Sizes
     from trilith.worker.stream.slates import SlateKeys
 
-# How long a quiet live stream waits before it looks whether anybody still wants more.
+# How long an idle live stream waits before it checks whether to stop.
 _QUIET_S = 0.02
-# How often it is tried to read what some shard lacks, before that is given up: for two and a half minutes or more.
+# The attempts to reread records that a shard lacks, which take at least two and a half minutes.
 _MOST_ATTEMPTS = 256
 _PREVIEWED_PARTITIONS = 4
 LOST = "could not be read again, after a restart or a shard's failure"
 
 
 class StreamReader:
-    """Reads partitions of a source in the order of event time, batch_size examples at a time.
+    """A reader of a source's partitions in event-time order, in batches. Not thread-safe.
 
-    columns: the names of those that whoever reads wants, for batches without rows. max_jump_us: see
-    ingest.stream.event_times.timed. sizes: how many examples a record becomes; None: one.
-    at_once: how many batches may come as one (worker.stream.batching). is_over: asked while a live stream is quiet,
-    whether it is to end: nobody wants more. on_broken: see worker.stream.merge.merged. slate_keys: identifies the slates, which no
-    batch splits; None: each record is one. size_at: see worker.stream.batching.batches_of_slates. windows: aligns the stream with those of other workers, which may be
-    in another pass; None: there are none. clock: the wall clock with which event times are compared. It remembers when partitions begin; for one thread at a time.
+    columns: The column names for batches without rows.
+    max_jump_us, clock: The limit and the wall clock for checking event times (ingest.stream.event_times).
+    sizes, at_once, size_at: See worker.stream.batching. For `on_broken`, see worker.stream.merge.merged.
+    is_over: Returns whether to end a live stream. It is polled while the stream is idle.
+    slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
+    windows: Aligns the stream with those of other workers, which may be in another pass.
     """
 
     def __init__(
@@ -117,15 +117,14 @@ class StreamReader:
         stop: int | None = None,
         only_uneven: bool = False,
     ) -> Iterator[MicroBatch]:
-        """Batches of these partitions, from the oldest position of any shard.
+        """Yield batches of these partitions, starting at the oldest position of any shard.
 
-        partitions: those that come first are read first where times are equal. standings: where each
-        shard stands; one that lacks a partition stands at its beginning. place: how many records of the
-        stream come before. stop: the place at which to end. only_uneven: nothing beyond what some shard
-        has and another lacks.
+        Records that some shard has applied but that can no longer be read are rejected. Raises
+        ingest.errors.SourceError for an unreadable partition after the others have ended.
 
-        Records that some shard has and that cannot be read any more are misfits of their own. Raises
-        ingest.errors.SourceError for partitions that cannot be read to their end, after all others.
+        partitions, standings: The partitions in tie-breaking order, and each shard's positions (0 if absent).
+        place, stop: The stream positions at which to start counting and at which to end.
+        only_uneven: Read only the records that some shards have applied and others have not.
         """
         failures: list[SourceError] = []
         ranks = self._ranks(partitions, standings)
@@ -172,9 +171,9 @@ class StreamReader:
         stop: int | None,
         failures: list[SourceError],
     ) -> Generator[MicroBatch]:
-        """What lies between some positions and others; limits None: the rest."""
+        """Yield the batches from `begins` to `limits`, or to the end if `limits` is None."""
         names = [name for name in begins if limits is None or begins[name] < limits[name]]
-        # What has been begun has been reached by the stream; of one alone it does not matter.
+        # Start times matter only for unread partitions, and only if there are several partitions.
         earliest = self._begins([name for name in names if not begins[name] and len(names) > 1])
         feeds = [
             Feed(
@@ -217,7 +216,7 @@ class StreamReader:
         return replaced(records.event_ts_us)
 
     def _wait(self, source: LiveSource) -> bool:
-        """Wait for more; False: nobody wants it."""
+        """Wait for new records. Return False if reading should stop."""
         if not self._is_over():
             source.wait(_QUIET_S)
         return not self._is_over()
@@ -234,25 +233,25 @@ class StreamReader:
             if limit is not None and chunk.chunk.is_quiet:
                 source = live(self._source)
                 if chunk.chunk.is_silent and source is not None and self._wait(source):
-                    continue  # whoever keeps it has to come back first
-                return  # some shard has had more of it: that is lost
+                    continue  # wait for the partition's server to return
+                return  # the remaining records, which some shard has applied, are lost
             yield chunk.within(begin, limit)
             if limit is not None and chunk.chunk.span.end >= limit:
                 return
 
     def _begins(self, partitions: Sequence[str]) -> Positions:
-        """Up to which time each may stay closed."""
+        """Return the event time until which each partition can stay closed."""
         found = {name: self._begin_of(name) for name in partitions}
         before = BEFORE_ALL
         for name in sorted(found, key=found.__getitem__):
             if self._max_jump_us is not None and found[name] - before > self._max_jump_us:
-                # After a gap, or its first records only say so: then it would come long after its turn.
+                # This is a real gap, or the first times are wrong and would open the partition too late.
                 found[name] = self._earliest[name] = min(found[name], self._first_believed(name))
             before = max(before, found[name])
         return found
 
     def _first_believed(self, partition: str) -> int:
-        """The first event time that is not absurd beside those after it."""
+        """Return a partition's first plausible event time."""
         try:
             for chunk in self._timed(partition, 0, limit=None):
                 if chunk.chunk.is_quiet:
@@ -260,11 +259,11 @@ class StreamReader:
                 if chunk.keys[-1] > BEFORE_ALL:
                     return int(chunk.keys[chunk.keys > BEFORE_ALL][0])
         except SourceError:
-            pass  # it is met again, and told, when the partition is read
+            pass  # the error is reported when the partition is read
         return BEFORE_ALL
 
     def _begin_of(self, partition: str) -> int:
-        """No record of the partition comes before this time, but for one whose own is no guide."""
+        """Return a lower bound on a partition's plausible event times."""
         if partition not in self._earliest:
             self._earliest[partition] = self._look_at(partition)
         return self._earliest[partition]
@@ -292,7 +291,7 @@ class StreamReader:
                 if chunk.span.end >= PREVIEWED_RECORDS or chunk.is_quiet:
                     break
         except SourceError:
-            return []  # it is met again, and reported, when the partition is read
+            return []  # the error is reported when the partition is read
         return times
 
     def _lost(self, partition: str, begin: int, end: int, place: int) -> MicroBatch:
@@ -317,10 +316,10 @@ class StreamReader:
 
 
 def stages(partitions: Sequence[str], standings: Sequence[Mapping[str, int]]) -> list[Positions]:
-    """Up to which positions to read, one after another, so that no batch straddles where a shard stands.
+    """Return the successive positions to read up to, so that no batch crosses a shard's position.
 
-    Shards that one worker has fed stand one behind another. Where several workers have, they may each be
-    ahead in some partition: then one partition is evened out after another.
+    Shards that one worker has fed are totally ordered. After several workers, each shard may be ahead in a
+    different partition, and the partitions are then leveled one at a time.
     """
     own = [{name: each.get(name, 0) for name in partitions} for each in standings]
     ordered = sorted(own, key=lambda each: sum(each.values()))
@@ -340,7 +339,7 @@ def stages(partitions: Sequence[str], standings: Sequence[Mapping[str, int]]) ->
 
 
 def _gapless(chunks: Iterator[EventChunk], partition: str, begin: int) -> Iterator[EventChunk]:
-    """The chunks, which follow one another from begin on. Raises SourceError where one does not."""
+    """Yield the chunks, and raise SourceError if they are not consecutive from `begin`."""
     try:
         for chunk in chunks:
             if chunk.span.begin != begin:

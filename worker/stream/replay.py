@@ -1,11 +1,8 @@
-"""Replay: beside what is new, a share of what was learned before, so that a model which drifts along forgets less.
+"""Experience replay, which mixes earlier examples into the stream so that the model forgets less.
 
-Which examples come again, and beside which records, is a function of the partition and its offsets alone. So
-a record that is read again, after a failure or for a shard that lacks it, brings the same ones with it.
-
-The records of a partition are divided into blocks. Those of a block bring one run of earlier records with them,
-from a place that a hash of the block chooses among all that came before; so all of history is as likely, and a block
-costs one look back.
+The replayed examples depend only on the partition and offset, so a record that is read again brings the same
+ones. Each partition is divided into blocks. A hash of the block selects one run of earlier records, uniformly
+over all history, so each block needs only one extra read.
 """
 
 from __future__ import annotations
@@ -27,34 +24,34 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.worker.stream.preparation import Prepared
 
-    # The examples of some records of a partition, ready to learn from. Raises SourceError.
+    # Returns the training examples of a span of records. Raises SourceError.
     ReadExamples = Callable[[Span], Batch]
 
 logger = logging.getLogger(__name__)
 
-# A block is as long as all that came before it, up to this: looking back opens files, and may read through them.
+# A block is as long as all earlier records, up to this limit, because rereading may scan whole files.
 _LONGEST_BLOCK = 1 << 18
 _FIRST_BLOCK = 1 << 12
-# Earlier examples come together, once for so many records: a batch of 64 would get one or two each time, and
-# joining costs as much for them as for thirty.
+# Replayed examples are added once per this many records. Otherwise a batch of 64 would get one or two, and
+# concatenating those costs as much as thirty.
 _STRIDE = 1 << 8
 _MOST = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class ReplaySpec:
-    """share: of all that is learned from, how much was learned from before; up to a half."""
+    """The replay settings. `share` is the replayed fraction of all training examples, at most a half."""
 
     share: float
 
     def __post_init__(self) -> None:
         if not 0 < self.share <= _MOST:
             raise SourceSpecError(
-                f"found a share of {self.share:g} to replay; set it above 0 and up to {_MOST:g}"
+                f"the replay share is {self.share:g}; set it above 0 and up to {_MOST:g}"
             )
 
     def run_of(self, block: Span) -> Span:
-        """The earlier records that come with those of a block."""
+        """Return the span of earlier records to replay with a block."""
         count = round((block.end - block.begin) * self.share / (1 - self.share))
         drawn = xxh3_64_intdigest(f"{block.partition}@{block.begin}".encode()) / 2**64
         begin = int(drawn * (block.begin - count + 1))
@@ -62,7 +59,7 @@ class ReplaySpec:
 
 
 def block_of(partition: str, offset: int) -> Span | None:
-    """The block of a record; None: too little came before it."""
+    """Return a record's block, or None if too few records precede it."""
     if offset < _FIRST_BLOCK:
         return None
     length = min(1 << (offset.bit_length() - 1), _LONGEST_BLOCK)
@@ -73,9 +70,9 @@ def block_of(partition: str, offset: int) -> Span | None:
 def with_replays(
     stream: Iterable[Prepared], spec: ReplaySpec, read: ReadExamples
 ) -> Iterator[Prepared]:
-    """The batches of a stream, some with earlier examples behind their own: Prepared.replayed.
+    """Yield the batches, appending replayed examples to some of them (Prepared.replayed).
 
-    What cannot be read any more is not replayed, and a warning says so.
+    Records that can no longer be read are not replayed, and a warning is logged.
     """
     replay = _Replay(spec, read)
     try:
@@ -92,7 +89,7 @@ def with_replays(
 
 
 class _Replay:
-    """The runs of the blocks that partitions are in."""
+    """A cache of the replayed run for each partition's current block."""
 
     def __init__(self, spec: ReplaySpec, read: ReadExamples) -> None:
         self._spec = spec
@@ -100,7 +97,7 @@ class _Replay:
         self._runs: dict[str, tuple[Span, Batch | None]] = {}
 
     def beside(self, span: Span) -> Iterator[Batch]:
-        """Earlier examples that come with these records: with every _STRIDE-th of them some."""
+        """Yield the earlier examples to replay with a span, some for every _STRIDE records."""
         at = span.begin // _STRIDE
         while at < span.end // _STRIDE:
             block = block_of(span.partition, at * _STRIDE)

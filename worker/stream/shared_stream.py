@@ -1,9 +1,8 @@
-"""One reading of a stream for several learners: each gets every item, in order, and none is made twice.
+"""A stream that is read once and shared by several learners, each of which gets every item in order.
 
-Items are links of a chain, and each follower holds on to one of them, so what all have taken is freed by itself. Whoever
-comes to the end of the chain makes the next items, for all. Nobody gets further ahead of the slowest than most_ahead.
-
-Followers take turns: more of them at work than there are processors would only take the interpreter's lock from each other.
+Items form a linked list, so an item is freed once all followers have passed it. The follower that reaches the
+end produces the next items for all, and none may lead the slowest by more than `most_ahead`. Followers take
+turns, because running more of them than there are CPUs would only cause GIL contention.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# How often one who waits looks whether anybody still wants its items.
+# How often a waiting follower checks whether it should stop.
 _LOOK_S = 0.05
-# So many items are a turn.
+# The number of items that a follower processes before it yields to others.
 _TURN = 16
 
 
 class _Link(Generic[T]):
-    """An item, and what comes after it. failure: in place of an item: reading ended there."""
+    """A node of the item list. The last node has `has_ended` set, and `failure` if reading failed."""
 
     __slots__ = ("failure", "has_ended", "item", "next")
 
@@ -35,9 +34,9 @@ class _Link(Generic[T]):
 
 
 class SharedStream(Generic[T]):
-    """The items of one iterator for a fixed number of followers, each in a thread of its own.
+    """One iterator shared by a fixed number of followers, each in its own thread.
 
-    spent_s: seconds of processor that making the items has taken so far.
+    spent_s: The CPU seconds spent producing items so far.
     """
 
     def __init__(
@@ -50,20 +49,21 @@ class SharedStream(Generic[T]):
         at_work: int | None = None,
         processor_s: Callable[[], float],
     ) -> None:
-        """most_ahead: items by which the fastest may lead. at_once: items that are made together. at_work: followers that
-        may have an item at a time; None: all.
-        processor_s: the processor's time of the thread that asks.
+        """most_ahead, at_once: The fastest follower's maximum lead, and the number of items produced
+        together.
+        at_work: The number of followers that may run at once, or None for all.
+        processor_s: Returns the calling thread's CPU time.
         """
         self._items = items
         self._most_ahead = max(most_ahead, at_once)
         self._at_once = at_once
-        # Those who wait have room for long: to wake them at every item would cost more than it saves.
+        # Waking the waiting followers for every item would cost more than it saves.
         self._told_every = max(1, self._most_ahead // 8)
         self._processor_s = processor_s
         self.spent_s = 0.0
         self._last: _Link[T] = _Link()
         self._begins: list[_Link[T] | None] = [self._last] * followers
-        # Each is written by its follower alone. None: it wants no more.
+        # Each entry is written only by its follower. None means that the follower has left.
         self._taken: list[int | None] = [0] * followers
         self._turns = threading.Semaphore(at_work or followers)
         self._has_turn = [False] * followers
@@ -73,17 +73,17 @@ class SharedStream(Generic[T]):
 
     @property
     def is_over(self) -> bool:
-        """Whether nobody wants more."""
+        """Whether all followers have left."""
         return all(taken is None for taken in self._taken)
 
     def has_begun(self, follower: int) -> bool:
-        """Whether this follower has come for its items."""
+        """Return whether a follower has started reading."""
         return self._begins[follower] is None
 
     def follow(self, follower: int, is_left: Callable[[], bool]) -> Iterator[T]:
-        """All items, for one follower, once. is_left: asked while it waits, whether it wants no more.
+        """Yield all items to one follower, once. `is_left` is polled while waiting, to stop early.
 
-        Raises what making the items has raised, after all that were made before; each follower gets it.
+        An error from the underlying iterator is raised in every follower, after the items before it.
         """
         link, self._begins[follower] = cast("_Link[T]", self._begins[follower]), None
         taken = left = 0
@@ -91,7 +91,7 @@ class SharedStream(Generic[T]):
             while True:
                 following = link.next
                 if following is None:
-                    self._end_turn(follower)  # those who have one wait for nobody
+                    self._end_turn(follower)  # never wait while holding a permit
                     left = 0
                     if not self._wait_for_next(link, taken, is_left):
                         return
@@ -117,14 +117,14 @@ class SharedStream(Generic[T]):
             self.leave(follower)
 
     def leave(self, follower: int) -> None:
-        """This follower wants no more; the others do not wait for it. Again: no effect."""
+        """Remove a follower, so that the others no longer wait for it. Idempotent."""
         self._begins[follower] = None
         self._taken[follower] = None
         self._end_turn(follower)
         self._tell()
 
     def _end_turn(self, follower: int) -> None:
-        """Again: no effect."""
+        """Release a follower's permit to run. Idempotent."""
         with self._moved:
             had_turn, self._has_turn[follower] = self._has_turn[follower], False
         if had_turn:
@@ -135,7 +135,7 @@ class SharedStream(Generic[T]):
             self._moved.notify_all()
 
     def _wait_for_next(self, link: _Link[T], taken: int, is_left: Callable[[], bool]) -> bool:
-        """Make what comes next, or wait until another has; False: it is not wanted any more."""
+        """Produce the next items, or wait until another follower has. Return False if this one has left."""
         while link.next is None:
             if is_left():
                 return False

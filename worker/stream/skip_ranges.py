@@ -1,6 +1,6 @@
-"""Skip ranges: ranges of offsets, by partition, that a job must not learn from.
+"""Skip ranges, which are the offset ranges [begin, end) per partition that a job must not train on.
 
-Dropping records does not move the borders of batches. A range is [begin, end).
+Dropping these records does not move batch boundaries.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 
 def drop_skipped(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBatch]:
-    """The batches without the records in skips, rows and misfits; spans stay as they are.
+    """Yield the batches without the rows and rejected records in `skips`. Spans do not change.
 
-    The ranges of skips may come in any order. A batch that loses all its records is still yielded,
-    without rows, so that positions move past it.
+    The ranges may be in any order. A batch that loses all its records is still yielded, so that positions
+    advance past it.
     """
     try:
         for records in stream:
@@ -34,7 +34,7 @@ def drop_skipped(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBa
 
 
 def _without(records: MicroBatch, skips: Skips) -> MicroBatch:
-    """The batch without the rows and misfits whose offsets lie in a range."""
+    """Return the batch without the records whose offsets are in a skip range."""
     dropped = np.zeros(records.end - records.begin, np.bool_)
     for number, (partition, begin) in enumerate(
         zip(records.partitions, records.offsets, strict=True)

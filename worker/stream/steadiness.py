@@ -1,4 +1,4 @@
-"""Whether functions of one's own depend on their rows alone: they are asked twice now and then, and what they do else is told."""
+"""A periodic check that user-defined feature functions are deterministic."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 
 def watched(stream: Iterable[Prepared], features: FeatureSpec) -> Iterator[Prepared]:
-    """The same batches. Functions are asked again at the first, second, fourth, eighth one and so on, which costs nothing in the end."""
+    """Yield the batches unchanged, rerunning the functions on batches 1, 2, 4, 8 and so on."""
     told: set[str] = set()
     for number, prepared in enumerate(stream, start=1):
         if number & (number - 1) == 0:

@@ -27,7 +27,7 @@ FIELD_ID = b"PARQUET:field_id"
 
 @dataclass(frozen=True, slots=True)
 class _Binding:
-    """A column in one file. stored: its field there; None: all rows have `value`."""
+    """A column's binding to one file. If the file has no `stored` field for it, all rows have `value`."""
 
     column: Column
     stored: Any = None

@@ -1,4 +1,4 @@
-"""Delta tables: the library deltalake loads a version, and the commits before it are read from the log."""
+"""Delta tables. The deltalake library loads a version, and earlier commits are read from the log."""
 
 from __future__ import annotations
 
@@ -70,7 +70,8 @@ class _Table:
         self._folder = folder
         if unknown := {*(table.protocol().reader_features or ())} - _KNOWN_FEATURES:
             raise SourceSpecError(
-                f"it uses {', '.join(sorted(unknown))}, which is not supported; export the rows to plain Parquet files"
+                f"the table uses {', '.join(sorted(unknown))}, which is not supported; export the rows "
+                "to plain Parquet files"
             )
         mode = table.metadata().configuration.get(f"{_MAPPING}.mode", "none").lower()
         schema: Any = pa.schema(table.schema().to_arrow())
@@ -116,7 +117,7 @@ class _Table:
         ]
 
     def _deleted(self, actions: Any) -> Mapping[str, I64]:
-        """Return the positions that deletion vectors rule out, by file name."""
+        """Return the positions of the rows that deletion vectors remove, by file name."""
         if "deletion_vector" not in actions.schema.names:
             return {}
         base = self._table.table_uri
@@ -216,7 +217,7 @@ class _Table:
 
 
 def _column(field: Any, arrow: Any, mode: str) -> Column:
-    """Translate a field of the log's schema. mode: the table's column mapping."""
+    """Convert a field of the log's schema to a Column, under the table's column mapping `mode`."""
     kind, about = field["type"], field.get("metadata") or {}
     children: Sequence[Any] = []
     if isinstance(kind, dict):

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 
 class History:
-    """Commits by index; 0 is the newest. For one thread at a time.
+    """A table's commits by index, with 0 as the newest. Not thread-safe.
 
-    The last commit stands for all that the log no longer retains. It adds the files that are older than the log. It removes
-    those that were trained on and that the log does not mention, if they are still in storage.
+    The last commit represents all expired commits. It adds the files that are older than the log, and removes
+    the trained files that the log does not mention and that are still in storage.
 
-    position: returns how many records of a file were trained on; None if it was never read.
+    position: Returns how many records of a file were trained on, or None if it was never read.
     """
 
     def __init__(self, table: LakeTable, position: Callable[[str], int | None]) -> None:
@@ -139,6 +139,6 @@ def _unreadable(error: Exception) -> SourceError:
     return SourceError(
         "the table's log",
         0,
-        f"cannot read earlier commits, which show the rows that are new: {redacted(str(error))}. Check the "
-        "storage and run again",
+        f"cannot read the earlier commits that identify the new rows: {redacted(str(error))}. Check the "
+        "storage and run the job again",
     )

@@ -1,4 +1,4 @@
-"""Iceberg tables, through the library pyiceberg: data files, deletes, columns and snapshots."""
+"""Iceberg tables, read through pyiceberg: data files, deletes, columns and snapshots."""
 
 from __future__ import annotations
 
@@ -65,10 +65,10 @@ def open_in_catalog(identifier: str, properties: Mapping[str, str]) -> LakeTable
 
 
 class _Table:
-    """Translates a table's metadata, and is the FileIO through which the library reads its manifests.
+    """An adapter for a table's metadata, and the FileIO through which pyiceberg reads its manifests.
 
-    copy: where the metadata was found. The table may have been copied or moved there, while its metadata still has the
-    original paths. A subfolder is read from the copy if the copy has the first file that is requested in it.
+    copy: The folder in which the metadata was found. A copied or moved table's metadata still has the
+        original paths, so a subfolder is read from the copy if its first requested file is there.
     """
 
     def __init__(self, metadata: Any, copy: Folder | None) -> None:
@@ -98,8 +98,8 @@ class _Table:
             if "equality deletes" not in str(error):
                 raise
             raise SourceSpecError(
-                "it has equality delete files, which are not supported. Apply them with rewrite_data_files, and "
-                "remove the dangling deletes"
+                "the table has equality delete files, which are not supported. Apply them with "
+                "rewrite_data_files, and remove the dangling deletes"
             ) from error
         deletes = {one.file_path: one for task in tasks for one in task.delete_files}
         formats = {
@@ -107,7 +107,7 @@ class _Table:
         }
         if other := formats - {"PARQUET", "PUFFIN"}:
             raise SourceSpecError(
-                f"it has files of format {', '.join(other)}; rewrite them as Parquet"
+                f"the table has files in the format {', '.join(other)}; rewrite them as Parquet"
             )
         files = {task.file.file_path: self._file(task.file) for task in tasks}
         names = {url: file.partition for url, file in files.items()}
@@ -275,7 +275,7 @@ class _Table:
 
 
 def deleted_records(io: Any, deletes: Iterable[Any], names: Mapping[str, str]) -> Mapping[str, I64]:
-    """Return the positions that delete files rule out, by file name. names: of data files, by URL."""
+    """Return the positions of deleted rows by file name. `names` maps data file URLs to names."""
     from pyiceberg.table.deletion_vector import deletion_vectors_from_puffin_file
     from pyiceberg.table.puffin import PuffinFile
 

@@ -27,7 +27,7 @@ _GZIP = b"\x1f\x8b"
 
 @dataclass(frozen=True, slots=True)
 class _Version:
-    """A metadata file. earlier: the times of the files that it lists as its predecessors, by name."""
+    """An Iceberg metadata file. `earlier` maps the names of its predecessors to their times."""
 
     name: str
     table: str | None
@@ -66,7 +66,9 @@ def current_metadata(filesystem: Any, folder: str) -> str:
     name = _hinted(filesystem, log, names)
     if name is None or _number(name) < _number(names[0]):
         reason = (
-            "version-hint.text names it, but there are newer ones" if name else "it is the newest"
+            "version-hint.text names this file, but newer files exist"
+            if name
+            else "this is the newest file"
         )
         name = name or _newest(filesystem, log, names)
         logger.warning(
@@ -106,7 +108,8 @@ def _newest(filesystem: Any, log: str, names: list[str]) -> str:
         )
         if other is not newest and not is_past:
             raise SourceSpecError(
-                f"either {newest.name} or {other.name} can be its current metadata file. {NAME_THE_VERSION}"
+                f"either {newest.name} or {other.name} could be the table's current metadata file. "
+                f"{NAME_THE_VERSION}"
             )
     return newest.name
 

@@ -76,7 +76,7 @@ class Commit:
 
     @property
     def only_updates(self) -> bool:
-        """Whether it changes rows and inserts none."""
+        """Whether the commit changes rows and inserts none."""
         return self.inserted == 0 and self.updated != 0
 
 
@@ -103,7 +103,7 @@ class LakeTable:
         return pa.schema([(one.name, one.type) for one in self.columns])
 
     def lacking(self, names: Sequence[str]) -> list[str]:
-        """Return the names that are neither a column nor can lie within one."""
+        """Return the names that are not columns of the table and cannot be nested in one."""
         fields: Any = self.schema
         return [name for name in names if locate(fields, name) is None]
 

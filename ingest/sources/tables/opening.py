@@ -57,7 +57,7 @@ def open_table(url: str) -> LakeTable | None:
     shown = f"{printable_url(url)} is {kind}"
     if kind == HUDI:
         raise SourceSpecError(
-            f"{shown}, which is not supported; write what is to be learned to plain Parquet files"
+            f"{shown}, which is not supported; export the training data to plain Parquet files"
         )
     with _explained(shown, "delta" if kind == DELTA else "iceberg", secrets_of(url)):
         if kind == DELTA:
@@ -109,7 +109,7 @@ def table_around(url: str, columns: Sequence[str]) -> LakeTable | None:
             return table
         reason = f"the table has no column {lacking[0]}"
     logger.warning(
-        "%s is read as plain files, also those that were deleted from its table or rewritten: %s",
+        "%s is read as plain files, including files that its table has deleted or rewritten: %s",
         printable_url(url),
         reason,
     )
@@ -121,7 +121,7 @@ def _explained(shown: str, extra: str, secrets: Sequence[str]) -> Iterator[None]
     try:
         yield
     except ImportError as error:
-        raise SourceSpecError(f"{shown}; to read it, pip install 'trilith[{extra}]'") from error
+        raise SourceSpecError(f"{shown}; to read it, install the extra trilith[{extra}]") from error
     except Exception as error:
         # The libraries raise errors of many kinds.
         reason = redacted(str(error) or type(error).__name__, *secrets).rstrip(".")

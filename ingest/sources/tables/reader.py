@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 # Marks the rows to skip. No table has a column of this name.
 _SKIPPED = "\0skipped"
-# SageMaker's offline store adds these to every table. A row with the first set only says that an entity is gone.
+# SageMaker's offline store adds these columns to every table. A row with is_deleted is a tombstone.
 _IS_DELETED = "is_deleted"
 _OF_SAGEMAKER = frozenset([_IS_DELETED, "write_time", "api_invocation_time"])
 
@@ -46,15 +46,16 @@ class MaskedFile(DataFile):
 
 
 class LakeTableReader:
-    """Reads MaskedFiles and marks the rows to skip, for without_skipped().
+    """A reader of MaskedFiles that marks the rows to skip, for without_skipped().
 
-    They are not dropped here, because a reader that sorts must give each record the same offset whichever are skipped.
+    The rows are not dropped here, because a sorting reader must assign the same offsets whichever are
+    skipped.
     """
 
     def __init__(self, table: LakeTable, select: Sequence[str], opener: Opener) -> None:
         self._names = table.schema.names
         self._select = list(select)
-        # A job that reads the mark trains on such rows, too.
+        # A job that reads is_deleted also trains on deleted rows.
         is_marked = _OF_SAGEMAKER.issubset(self._names) and _IS_DELETED not in select
         self._marks = [_IS_DELETED] if is_marked else []
         self._reader = ColumnarReader(
@@ -109,9 +110,9 @@ def without_skipped(chunk: EventChunk) -> EventChunk:
 
 
 class TableRows:
-    """Reads all rows of files in their stored order, to compare them. All methods raise SourceError.
+    """A reader of whole files in stored order, for comparing rows. All methods raise SourceError.
 
-    select: the columns that the job reads.
+    select: The columns that the job reads.
     """
 
     def __init__(self, table: LakeTable, select: Sequence[str]) -> None:
@@ -140,7 +141,7 @@ class TableRows:
         return np.concatenate(found)
 
     def read(self, file: TableFile, names: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
-        """Yield some columns; None: all."""
+        """Yield batches of the named columns, or of all columns if `names` is None."""
         names = self._fields.names if names is None else names
         paths = [locate(self._fields, name) for name in names]
         try:

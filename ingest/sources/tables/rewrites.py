@@ -35,11 +35,11 @@ class _Ancestry:
 
 
 class Rewrites:
-    """Follows rows through the commits of a table. For one thread at a time; all methods raise SourceError.
+    """A tracker of rows across a table's commits. Not thread-safe. All methods raise SourceError.
 
-    A replaced file that a run has begun counts as trained on, because unfinished() has it read to its end.
+    A partly read file that was replaced counts as trained on, because unfinished() has it read to its end.
 
-    position: returns how many records of a file were trained on; None if it was never read.
+    position: Returns how many records of a file were trained on, or None if it was never read.
     """
 
     def __init__(
@@ -51,12 +51,12 @@ class Rewrites:
         self._rows = rows
         self._position = position
         self._exists: dict[str, bool] = {}
-        # By commit: whether all added rows were trained on, or none; None: some.
+        # By commit: True if all added rows were trained on, False if none were, and None if some were.
         self._uniform: dict[int, bool | None] = {}
         self._masks: dict[int, Mapping[str, Bool]] = {}
 
     def inherited(self, name: str, after: int = -1) -> Mask:
-        """Mark the rows of a file that come from files which were trained on. after: the commit that removed it."""
+        """Mark a file's rows that come from trained files. `after` is the commit that removed it."""
         index = self.history.origin(name, after)
         if index is None:
             return False

@@ -35,17 +35,16 @@ if TYPE_CHECKING:
 
 # A partition with this suffix skips the rows of its file up to an event time, in microseconds.
 _AFTER = re.compile(r"~after-([0-9]+)$")
-# No file has as many records.
+# More records than any file has.
 _BEYOND = 1 << 60
 
 
 class TableSource:
-    """A Source over files that are known by their names, which a table never reuses. Thread-safe.
+    """A source over a table's data files, identified by names that the table never reuses. Thread-safe.
 
-    select: the columns to read.
-    opener: decodes a Parquet file.
-    ordered: wraps the reader if files are to be sorted.
-    reopen: loads the table's current version, if another process assigns a file that is newer than `table`.
+    select, opener: The columns to read, and the decoder of a Parquet file.
+    ordered: Wraps the reader if files must be sorted.
+    reopen: Loads the table's current version if another process assigns a file that is newer than `table`.
     """
 
     def __init__(
@@ -64,7 +63,7 @@ class TableSource:
         self._event_time = event_time
         self._reopen = reopen
         self._lock = threading.RLock()
-        # By file name, the name that its partition is known under.
+        # The known partition name of each file.
         self._names: dict[str, str] = {}
         self._unfinished: list[str] = []
         self._notes: list[str] = []
@@ -130,7 +129,7 @@ class TableSource:
         self._table, self._learned = table, dict(learned)
         self._live = {file.partition: file for file in table.files}
         self._gone = {name for name in learned if self._own(name) not in self._live}
-        # By file name, its partition in `learned`.
+        # The name in `learned` of each file.
         self._read_as = {one: name for name in self._gone for one in _file_names(name)}
         self._read_as |= {self._own(name): name for name in learned}
         self.reader: Reader = self._ordered(LakeTableReader(table, self._select, self._opener))
@@ -158,7 +157,7 @@ class TableSource:
                 except SourceSpecError as error:
                     raise SourceError(partition, begin, str(error)) from error
         raise SourceError(
-            partition, begin, "the table has no such file any more; what was left of it is lost"
+            partition, begin, "the table no longer has this file; its unread records are lost"
         )
 
     def _mask(self, partition: str, file: TableFile, removed_at: int | None) -> Mask:
