@@ -85,7 +85,9 @@ def test_every_command_and_option_is_there(page: Path) -> None:
         command, path = _PROGRAMS[name], [name]
         while words and (inner := getattr(command, "commands", {}).get(words[0])) is not None:
             command, path = inner, [*path, words.pop(0)]
-        assert not hasattr(command, "commands") or not words, " ".join([*path, *words])
+        assert not hasattr(command, "commands") or words in ([], ["--version"]), " ".join(
+            [*path, *words]
+        )
         context = command.context_class(command, info_name=" ".join(path))
         command.make_parser(context).parse_args([word for word in words if word != "…"])
 
