@@ -1,5 +1,5 @@
-# Everything works on a fresh checkout with only Python 3.11+ and make: the first target that needs
-# .venv makes it.
+# Every target works on a fresh checkout with only Python 3.11+ and make. The first target that needs
+# .venv creates it.
 
 PYTHON ?= python3
 MINUTES ?= 20
@@ -10,35 +10,35 @@ INSTALLED_DEV := $(VENV)/.installed-dev
 PANDAS := $(VENV)/pandas
 INSTALLED_TORCH := $(VENV)/.installed-torch
 INSTALLED_BENCH := $(VENV)/.installed-bench
-# An environment of its own: it has pandas, see below.
+# Experiments have a separate environment because they need pandas (see below).
 EXPERIMENTS := $(VENV)/experiments
-# uv takes seconds where pip takes minutes; pip does it where uv cannot, as behind an index that only pip is told of.
+# Installs with uv for speed, and falls back to pip, for example if only pip is configured for the index.
 INSTALL := $(CURDIR)/scripts/install.sh $(BIN)/python
 TORCH_INDEX := https://download.pytorch.org/whl/cpu
 TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
 
-# Tests start hundreds of processes. Where nothing keeps their bytecode, each spends 1.5 s on compiling modules.
+# Tests start hundreds of processes. Without cached bytecode, each spends 1.5 s compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo test test-system kernels faults check constraints format stubs reference docs bench experiments wheel recipes smoke clean
 
 help:
-	@echo "make demo     a model that learns from a stream and answers over gRPC, in about a minute"
-	@echo "make test     unit tests, the simulation of the control plane, and a few end-to-end tests"
-	@echo "make test-system  all other tests: Ray, browser, Kafka, S3, kills, other languages"
-	@echo "make faults   new simulation seeds and the long fault tests, for MINUTES=$(MINUTES); reports what it covered"
-	@echo "make check    lint, format, types, import order, generated stubs and reference"
-	@echo "make bench    the benchmarks, each within five minutes; python -m benchmarks --help chooses some"
-	@echo "make experiments  what papers claim, put to the test; writes the tables of docs/reference/evidence.md"
-	@echo "make docs     the pages as a site, in runs/site"
-	@echo "make constraints  pin the newest versions of all development packages in constraints.txt"
-	@echo "make format   let ruff mend what it can"
-	@echo "make stubs    compile proto/ into the committed stubs"
-	@echo "make reference  docs/reference/job-file.md from the schema of job files, and the dashboard for Grafana"
-	@echo "make wheel    dist/*.whl, which is all that a machine of a cluster needs"
-	@echo "make recipes  cluster/deploy/ tried for real, as root: the image is built and run, an API server takes the manifests"
-	@echo "make smoke    that wheel with the lowest and the newest libraries that it allows, in place of the last release's"
-	@echo "make clean    remove .venv, caches and runs"
+	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
+	@echo "make test         Run the unit tests, the control plane simulation and a few end-to-end tests"
+	@echo "make test-system  Run all other tests: Ray, browser, Kafka, S3, kills, other languages"
+	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"
+	@echo "make check        Check lint, formatting, types, import order and generated files"
+	@echo "make bench        Run all benchmarks, up to five minutes each (to select some: python -m benchmarks --help)"
+	@echo "make experiments  Test claims from research papers, and write the tables in docs/reference/evidence.md"
+	@echo "make docs         Build the documentation site in runs/site"
+	@echo "make constraints  Pin the newest versions of all development packages in constraints.txt"
+	@echo "make format       Format the code and apply ruff's automatic fixes"
+	@echo "make stubs        Regenerate the committed gRPC stubs from proto/"
+	@echo "make reference    Regenerate docs/reference/job-file.md and the Grafana dashboard"
+	@echo "make wheel        Build dist/*.whl for installation on cluster machines"
+	@echo "make recipes      Test cluster/deploy/ as root: build and run the image, and apply the Kubernetes manifests"
+	@echo "make smoke        Test the wheel with its oldest and newest dependencies, as an upgrade from the last release"
+	@echo "make clean        Remove .venv, caches and runs"
 
 $(INSTALLED): pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "Trilith needs Python 3.11 or newer; set PYTHON=")'
@@ -50,12 +50,12 @@ $(INSTALLED_DEV): $(INSTALLED)
 	$(INSTALL) '.[dev]'
 	touch $@
 
-# Apart from the others: where pyarrow finds pandas it imports it, which costs each process half a second.
+# Installed separately, because pyarrow imports pandas if it can, which costs each process half a second.
 $(PANDAS): $(INSTALLED_DEV)
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --constraint constraints.txt --target $@ pandas
 	touch $@
 
-# PyTorch's build for processors, first and by itself: from files that pip is told of (find-links), else from PyTorch's index.
+# Install PyTorch's CPU build first: from pip's find-links if available, and otherwise from PyTorch's index.
 install_torch = $(1) -m pip install --quiet --no-deps --no-compile --no-index "$(TORCH)" 2>/dev/null || \
 	$(1) -m pip install --quiet --no-deps --no-compile --extra-index-url $(TORCH_INDEX) "$(TORCH)"
 
@@ -83,7 +83,7 @@ test: $(INSTALLED_DEV) $(INSTALLED_TORCH) kernels
 test-system: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(PANDAS) kernels
 	$(BIN)/python -m tests.run system
 
-# What tests call, compiled before they want it.
+# Precompile the kernels that the tests use.
 kernels: $(INSTALLED_DEV)
 	$(BIN)/python -m tests.compiled
 
@@ -124,7 +124,7 @@ bench: $(INSTALLED_BENCH)
 	$(BIN)/trilith warm-up
 	$(BIN)/python -m benchmarks
 
-# A build/ left behind would smuggle in modules that are gone.
+# A stale build/ folder would add deleted modules to the wheel.
 wheel: $(INSTALLED)
 	rm -rf build dist
 	$(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .

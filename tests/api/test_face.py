@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import doctest
 import itertools
 import re
 from pathlib import Path
@@ -111,3 +112,12 @@ def test_the_program_in_the_docs_runs(tmp_path: Path) -> None:
     process = Forked(run_program, program, tmp_path)
     assert process.stdout.read() == "2 examples learned\n"
     assert process.end(60.0) == 0
+
+
+def test_the_examples_in_the_docstrings_run() -> None:
+    docstrings = [one.__doc__ or "" for one in (trilith.Job, trilith.Loop, trilith.Client)]
+    assert all(">>>" in one for one in docstrings)
+    examples = doctest.DocTestParser().get_doctest(
+        "\n\n".join(docstrings), {"trilith": trilith}, "trilith", None, None
+    )
+    assert doctest.DocTestRunner(verbose=False).run(examples).failed == 0

@@ -75,7 +75,7 @@ def test_a_person_sees_the_largest_contributions_first(store: Path) -> None:
     assert "unknown" in result.output
     result = run("explain", JOB, "-c", EXAMPLE.replace("anna", "nobody"), "--store", store)
     assert result.exit_code == 0, result.output
-    assert "nobody (no row)" in result.stdout
+    assert "nobody (no embedding)" in result.stdout
     cells = [line.split("│")[3] for line in result.stdout.splitlines() if line.count("│") == 6]
     contributions = [abs(float(text)) for text in cells if text.strip()][1:-1]
     assert contributions == sorted(contributions, reverse=True)

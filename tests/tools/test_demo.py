@@ -66,7 +66,7 @@ def demo_that_learned(folder: Path) -> tuple[Path, dict[str, Any]]:
         summary = json.loads((out / "summary.json").read_text(encoding="utf-8"))
         if all(summary[key] is not None for key in KEYS):
             break
-    assert "the oracle's" in result.output
+    assert result.output.count("  oracle ") == 2
     return out, summary
 
 

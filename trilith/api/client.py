@@ -25,7 +25,14 @@ if TYPE_CHECKING:
 
 
 class Client:
-    """Talks to a job that serves, wherever it runs. For any thread; close it, or use it in a `with`."""
+    """A thread-safe client for predictions and feedback. Close it, or use it as a context manager.
+
+    With `job` and `events` from the example in Job:
+
+    >>> with job.serve(events) as loop, trilith.Client(loop.address, timeout_s=60) as client:
+    ...     client.predict({}, [{"item": "lamp"}, {"item": "chair"}]).probabilities.shape
+    (2,)
+    """
 
     def __init__(
         self,

@@ -28,11 +28,21 @@ if TYPE_CHECKING:
 
 
 class Job:
-    """A job to train or serve, as often as one likes.
+    """A job that can be trained or served any number of times. Nothing is read or started until then.
 
-    job: a job file, or a mapping with the same keys. There, a function may stand for its name
-    (`computed: {band: {function: price_band, of: {price: "number"}}}`), and `source` may be left out where events are
-    given. Nothing is read or started before train() or serve().
+    `job` is the path of a job file, or a mapping with the same keys. In a mapping, a computed column's
+    `function` may be the function itself. `source` is optional if you pass events to train() or serve().
+
+    >>> job = trilith.Job({
+    ...     "job": "shop",
+    ...     "label": {"column": "click"},
+    ...     "features": [{"name": "item", "kind": "categorical"}],
+    ...     "model": {"kind": "logistic"},
+    ...     "serve": {"listen": "127.0.0.1:0"},
+    ... })
+    >>> events = [{"item": "lamp", "click": 1}, {"item": "chair", "click": 0}] * 50
+    >>> job.train(events).examples
+    100
     """
 
     def __init__(self, job: Mapping[str, Any] | str | Path) -> None:

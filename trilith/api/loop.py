@@ -28,7 +28,14 @@ _LOOK_S = 0.02
 
 
 class Loop(Client):
-    """A Client of a job that runs in this process. Leaving the `with` ends the job in order."""
+    """A job that trains and serves in this process, and a Client for it. Job.serve() creates it.
+
+    Leaving the `with` block stops the job gracefully. With `job` and `events` from the example in Job:
+
+    >>> with job.serve(events) as loop:
+    ...     loop.wait_for(examples=100).examples
+    100
+    """
 
     def __init__(
         self,

@@ -116,7 +116,7 @@ def test_it_says_what_the_operation_waits_for(
 
     with AdminClient(server.address, timeout_s=DEADLINE_S) as client:
         operate(client, "reshard to 3", "resharding to 3 shards", do)
-    assert told[0] == f"resharding to 3 shards: waits for {OPERATION.waits_for}"
+    assert told[0] == f"resharding to 3 shards: waiting for {OPERATION.waits_for}"
 
 
 def test_it_says_that_the_job_does_not_answer(

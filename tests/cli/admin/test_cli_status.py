@@ -38,10 +38,10 @@ def test_status_for_people(server: AdminServer) -> None:
         "1 of 2",
         "other, pid 4712 on ml-2: has died, no heartbeat for 13.5 s",
         "failing, newest checkpoint epoch 1,200, 10.0 s ago, 40 checkpoints in 4.7 GiB",
-        "under way: reshard to 3, for 10 min",
-        "waits for room for shard 2: 1 × 1 CPU; free: nothing",
+        "in progress: reshard to 3, for 10 min",
+        "waiting for room for shard 2: 1 × 1 CPU; free: nothing",
         "to cancel it, run ps-admin cancel",
-        "under way: prune, for 10 min",
+        "in progress: prune, for 10 min",
         "guard: publishing is held, for 10 min",
         "replicas serve the checkpoint of epoch 1,100",
         "positive labels: 93.0%, usually 5.1%",
@@ -94,7 +94,7 @@ def test_top_repaints_until_q_is_pressed(server: AdminServer, job: RecordingJob)
     ) as process:
         os.close(inside)
         painted = b""
-        while b"q ends" not in painted or len(job.calls) < 3:
+        while b"q to quit" not in painted or len(job.calls) < 3:
             painted += os.read(terminal, 65_536)
         os.write(terminal, b"q")
         assert process.wait(DEADLINE_S) == 0

@@ -59,14 +59,14 @@ def test_what_an_operator_does_is_in_the_log(tmp_path: Path) -> None:
     expected = (
         r"pause training: paused",
         r"rollback to epoch \d: went back from epoch \d+ to \d, continues .* skips synthetic-0:2000-2100",
-        r"restore to epoch \d: .* skips nothing, learns again synthetic-0:2000-2100",
+        r"restore to epoch \d: .* skips nothing, no longer skips synthetic-0:2000-2100",
         r"snapshot monday: epoch \d+, [\d,]+ rows",
         r"reshard to 3: from 2 to 3 shards with [\d,]+ rows, continues as epoch \d+, generation \d+",
         r"failover of shard 1: restored from the store at epoch \d+, generation \d+",
         r"prune: \d+ checkpoints and \d+ files deleted, \d+ bytes",
         rf"expire: freed 0 rows of {TABLE}",
         r"failover of shard 9: failed: there is no shard 9; they are 0 to 2",
-        r"resume training: goes on",
+        r"resume training: resumed",
     )
     assert len(lines) == len(expected), lines
     for line, pattern in zip(lines, expected, strict=True):
