@@ -50,9 +50,8 @@ class CutShortError(SourceError):
         super().__init__(
             partition,
             offset,
-            f"{file} was truncated: it holds only {records} records, fewer than were already trained "
-            "on. Appended records are ignored until the file exceeds its previous length; write to a "
-            "new file instead",
+            f"{file} was truncated to {records} records, fewer than were already trained on. New "
+            "records are ignored until it exceeds its previous length; write to a new file instead",
         )
 
 
@@ -106,8 +105,7 @@ class LogInUseError(SinkError):
         self.folder = folder
         self.holder = holder
         super().__init__(
-            f"log {folder} is in use by {holder} and allows only one writer; stop that writer, or send "
-            "the records to it"
+            f"log {folder} is already being written by {holder}; stop it, or send it the records"
         )
 
 

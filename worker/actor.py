@@ -46,10 +46,7 @@ class WorkerActor:
             self._thread.start()
 
     def stay(self) -> None:
-        """Block until the worker has stopped, and raise its error if it failed.
-
-        If the process dies, this pending call fails, so the caller notices immediately.
-        """
+        """Block until the worker stops, and raise its error. The call fails at once if the process dies."""
         self._stop.wait()
         self._thread.join()
         if self._error is not None:

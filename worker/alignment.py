@@ -37,10 +37,8 @@ class LeftBehindError(WorkerError):
 class Alignment:
     """One worker's event-time alignment, from acquiring its partitions until releasing them.
 
-    The reader thread calls window(), hand_over(), drain(), idle() and guarded(). The training thread calls
-    the other methods.
-
-    is_over: Returns whether the worker is stopping, and records that it has no data to train on.
+    The reader thread calls window(), hand_over(), drain(), idle() and guarded(), and the training thread
+    calls the rest. `is_over` returns whether the worker is stopping, and records that it is idle.
     """
 
     def __init__(

@@ -63,11 +63,9 @@ class AssignedStream:
         frozen: FrozenModel | None = None,
         observer: StreamObserver | None = None,
     ) -> None:
-        """before: The previous assignment's stream, whose in-doubt pushes are adopted for retained
-        partitions.
-        on_batch: Called for every trained batch.
+        """before: The previous stream, whose in-doubt pushes are adopted for retained partitions.
+        on_batch, observer: A callback for every trained batch, and the guard's summary of the data.
         frozen: An older model to compare with.
-        observer: Summarizes the training data for the guard.
         """
         known = assignment.state
         self.assignment = assignment
@@ -117,8 +115,7 @@ class AssignedStream:
     def counted(self) -> Positions:
         """The position in each partition up to which no records remain to be counted.
 
-        Records that all shards had at take_up() were counted by the worker that pushed them, or never will
-        be.
+        Records that all shards had at take_up() were counted by their sender, or never will be.
         """
         counted, all_had = dict(self.ledger.positions), oldest(self.standings)
         for name in self._names():

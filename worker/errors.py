@@ -7,15 +7,15 @@ from trilith.ingest.errors import WorkerError
 
 
 class MetricsError(WorkerError):
-    """Metrics cannot be merged or restored: they have another shape, or are no state of metrics."""
+    """Metrics cannot be merged or restored, because their shapes differ or the saved state is invalid."""
 
 
 class WorkerStateError(WorkerError):
-    """Bytes are not the state of a worker, or a state is too large to be saved."""
+    """A serialized worker state is invalid, or a state is too large to save."""
 
 
 class GuardError(WorkerError):
-    """What a guard is to go on from is not what one has learned, or of other columns."""
+    """A guard's saved state is invalid or describes different columns."""
 
 
 if not TYPE_CHECKING:

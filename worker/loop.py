@@ -137,7 +137,6 @@ class WorkerLoop:
                 self._connections.close()
 
     def _next_orders(self, stop: threading.Event) -> DesiredWorkerState | None:
-        """Wait for the next desired state. Return None if the worker must stop."""
         while not stop.is_set():
             desired = self._orders(stop)
             if desired is not None:
@@ -146,10 +145,7 @@ class WorkerLoop:
         return None
 
     def _orders(self, stop: threading.Event) -> DesiredWorkerState | None:
-        """Return the current desired state, or None if none has arrived. Call this between batches.
-
-        It first serves a checkpoint's state request, and blocks while the checkpoint needs a pause.
-        """
+        """Return the desired state, if any, after serving a checkpoint's request for state or a pause."""
         while True:
             seen, now = self._heartbeats.received, self._heartbeats.desired
             if now is None:
@@ -163,7 +159,6 @@ class WorkerLoop:
             self._rest(seen, _LOOK_S)
 
     def _obey(self, desired: DesiredWorkerState, stop: threading.Event) -> None:
-        """Take the next step toward the desired state."""
         seen = self._heartbeats.received
         if desired is not self._heartbeats.desired:
             return  # a newer desired state has arrived
@@ -218,10 +213,7 @@ class WorkerLoop:
             if not is_reported and now_s - self._letting_go_since_s < _LAST_REPORT_S:
                 return
             if not is_reported:
-                logger.warning(
-                    "could not report the last trained batches to the coordinator; the job's metrics "
-                    "will omit them"
-                )
+                logger.warning("could not report the last batches; the job's metrics omit them")
         self._letting_go_since_s = None
         before = self._stream
         self._stream, self._has_ended, self._standstill = None, False, None
@@ -357,7 +349,6 @@ class WorkerLoop:
             self._heartbeats.count(stream.ledger.examples, stream.event_ts_us)
 
     def _keep_state(self) -> None:
-        """Pass any new metrics to the heartbeat thread."""
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
             return
@@ -369,5 +360,4 @@ class WorkerLoop:
 
 
 def _nothing(assignment: Assignment) -> Assignment:
-    """Return the assignment without its partitions and state."""
     return replace(assignment, partitions=(), state=None, continues=False)

@@ -68,9 +68,8 @@ class WorkerState:
         )
         if len(plain) > _MOST_BYTES:
             raise WorkerStateError(
-                f"the worker's state takes {len(plain):,} bytes, but at most {_MOST_BYTES:,} are "
-                "allowed; lower group_capacity or keep_windows in train.metrics, or group by fewer "
-                "columns"
+                f"the worker's state takes {len(plain):,} bytes, over the limit of {_MOST_BYTES:,}; "
+                "lower group_capacity or keep_windows in train.metrics, or group by fewer columns"
             )
         return _HEADER.pack(_VERSION, len(plain)) + zlib.compress(plain, _LEVEL)
 
@@ -104,9 +103,7 @@ def _inflated(data: bytes) -> bytes:
             "release that wrote it"
         )
     if length > _MOST_BYTES:
-        raise ValueError(
-            f"the header declares {length} bytes, but at most {_MOST_BYTES} are allowed"
-        )
+        raise ValueError(f"the header declares {length} bytes; the limit is {_MOST_BYTES}")
     stream = zlib.decompressobj()
     plain = stream.decompress(data[_HEADER.size :], length + 1)
     if len(plain) != length or not stream.eof or stream.unused_data:

@@ -25,10 +25,7 @@ _ADVICE: Sequence[tuple[str, str]] = (
     ("^check", "adjust guard.columns if these values are valid"),
     (
         "too far ahead",
-        (
-            "set source.order_by to the event time column if the files are not sorted by time, or raise "
-            "train.max_jump"
-        ),
+        ("sort the files by event time with source.order_by, or raise train.max_jump"),
     ),
     (
         "^event time '[^']*' is missing",
@@ -46,13 +43,7 @@ _ADVICE: Sequence[tuple[str, str]] = (
         'set label.positive_if to the values that count as positive, such as ">= 4" or "== purchase"',
     ),
     ("is missing and has no default", "set the feature's `missing` key to a default number"),
-    (
-        "two readings",
-        (
-            "set source.decimal and source.thousands to match the files, or write the numbers without "
-            "separators"
-        ),
-    ),
+    ("two readings", ("set source.decimal and source.thousands to match the numbers in the files")),
     ("^computed", "correct the function, or make it return None for these records"),
     (
         "list that was cut short",
@@ -87,10 +78,7 @@ _ADVICE: Sequence[tuple[str, str]] = (
             "source.newlines_in_values if quoted values span lines"
         ),
     ),
-    (
-        "quote|carriage return",
-        "set source.quote (null disables quoting) or source.newlines_in_values",
-    ),
+    ("quote|carriage return", "set source.quote (null disables it) or source.newlines_in_values"),
     ("^not JSON", "write each record as one JSON object, as `jq -c` does"),
     ("source.columns says", "correct source.columns"),
     ("longer than", "set source.max_record_bytes above the size of the longest record"),

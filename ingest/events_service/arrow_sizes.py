@@ -40,8 +40,7 @@ def check_buffers(data: bytes) -> None:
             size += _declared_bytes(message)
             if size > MOST_BYTES:
                 raise RecordsError(
-                    f"arrow: the buffers decompress to more than {MOST_BYTES:,} bytes; append the "
-                    "records in smaller batches"
+                    f"arrow: the data expands to over {MOST_BYTES:,} bytes; send smaller batches"
                 )
 
 
@@ -49,15 +48,14 @@ def check_batch(batch: pa.RecordBatch) -> None:
     """Raise RecordsError if a valid batch has too many values or expands to too many bytes."""
     if batch.num_rows * batch.num_columns > MOST_CELLS:
         raise RecordsError(
-            f"arrow: {batch.num_rows:,} records of {batch.num_columns} fields are too many for one "
-            "request; append them in smaller batches"
+            f"arrow: too many values ({batch.num_rows:,} records of {batch.num_columns} fields); send "
+            "smaller batches"
         )
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         size = _text_bytes(column)
         if size > MOST_BYTES:
             raise RecordsError(
-                f"the strings in field {name!r} expand to {size:,} bytes; append the records in smaller "
-                "batches"
+                f"the strings in field {name!r} expand to {size:,} bytes; send smaller batches"
             )
 
 
@@ -78,13 +76,9 @@ def _text_bytes(column: Any) -> int:
 
 
 def _lengths(values: Column) -> np.ndarray[Any, np.dtype[np.int64]]:
-    """Return the size in bytes of each shared value."""
     kind = values.type
     if pt.is_nested(kind) or pt.is_dictionary(kind) or pt.is_run_end_encoded(kind):
-        raise RecordsError(
-            f"arrow: {kind} is not supported inside a dictionary or run-end encoding; decode the column "
-            "first"
-        )
+        raise RecordsError(f"arrow: cannot read dictionary- or run-encoded {kind}; decode it first")
     if pt.is_string_view(kind) or pt.is_binary_view(kind):
         return np.frombuffer(values.buffers()[1] or b"", np.int32)[::4].astype(np.int64)  # type: ignore[arg-type]
     if pt.is_primitive(kind) or pt.is_null(kind):
@@ -130,7 +124,6 @@ def _field(data: memoryview, table: int, number: int) -> int:
 
 
 def _table(data: memoryview, table: int, number: int) -> int:
-    """Return the position of the table or vector that a field refers to."""
     at = _field(data, table, number)
     (offset,) = struct.unpack_from("<I", data, at)
     return at + int(offset)

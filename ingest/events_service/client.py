@@ -49,8 +49,7 @@ class EventsClient:
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
         """target: The service's host:port, or an EventsAddress, which has its own token and TLS settings.
-        token, tls: A token or the path of a token file, and TLS settings. Raises SpecError for unusable
-            files.
+        token, tls: A token or token file, and TLS settings. Raises SpecError for unusable files.
         new_id: Returns unique producer names.
         """
         self._settings = settings or SenderSettings()

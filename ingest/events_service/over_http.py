@@ -50,9 +50,7 @@ _ONCE = {
 class Feedback(Struct, forbid_unknown_fields=True):
     """A user's action on an item from a prediction or recommendation response."""
 
-    request_id: Annotated[
-        str | Int64, Meta(description="The request_id of the response that contained the item.")
-    ]
+    request_id: Annotated[str | Int64, Meta(description="The response's request_id.")]
     item: Annotated[
         str | Int64 | Double | bool | None,
         Meta(
@@ -77,9 +75,7 @@ class Appended(Struct, omit_defaults=True):
 
     records: Int64
     is_repeated: bool
-    warning: Annotated[
-        str, Meta(description="Why the job will not train on some of the records.")
-    ] = ""
+    warning: Annotated[str, Meta(description="Why some records will not be trained on.")] = ""
 
 
 class _AnyObject(Struct, gc=False):
@@ -89,9 +85,7 @@ class _AnyObject(Struct, gc=False):
 _Feedbacks = Feedback | list[Feedback]
 _Records = Annotated[
     dict[str, Any] | list[dict[str, Any]],
-    Meta(
-        description="One record, an array of records, or one record per line. event_ts_us defaults to now."
-    ),
+    Meta(description="A record, an array, or JSON lines. event_ts_us defaults to now."),
 ]
 _FEEDBACKS: "msgspec.json.Decoder[_Feedbacks]" = msgspec.json.Decoder(_Feedbacks)
 _OBJECTS = msgspec.json.Decoder(list[_AnyObject])
@@ -107,8 +101,8 @@ def events_over_http(
 ) -> HttpService:
     """Build the HTTP service for events. Raises SpecError for unusable token files.
 
-    `section` is None if the job accepts no events. `actions` is the stream that receives feedback. `host` and
-    `tls` describe the HTTP server. For `target`, see EventsRelay.
+    `section` is None if the job accepts no events. `actions` is the feedback stream. For `target`, see
+    EventsRelay.
     """
     clock = SystemClock()
     relay = None if section is None else EventsRelay(section, clock, target)
@@ -124,8 +118,8 @@ def events_over_http(
             raise HttpError("PERMISSION_DENIED", barred)
         if call.is_of_page and not sources:
             why = (
-                "events from browsers need a token, because any web page could otherwise poison the "
-                "model; add events.tokens"
+                "events from browsers need a token, or any web page could poison the model; add "
+                "events.tokens"
             )
             raise HttpError("PERMISSION_DENIED", why)
         if call.is_forwarded and not sources:
@@ -201,9 +195,7 @@ def _request(call: HttpCall, stream: str, lines: bytes) -> pb.AppendRequest:
         stream=stream, producer=producer, sequence=int(sequence or 0), json_lines=lines
     )
     if request.ByteSize() > _LIMITS.max_message_bytes:
-        raise HttpError(
-            "INVALID_ARGUMENT", "too many records in one request; append them in smaller batches"
-        )
+        raise HttpError("INVALID_ARGUMENT", "the request is too large; send smaller batches")
     return request
 
 
@@ -216,9 +208,7 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
         one.action = one.action or _CLICK
         one.event_ts_us = one.event_ts_us or now_us
         if one.request_id == "":
-            raise HttpError(
-                "INVALID_ARGUMENT", "`request_id` is empty; send the request_id of the response"
-            )
+            raise HttpError("INVALID_ARGUMENT", "`request_id` is empty; copy it from the response")
         if not math.isfinite(one.value):
             raise HttpError("INVALID_ARGUMENT", f"`value` is {one.value}; send a finite number")
         if isinstance(one.item, float):

@@ -70,9 +70,7 @@ def columns_of(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
         members = all_members(objects)
         names = dict.fromkeys(members)
         if len(names) > MOST_COLUMNS:
-            raise RecordsError(
-                f"the records have {len(names):,} fields; at most {MOST_COLUMNS:,} are allowed"
-            )
+            raise RecordsError(f"too many fields ({len(names):,}); the limit is {MOST_COLUMNS:,}")
         cells = len(names) * len(objects)
         if cells > min(MOST_CELLS, max(_CELLS, _CELLS_A_VALUE * len(members))):
             raise RecordsError(
@@ -88,9 +86,7 @@ def columns_of(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
 
 def _check_count(objects: int) -> None:
     if objects > _MOST_OBJECTS:
-        raise RecordsError(
-            f"the request has {objects:,} records; at most {_MOST_OBJECTS:,} are allowed"
-        )
+        raise RecordsError(f"too many records ({objects:,}); the limit is {_MOST_OBJECTS:,}")
 
 
 def _array_size(data: bytes) -> int:
@@ -102,16 +98,12 @@ def _column(name: str, values: list[Any]) -> Any:
     try:
         column: Any = json_column(values)
     except (pa.ArrowException, ValueError, TypeError, OverflowError) as error:
-        raise RecordsError(
-            f"field {name!r} has values that cannot be stored in a column: {error}"
-        ) from error
+        raise RecordsError(f"field {name!r} has unsupported values: {error}") from error
     kind = column.type
     while pt.is_list(kind):
         kind = kind.value_type
     if not (pt.is_null(kind) or pt.is_boolean(kind) or pt.is_string(kind) or _is_number(kind)):
-        raise RecordsError(
-            f"field {name!r} has the unsupported type {kind}; send strings, numbers, booleans or lists"
-        )
+        raise RecordsError(f"field {name!r} is {kind}; send strings, numbers, booleans or lists")
     return column
 
 
@@ -134,7 +126,6 @@ def _objects(data: bytes) -> list[dict[str, Any]]:
 
 
 def _object(line: bytes) -> dict[str, Any] | str:
-    """Return the JSON object on a line, or the reason why the line is invalid."""
     try:
         value: dict[str, Any] = _OBJECTS.decode(line)
     except _REFUSALS:
@@ -153,9 +144,7 @@ def _arrow(data: bytes) -> pa.RecordBatch:
                 check_batch(batch)
                 cells += batch.num_rows * batch.num_columns
                 if cells > MOST_CELLS:
-                    raise RecordsError(
-                        "arrow: too many records in one request; append them in smaller batches"
-                    )
+                    raise RecordsError("arrow: too many records; send smaller batches")
                 batches.append(batch)
             return one_batch(pa.Table.from_batches(batches, stream.schema))
     except _ARROW_ERRORS as error:

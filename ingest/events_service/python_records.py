@@ -25,8 +25,7 @@ def plain_record(record: Any) -> dict[str, Any]:
     """
     if not isinstance(record, Mapping):
         raise RecordsError(
-            f"a record must be a mapping of fields to values, such as {{'user': 7}}; found "
-            f"{type(record).__name__}"
+            f"a record must be a mapping such as {{'user': 7}}; found {type(record).__name__}"
         )
     if not record:
         raise RecordsError("a record has no fields")

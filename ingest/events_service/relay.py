@@ -68,10 +68,7 @@ def put_up_signpost(section: EventsServiceSection, address: str) -> None:
         new.write_text(address)
         new.replace(section.folder / SIGNPOST)
     except OSError as error:
-        logger.warning(
-            "cannot publish the events service's address, so other processes will use events.listen: %s",
-            error,
-        )
+        logger.warning("cannot publish the events address; events.listen will be used: %s", error)
 
 
 def _signposted(folder: Path) -> str | None:
@@ -128,8 +125,7 @@ class EventsRelay:
     def append_records(self, stream: str, records: pa.RecordBatch) -> None:
         """Append the job's own records and return once they are durable. Raises as append() does.
 
-        The records are not screened, because no sender could correct them. The joiner counts unusable
-        records.
+        They are not screened, because no sender could correct them. The joiner counts unusable ones.
         """
         for part in in_parts(records, _MOST_BYTES):
             request = pb.AppendRequest(

@@ -102,9 +102,7 @@ class Sender:
             )
             self._raise_lost()
             if not has_room:
-                raise AppendError(
-                    self._stream, count, "the send queue stayed full until the timeout"
-                )
+                raise AppendError(self._stream, count, "the send queue stayed full")
             self._waiting.extend(items)
             self._put += count
             self._changed.notify_all()
@@ -193,7 +191,6 @@ class Sender:
         return lost, why
 
     def _deliver(self, records: pa.RecordBatch) -> pb.AppendResponse | _Failure:
-        """Retry one request until it is acknowledged or abandoned."""
         self._sequence += 1
         request = pb.AppendRequest(
             stream=self._stream,

@@ -73,7 +73,6 @@ class ServedLogSource:
 
     @property
     def is_live(self) -> bool:
-        """Whether the source follows new records."""
         return self._follow
 
     def partitions(self) -> Sequence[str]:
@@ -203,7 +202,6 @@ class ServedLogSource:
         return found
 
     def _find(self, away_s: float) -> None:
-        """Assign partition names to new logs."""
         for log in self._describe(away_s).logs:
             first = log.first if self._begin == "beginning" else log.next
             self._names.add(log.name, log.identity, first)
@@ -211,7 +209,6 @@ class ServedLogSource:
         self._begin = "beginning"
 
     def _describe(self, away_s: float) -> pb.DescribeResponse:
-        """Describe the stream, waiting up to `away_s` for an unreachable service."""
         try:
             found: pb.DescribeResponse = self._stub.Describe(
                 pb.DescribeRequest(stream=self._stream),

@@ -59,7 +59,7 @@ class ServedStreams:
         columns = [*dict.fromkeys(request.columns)]
         if len(columns) > MOST_COLUMNS:
             raise RecordsError(
-                f"columns: {len(columns):,} names are too many; request at most {MOST_COLUMNS:,}"
+                f"too many columns ({len(columns):,}); request at most {MOST_COLUMNS:,}"
             )
         source = self._source(request.stream, columns, skip_lost=request.skip_lost)
         partition = partition_name(request.stream, request.identity, 0)

@@ -101,7 +101,6 @@ class EventsService(pb_grpc.EventsServicer):
     def Describe(  # noqa: N802
         self, request: pb.DescribeRequest, context: grpc.ServicerContext
     ) -> pb.DescribeResponse:
-        """Describe a stream's logs and columns."""
         with self._answering(context):
             return self._served.describe(request.stream)
 
@@ -115,8 +114,7 @@ class EventsService(pb_grpc.EventsServicer):
         with self._answering(context):
             if context.time_remaining() > _LONGEST_READ_S:
                 raise _DeadlineError(
-                    f"a Read call needs a deadline of at most {_LONGEST_READ_S:g} s; continue reading "
-                    "with a new call"
+                    f"Read needs a deadline of at most {_LONGEST_READ_S:g} s; resume with a new call"
                 )
 
             def is_over() -> bool:
@@ -129,7 +127,6 @@ class EventsService(pb_grpc.EventsServicer):
     def Keep(  # noqa: N802
         self, request: pb.KeepRequest, context: grpc.ServicerContext
     ) -> pb.KeepResponse:
-        """Retain records for a consumer."""
         with self._answering(context):
             self._served.keep(request)
             return pb.KeepResponse()
@@ -200,7 +197,6 @@ class EventsService(pb_grpc.EventsServicer):
 
     @contextmanager
     def _room(self, size: int) -> Iterator[None]:
-        """Reserve `size` bytes of the in-flight limit. Raises _BusyError."""
         with self._lock:
             if self._bytes and self._bytes + size > self._most_bytes:
                 raise _BusyError("too many records are in flight; retry in a moment")
@@ -213,11 +209,8 @@ class EventsService(pb_grpc.EventsServicer):
 
     @contextmanager
     def _reader(self) -> Iterator[None]:
-        """Reserve one of the reader threads. Raises _BusyError."""
         if not self._readers.acquire(blocking=False):
-            raise _BusyError(
-                "too many clients are reading streams from this service; try again later"
-            )
+            raise _BusyError("too many clients are reading from this service; try again later")
         try:
             yield
         finally:
@@ -225,10 +218,7 @@ class EventsService(pb_grpc.EventsServicer):
 
 
 def _abort(
-    context: grpc.ServicerContext,
-    code: grpc.StatusCode,
-    message: str,
-    retry_s: float | None = None,
+    context: grpc.ServicerContext, code: grpc.StatusCode, message: str, retry_s: float | None = None
 ) -> NoReturn:
     if retry_s is not None:
         context.set_trailing_metadata(retry_hint(retry_s))

@@ -23,16 +23,12 @@ class EventsServiceSection:
         default="events",
     )
     listen: Address = key(
-        "The HOST:PORT to listen on. Port 0 picks a free port.",
-        "0.0.0.0:8600",
-        default="127.0.0.1:8600",
+        "The HOST:PORT to bind. Port 0 picks a free port.", "0.0.0.0:8600", default="127.0.0.1:8600"
     )
     tls: ServiceTls = tls_key()
     tokens: ServiceTokens = tokens_key()
     keep: Retention = key(
-        "How long records are retained, by age and total size.",
-        {"age": "30d", "bytes": "50GiB"},
-        default=Retention(),
+        "How long to keep records.", {"age": "30d", "bytes": "50GiB"}, default=Retention()
     )
     other_streams: tuple[Text, ...] = key(
         "Streams that other programs read, such as another job's joiner or an offline evaluation. This "
@@ -41,8 +37,7 @@ class EventsServiceSection:
         default=(),
     )
     other_actions: tuple[Text, ...] = key(
-        "Actions to store even though no label in `join.labels` counts them. Other unknown actions are "
-        "rejected.",
+        "Actions to store even if no label in `join.labels` counts them. Others are rejected.",
         ["share"],
         default=(),
     )

@@ -210,7 +210,6 @@ class _Actions:
 
 
 def _kept(values: npt.NDArray[Any], kept: Any, size: int) -> npt.NDArray[Any]:
-    """Return a new array of `size` that starts with the kept values."""
     chosen = values[kept]
     resized = np.empty(size, values.dtype)
     resized[: len(chosen)] = chosen

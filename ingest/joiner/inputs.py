@@ -256,7 +256,6 @@ class Inputs:
                     )
 
     def _fill(self, one: _Partition, timeout_s: float) -> None:
-        """Poll a partition for its next chunk."""
         if one.next is not None or one.has_ended:
             return
         try:

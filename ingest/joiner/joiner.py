@@ -66,12 +66,7 @@ class Joiner:
     """A join of impressions with actions, for one part of the requests. Not thread-safe."""
 
     def __init__(
-        self,
-        spec: JoinSpec,
-        segments: Segments | None = None,
-        *,
-        part: int = 0,
-        parts: int = 1,
+        self, spec: JoinSpec, segments: Segments | None = None, *, part: int = 0, parts: int = 1
     ) -> None:
         """`segments` stores the waiting impressions. `part` is this joiner's index among `parts`."""
         self.spec = spec
@@ -124,13 +119,7 @@ class Joiner:
             examples += self._correct(np.unique(np.concatenate([touched, *written])))
         self._written.forget(self.oldest_us)
         self._unused.forget(self.oldest_us)
-        return Joined(
-            in_order(examples),
-            shown,
-            rows,
-            acted,
-            self.segments.take_gone(),
-        )
+        return Joined(in_order(examples), shown, rows, acted, self.segments.take_gone())
 
     def restore_shown(self, shown: Shown, written: Bool, ended: Bool) -> None:
         """Restore one whole segment of impressions. Call this after setting the watermark, before all else.
@@ -180,7 +169,6 @@ class Joiner:
         return self.watermark_us - self.spec.close_us - self.spec.remember_us
 
     def _show(self, records: pa.RecordBatch) -> tuple[Shown | None, pa.RecordBatch | None, I32]:
-        """Ingest impressions, and return the new ones with their entries."""
         keys, good = keys_of(records)
         if self._parts > 1:
             own = in_part(keys, self._part, self._parts)
@@ -230,7 +218,6 @@ class Joiner:
         self.waiting += len(entries)
 
     def _act(self, records: pa.RecordBatch) -> tuple[Acted | None, I32]:
-        """Ingest actions, and return those that may count with their entries."""
         found = self._usable_actions(records)
         entries = self._entries.find(found.keys)
         late = self._entries.phase[entries] == ENDED
@@ -255,7 +242,6 @@ class Joiner:
             )
 
     def _usable_actions(self, records: pa.RecordBatch) -> Acted:
-        """Return the usable actions, once for each label that counts them."""
         return self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
 
     def _take_unused(self, records: pa.RecordBatch, acted: Acted | None) -> Acted | None:
@@ -308,7 +294,6 @@ class Joiner:
         return entries, chosen, new
 
     def _outcomes(self, entries: I32, chosen: Chosen, new: Bool) -> list[Due]:
-        """Return a count-only record for each action in the mask `new`, bool[n, k]."""
         table, (at, labels) = self._entries, np.nonzero(new)
         if not len(at):
             return []
@@ -371,7 +356,6 @@ class Joiner:
         return found
 
     def _correct(self, entries: I32) -> list[Due]:
-        """Return the corrections that are due for examples already written."""
         table = self._entries
         entries = entries[(table.phase[entries] == WRITTEN) & table.has_actions(entries)]
         entries = entries[~self._is_unused(entries)]

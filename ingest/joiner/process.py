@@ -92,7 +92,6 @@ def run_joiner(plan: JoinPlan, stop: threading.Event, clock: Clock | None = None
 
 
 def consumer_of(part: int, parts: int) -> str:
-    """Return the consumer name of joiner `part` of `parts`."""
     return "joiner" if parts == 1 else f"joiner-{part}-of-{parts}"
 
 

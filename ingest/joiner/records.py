@@ -78,7 +78,6 @@ class Acted(NamedTuple):
         return Acted(self.keys[mask], self.labels[mask], self.values[mask], self.times_us[mask])
 
     def followed_by(self, more: Acted) -> Acted:
-        """Return these actions followed by `more`."""
         return Acted(
             np.concatenate([self.keys, more.keys]),
             np.concatenate([self.labels, more.labels]),
@@ -152,7 +151,6 @@ def event_times(records: pa.RecordBatch, latest_us: int) -> tuple[I64, Bool]:
 
 
 def _equal(texts: Any, text: str) -> Bool:
-    """Return a mask of the strings that equal `text`. Nulls never match."""
     equal: Any = pc.equal(texts, pa.scalar(text))
     mask: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return mask

@@ -70,20 +70,14 @@ class JoinSpec:
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.labels) <= _MOST_LABELS:
-            raise JoinSpecError(
-                f"the join has {len(self.labels)} labels; define 1 to {_MOST_LABELS}"
-            )
+            raise JoinSpecError(f"found {len(self.labels)} labels; define 1 to {_MOST_LABELS}")
         made = [column for label in self.labels for column in label.columns]
         for name in made:
             if made.count(name) > 1 or name in (REQUEST, ITEM, TIME, CORRECTS, WEIGHT):
-                raise JoinSpecError(
-                    f"the join would create the column {name!r} twice; rename the label"
-                )
+                raise JoinSpecError(f"two output columns are named {name!r}; rename the label")
         for label in self.labels:
             if label.window_us <= 0:
-                raise JoinSpecError(
-                    f"the window of label {label.name!r} is empty; set a positive duration"
-                )
+                raise JoinSpecError(f"the window of label {label.name!r} must be positive")
             if self.policy == "fake_negatives" and label.keep != "occurred":
                 raise JoinSpecError(
                     f"label {label.name!r} keeps an action's value, which the fake_negatives policy "
@@ -91,18 +85,14 @@ class JoinSpec:
                 )
         has_first = self.policy in ("drop", "two_windows")
         if has_first != (self.first_us is not None):
-            advice = (
-                "needs a first window" if has_first else "has no first window; remove that setting"
-            )
+            advice = "needs a first window" if has_first else "has no first window; remove it"
             raise JoinSpecError(f"policy {self.policy} {advice}")
         if self.first_us is not None and not 0 < self.first_us < self.longest_us:
             raise JoinSpecError(
                 "the first window must be longer than 0 and shorter than the longest label window"
             )
         if self.remember_us <= 0:
-            raise JoinSpecError(
-                "the time to remember keys must be positive, or duplicates cannot be detected"
-            )
+            raise JoinSpecError("remember must be positive, or duplicates are not detected")
 
     @property
     def longest_us(self) -> int:

@@ -15,10 +15,7 @@ _STEP_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class JoinStanding:
-    """A joiner's status. `fault` is the error that stopped it, and `counts` is None before its first step.
-
-    stalled_s: How long a step has hung, or the watermark has stalled while impressions wait.
-    """
+    """A joiner's counts, the error that stopped it (`fault`), and how long it has been stalled."""
 
     counts: JoinCounts | None = None
     fault: str = ""

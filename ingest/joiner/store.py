@@ -138,7 +138,6 @@ class Changes:
         self.examples: list[pa.RecordBatch] = []
 
     def add(self, joined: Joined) -> None:
-        """Add the changes of one step."""
         if joined.shown is not None and joined.rows is not None:
             self.shown.append((joined.shown, joined.rows))
         self.acted += [] if joined.acted is None else [joined.acted]
@@ -156,15 +155,14 @@ class JoinStore:
             self._lock = (folder / "lock").open("w")
         except OSError as error:
             raise JoinStoreError(
-                f"cannot use {folder} for the joiner's state: {error.strerror}; choose another folder"
+                f"cannot use {folder}: {error.strerror}; choose another"
             ) from error
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             self._lock.close()
             raise JoinStoreError(
-                f"{folder} is in use by another joiner; stop that joiner, or give each joiner its own "
-                "part"
+                f"{folder} is in use by another joiner; stop it, or give each joiner its own part"
             ) from error
         self._folder = folder
         data = folder / _DATA
@@ -391,7 +389,6 @@ def _keys(transaction: Any, kind: bytes) -> Iterator[bytes]:
 
 
 def _parts(transaction: Any, kind: bytes, segment: int) -> list[tuple[bytes, bytes]]:
-    """Return the parts of a segment, in order."""
     cursor = transaction.cursor()
     found = []
     if cursor.set_range(_key(kind, segment, 0)):

@@ -171,9 +171,7 @@ class _Types:
     def _found(self, name: str, namespace: str) -> tuple[Any, str]:
         found = self._named.get(f"{namespace}.{name}") or self._named.get(name)
         if found is None:
-            raise BadSchemaError(
-                f"the schema uses the type {name}, which neither it nor its references define"
-            )
+            raise BadSchemaError(f"type {name} is not defined in the schema or its references")
         return found
 
     def _name(self, **schema: Any) -> dict[str, Any]:
@@ -189,9 +187,7 @@ class _Types:
         least_bytes = sum(one.least_bytes for one in fields.values())
         values = 1 + sum(one.values for one in fields.values())
         if values > _MOST_VALUES_A_BYTE * (least_bytes + 1):
-            raise BadSchemaError(
-                f"record {schema['name']} expands to {values:,} values from {least_bytes} bytes"
-            )
+            raise BadSchemaError(f"{schema['name']} has {values:,} values in {least_bytes} bytes")
         wanted = fields if depth or self._members is None else self._members
         steps = [
             (name, one.convert) for name, one in fields.items() if one.convert and name in wanted

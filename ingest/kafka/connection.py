@@ -71,8 +71,7 @@ def library() -> Any:
         import confluent_kafka
     except ImportError as error:
         raise SourceSpecError(
-            "Kafka needs the confluent-kafka package, which is not installed; install the extra "
-            "trilith[kafka]"
+            "Kafka needs the confluent-kafka package; install the extra trilith[kafka]"
         ) from error
     return confluent_kafka
 

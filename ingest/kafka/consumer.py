@@ -201,7 +201,6 @@ class TopicConsumer:
                 self._consumer.incremental_unassign([self._at(partition)])
 
     def _fetch(self, timeout_s: float) -> None:
-        """Move the client's messages into the queues of their partitions."""
         try:
             if timeout_s > 0:
                 first = self._consumer.poll(timeout_s)
@@ -232,7 +231,6 @@ class TopicConsumer:
                     self._consumer.incremental_unassign([self._at(partition)])
 
     def _note(self, error: KafkaError, own: Reading | None, offset: int = 0) -> None:
-        """Record an error that a partition reported at an offset."""
         codes, code = self._kafka.KafkaError, error.code()
         if own is None:
             return  # the partition has been closed

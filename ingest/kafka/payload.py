@@ -74,8 +74,6 @@ def parted(columns: Sequence[str] | None) -> tuple[Sequence[str] | None, Sequenc
 
 
 class _ObjectPayload:
-    """A payload format in which each message is one JSON or msgpack object."""
-
     stride = 1
 
     def __init__(
@@ -113,7 +111,6 @@ class _ObjectPayload:
             begin = end
 
     def _parsed(self, span: Span, offsets: I64, values: Sequence[bytes]) -> EventChunk:
-        """Parse messages, removing any schema ID prefix."""
         if not self._is_json:
             return self._parser.parse(span, offsets, values)
         if values and _has_head(values[0]):
@@ -242,7 +239,6 @@ def _nothing(columns: Sequence[str]) -> pa.RecordBatch:
 
 
 def _has_head(value: bytes) -> bool:
-    """Return whether a message starts with a schema registry prefix."""
     return value[:1] in _HEADS
 
 

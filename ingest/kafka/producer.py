@@ -40,8 +40,6 @@ _ANY_PARTITION = -1
 
 
 class _Message(NamedTuple):
-    """A message to produce, with the records that it encodes."""
-
     records: pa.RecordBatch
     value: bytes
     key: bytes | None = None
@@ -152,9 +150,8 @@ class TopicProducer:
             else:
                 self.too_large += 1
                 logger.error(
-                    "topic %s: dropped a record of %d bytes that exceeds the message size limit (%d so "
-                    "far); raise the topic's max.message.bytes, and message.max.bytes in "
-                    "join.kafka.settings",
+                    "topic %s: dropped a record of %d bytes, which exceeds the size limit (%d so far); "
+                    "raise the topic's max.message.bytes, and message.max.bytes in join.kafka.settings",
                     self._topic.topic,
                     len(message.value),
                     self.too_large,

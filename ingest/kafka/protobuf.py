@@ -152,7 +152,6 @@ class ProtobufDecoder:
         return convert
 
     def _field(self, field: Any) -> Convert | None:
-        """Return a field's conversion, or None if its value needs none."""
         if _is_map(field):
             value = self._value(field.message_type.fields_by_name["value"]) or _same
             # Sort the keys, because the library's order differs between processes.
@@ -169,7 +168,6 @@ class ProtobufDecoder:
         return lambda items, room, depth: [step(one, room, depth) for one in items]
 
     def _value(self, field: Any) -> Convert | None:
-        """Return the conversion of a single value of a field."""
         if field.enum_type is not None:
             # If a number has two names, the first wins. An unknown number stays a number.
             names = {one.number: one.name for one in reversed(list(field.enum_type.values))}
@@ -239,9 +237,7 @@ def _compiled(text: str) -> Any:
     try:
         return descriptor_pb2.FileDescriptorProto.FromString(base64.b64decode(text, validate=True))
     except ValueError as error:
-        raise NotCompiledError(
-            "the schema is the text of a .proto file, not a compiled descriptor"
-        ) from error
+        raise NotCompiledError("the schema is uncompiled .proto text") from error
     except DecodeError as error:
         raise BadSchemaError(str(error)) from error
 

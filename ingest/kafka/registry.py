@@ -176,10 +176,7 @@ class RegistryClient:
             raise self._stranger("a response that is not from a schema registry") from None
         except Exception as error:  # noqa: BLE001  # of whichever library speaks HTTP for Confluent's
             if _is_of_tls(error):
-                reason = (
-                    f"cannot establish TLS with {self._registry} ({self._told(error)}); check "
-                    f"{place}.url and tls"
-                )
+                reason = f"TLS with {self._registry} failed ({self._told(error)}); check {place}.url and tls"
                 raise RegistryError(reason, is_passing=False) from None
             reason = f"{self._registry} does not respond ({self._told(error)}); check {place}"
             raise RegistryError(reason, is_passing=True) from None

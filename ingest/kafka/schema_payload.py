@@ -132,7 +132,6 @@ class SchemaPayload:
         return chunk, count
 
     def _record(self, message: Any, value: bytes, room: Room) -> dict[str, Any] | Unusable:
-        """Decode one message. Raises UndecodableError, _NotYetError or RegistryError."""
         if len(value) > self._most_bytes:
             raise UndecodableError(f"longer than {self._most_bytes} bytes")
         headers = message.headers()

@@ -181,7 +181,6 @@ class Schemas:
 
 
 def _begun(ask: Callable[[], Any]) -> Future[Any]:
-    """Run a function in a daemon thread and return its future."""
     answer: Future[Any] = Future()
 
     def run() -> None:

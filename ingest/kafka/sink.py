@@ -127,16 +127,13 @@ class KafkaSink:
             left = self._producer.flush(_ANSWER_S)
             others = [error for error in self._refused.values() if error.code() != size]
             if left or others:
-                raise self._failure(
-                    others[0].str() if others else f"no response for {_ANSWER_S:g} s"
-                )
+                raise self._failure(others[0].str() if others else f"no reply for {_ANSWER_S:g} s")
             too_large |= self._refused.keys()
             if self._is_begun and not too_large:
                 self._producer.commit_transaction(_ANSWER_S)
                 self._is_begun = False
         except (self._kafka.KafkaException, SystemError) as error:
-            # After a fatal error the client still calls _delivered, and Python wraps the error in
-            # SystemError.
+            # After a fatal error the client still calls _delivered, which Python turns into SystemError.
             cause: Any = error.__cause__ if isinstance(error, SystemError) else error
             reason = cause.args[0].str() if cause else self._fatal_reason() or str(error)
             raise self._failure(reason) from error
@@ -154,9 +151,7 @@ class KafkaSink:
         """Discard the client and return an error. The next client recovers its state from the topic."""
         self._producer.purge()
         self._producer = None
-        return SinkError(
-            f"cannot write records to {self._where}: {reason}; they will be sent again"
-        )
+        return SinkError(f"cannot write records to {self._where}: {reason}; retrying")
 
     def _produce(self, value: bytes, number: bytes) -> None:
         if self._has_transactions and not self._is_begun:
@@ -304,7 +299,6 @@ class KafkaSink:
         return TopicConsumer(replace(self._topic, settings=settings))
 
     def _answered(self, ask: Callable[..., Any], *about: Any) -> Any:
-        """Call the broker with a timeout. Raises SinkError if it does not respond."""
         try:
             return ask(*about, _ANSWER_S)
         except self._kafka.KafkaException as error:

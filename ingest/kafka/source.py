@@ -102,11 +102,9 @@ class KafkaSource:
 
     @property
     def is_live(self) -> bool:
-        """Whether the source follows new messages."""
         return self._view.follow
 
     def partitions(self) -> Sequence[str]:
-        """Return one name per partition of the topic."""
         if self._view.follow:
             try:
                 self._find("beginning", _GLANCE_S)
@@ -287,9 +285,7 @@ class KafkaSource:
                 elif now_s > heard_s + _MOST_SILENT_S:
                     fault = self._consumer.fault(number)
                     reason = f": {fault}; check source.topic, tls and sasl" if fault else ""
-                    raise SourceError(
-                        partition, begin, f"the broker has stopped responding{reason}"
-                    )
+                    raise SourceError(partition, begin, f"the broker stopped responding{reason}")
                 else:
                     self._consumer.wait(_AGAIN_S)
         finally:
@@ -319,9 +315,7 @@ class KafkaSource:
                 f"the next {lost:,} messages were deleted before they were read; increase the topic's "
                 "retention, or set source.on_lost: skip to resume at the oldest remaining message",
             )
-        logger.warning(
-            "%s: skipping %d messages that were deleted before they were read", partition, lost
-        )
+        logger.warning("%s: skipping %d messages that were deleted unread", partition, lost)
         return oldest
 
     def _outlast(self, partition: str, offset: int, end: int, *, is_same: bool) -> None:
@@ -352,7 +346,6 @@ class KafkaSource:
             logger.warning("%s: %s and are skipped", partition, lost)
 
     def _find(self, begin: Literal["beginning", "end"], timeout_s: float) -> None:
-        """Assign names to the topic's new partitions."""
         with self._naming:
             try:
                 numbers = self._consumer.partitions(timeout_s)

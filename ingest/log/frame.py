@@ -67,7 +67,6 @@ class Frame:
 
     @property
     def end(self) -> int:
-        """The offset after the frame's last record."""
         return self.offset + self.records
 
 
@@ -144,10 +143,7 @@ def _size(block: memoryview, at: int, file: str, position: int) -> int:
         raise CorruptSegmentError(file, position, f"{magic!r} is not the start of a log frame")
     if version != VERSION:
         raise NewerSegmentError(
-            file,
-            position,
-            f"the frame has format {version}, but this release reads format {VERSION}; upgrade "
-            "Trilith",
+            file, position, f"format {version} is newer than format {VERSION}; upgrade Trilith"
         )
     if not HEADER_BYTES + note_bytes <= size <= MOST_FRAME_BYTES or size % ALIGNMENT:
         raise CorruptSegmentError(file, position, f"a frame of {size} bytes is impossible")
@@ -181,7 +177,6 @@ def _checksum(header: bytes | memoryview, content: bytes | memoryview) -> int:
 
 
 def _read(fd: int, position: int, size: int) -> memoryview:
-    """Read up to `size` bytes into a buffer from Arrow's memory pool."""
     buffer: Any = pa.allocate_buffer(size)
     view, read = memoryview(buffer).cast("B"), 0
     while read < size:

@@ -147,7 +147,6 @@ class LogCursor:
     def _in_segment(
         self, file: _SegmentFile, limit: int, most_rows: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Yield the records of the open segment up to the byte position `limit`."""
         held: list[pa.RecordBatch] = []
         begin, schema_at, failure = self.offset, 0, None
         try:
@@ -171,13 +170,10 @@ class LogCursor:
             raise failure
 
     def _next_records(self, file: _SegmentFile, frame: Frame) -> pa.RecordBatch:
-        """Return a frame's unread records."""
         skipped = self.offset - frame.offset
         if skipped < 0:
             raise CorruptSegmentError(
-                str(file.segment.path),
-                frame.position,
-                f"{-skipped} records before this frame are missing",
+                str(file.segment.path), frame.position, f"{-skipped} earlier records are missing"
             )
         records = file.records(frame)
         return records.slice(skipped) if skipped else records
@@ -219,7 +215,6 @@ class LogCursor:
         return file
 
     def _next_segment(self, segment: Segment) -> int | None:
-        """Return the first offset of the next segment, if there is one."""
         later = [one.first for one in segments(self._log.folder) if one.first > segment.first]
         return min(later, default=None)
 
@@ -280,5 +275,4 @@ def _open(segment: Segment) -> _SegmentFile:
 
 
 def _joined(held: list[pa.RecordBatch]) -> pa.RecordBatch:
-    """Concatenate batches that have the same schema."""
     return held[0] if len(held) == 1 else one_batch(pa.Table.from_batches(held))

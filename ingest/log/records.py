@@ -27,9 +27,7 @@ def storable(records: pa.RecordBatch) -> pa.RecordBatch:
     if not names:
         raise RecordsError("the records have no columns; do not send empty records")
     if len(names) > MOST_COLUMNS:
-        raise RecordsError(
-            f"the records have {len(names):,} columns; at most {MOST_COLUMNS:,} are allowed"
-        )
+        raise RecordsError(f"too many columns ({len(names):,}); the limit is {MOST_COLUMNS:,}")
     if len(set(names)) < len(names):
         twice = next(name for name in names if names.count(name) > 1)
         raise RecordsError(f"two columns are called {twice!r}; rename one")

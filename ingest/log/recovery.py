@@ -75,12 +75,11 @@ def read_tail(fd: int, segment: Segment, size: int, mark: Watermark | None) -> T
                 before,
             )
     if not tail.identity:
-        raise CorruptSegmentError(file, 0, "the file does not start with a segment header")
+        raise CorruptSegmentError(file, 0, "the segment header is missing")
     return tail
 
 
 def _was_durable(fd: int, file: str, position: int, size: int) -> bool:
-    """Return whether a later frame records this position as durable."""
     frame = next_frame(fd, file, position, size)
     while frame is not None:
         if frame.durable > position:

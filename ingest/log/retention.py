@@ -35,10 +35,7 @@ class Retention:
         default=7 * 86_400.0,
     )
     size_bytes: Size | None = key(
-        "The maximum size of a stream on disk. null means no limit.",
-        "50GiB",
-        name="bytes",
-        default=None,
+        "A stream's maximum size. null means no limit.", "50GiB", name="bytes", default=None
     )
 
 

@@ -41,7 +41,6 @@ class Segment:
 
     @property
     def index(self) -> Path:
-        """The path of the segment's sparse index, which may not exist."""
         return self.path.with_suffix(INDEX_SUFFIX)
 
 
@@ -105,9 +104,7 @@ def read_start(segment: Segment) -> Start:
     finally:
         os.close(fd)
     if frame is None or frame.kind != Kind.START or frame.offset != segment.first:
-        raise CorruptSegmentError(
-            str(segment.path), 0, "the file does not start with a segment header"
-        )
+        raise CorruptSegmentError(str(segment.path), 0, "the segment header is missing")
     return start_of(frame)
 
 

@@ -90,8 +90,7 @@ class LogStreams:
             if name not in self._open:
                 if len(self._open) >= _MOST_OPEN:
                     raise SinkError(
-                        f"{_MOST_OPEN} streams are already open; use fewer streams, and distinguish "
-                        "records by a column"
+                        f"{_MOST_OPEN} streams are already open; use fewer, with a column for the type"
                     )
                 self._open[name] = LogWriter(self.folder / name, self._clock, self._settings)
             return self._open[name]

@@ -64,8 +64,6 @@ class LogSettings:
 
 @dataclass(slots=True, eq=False)
 class _Append:
-    """One thread's append request and its result."""
-
     records: pa.RecordBatch
     producer: str
     sequence: int
@@ -143,11 +141,7 @@ class LogWriter:
             size = os.fstat(fd).st_size
             tail = read_tail(fd, newest, size, self._mark.read())
             if tail.position < size:
-                logger.info(
-                    "%s: truncated %d bytes of an incomplete write",
-                    newest.path,
-                    size - tail.position,
-                )
+                logger.info("%s: removed %d torn bytes", newest.path, size - tail.position)
                 os.ftruncate(fd, tail.position)  # 2
             os.fsync(fd)  # 3
             self.identity, self._producers, self._end = tail.identity, tail.producers, tail.end
@@ -193,8 +187,8 @@ class LogWriter:
         records = storable(records)
         if records.nbytes > _MOST_APPEND_BYTES:
             raise RecordsError(
-                f"the append has {records.nbytes:,} bytes, but at most {_MOST_APPEND_BYTES:,} are "
-                "allowed; append the records in smaller batches"
+                f"the append has {records.nbytes:,} bytes, over the limit of {_MOST_APPEND_BYTES:,}; "
+                "send smaller batches"
             )
         one = _Append(records, producer, sequence)
         self._turns.take(one)
@@ -267,7 +261,6 @@ class LogWriter:
         self._durable_end = self._end
 
     def _roll(self) -> None:
-        """Start the next segment and apply retention."""
         full, now_us = self._active, self._clock.now_us()
         full.sync()
         self._publish()
@@ -370,7 +363,6 @@ class LogWriter:
 
 
 def _full(segment: Segment, after: Segment) -> FullSegment:
-    """Describe a closed segment, given its successor."""
     try:
         newest_us = read_start(after).written_us
     except CorruptSegmentError:  # readers report the corruption

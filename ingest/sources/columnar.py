@@ -75,7 +75,6 @@ class ColumnarReader:
         self._chunk_rows = chunk_rows
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """Return a file's column names, or none if the file is empty."""
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
                 stored = self._opened(file, raw)
@@ -95,7 +94,6 @@ class ColumnarReader:
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Yield chunks of at most `chunk_rows` records, starting at record `begin`."""
         at = begin
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
@@ -123,7 +121,6 @@ class ColumnarReader:
                 raise _damaged(file, at, error) from error
 
     def _opened(self, file: DataFile, raw: WatchedFile) -> StoredTable | None:
-        """Open the table, or return None if the file has no bytes."""
         return self.opener(file, cast("IOBase", raw)) if raw.size_bytes() else None
 
     def _paths(self, file: DataFile, schema: pa.Schema) -> Sequence[ColumnPath | None] | None:
@@ -135,8 +132,7 @@ class ColumnarReader:
             raise SourceError(
                 file.partition,
                 0,
-                f"{file} has duplicate column names: {', '.join(twice)}. Rewrite the file with unique "
-                "names",
+                f"{file} has duplicate column names: {', '.join(twice)}. Rename the duplicates",
             )
         if self._select is None or paths is None:
             return None
@@ -176,8 +172,6 @@ class ArrowReader(ColumnarReader):
 
 
 class ParquetTable:
-    """A StoredTable over a Parquet file."""
-
     def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
         self._file = pq.ParquetFile(cast("IO[bytes]", raw))
         self.schema = self._file.schema_arrow
@@ -223,8 +217,6 @@ def _arrow_table(file: DataFile, raw: IOBase) -> StoredTable:
 
 
 class _ArrowStream:
-    """A StoredTable over an Arrow IPC stream."""
-
     def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
         self._raw = raw
         self.schema = self._reading(None).schema

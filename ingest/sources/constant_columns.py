@@ -102,7 +102,6 @@ def _with_constants(chunk: EventChunk, constants: Constants) -> EventChunk:
 
 
 def _filled(column: ArrowArray | None, value: Any, rows: int) -> ArrowArray:
-    """Return the column with its nulls replaced by `value`."""
     if column is None or column.null_count == rows:
         same: ArrowArray = pa.repeat(value, rows)
         return same

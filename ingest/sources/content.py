@@ -279,9 +279,7 @@ def unreadable(file: DataFile, at: int, error: Exception) -> SourceError:
     )
     if is_changed and file.bookmarks is not None:
         return MovedError(
-            file.partition,
-            at,
-            f"{file} was overwritten with other content; its unread records are lost",
+            file.partition, at, f"{file} was overwritten; its unread records are lost"
         )
     if is_changed:
         what, advice = (
@@ -289,10 +287,7 @@ def unreadable(file: DataFile, at: int, error: Exception) -> SourceError:
             "Restart the job to read the file's current content",
         )
     else:
-        what, advice = (
-            f"is truncated or damaged from here on ({error})",
-            "Download or copy the file again",
-        )
+        what, advice = (f"is truncated or damaged from here on ({error})", "Copy the file again")
     return SourceError(
         file.partition, at, f"{file} {what}; the earlier records are valid. {advice}"
     )

@@ -64,7 +64,6 @@ class DelimitedReader:
         self._parser: tuple[object, RecordParser] | None = None
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """Return a file's column names, or none if the file is empty."""
         with self._records(file) as records:
             return self._header(file, records)[0]
 
@@ -91,7 +90,6 @@ class DelimitedReader:
         return chunk if self._numbers is None else self._numbers.plain(chunk)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Yield chunks of `chunk_rows` records, starting at record `begin`."""
         with self._records(file) as records:
             names, file_format = self._header(file, records)
             parser: RecordParser | None = None

@@ -49,9 +49,7 @@ class DelimitedFormat:
         if self.newlines_in_values and self.quote is None:
             raise SourceSpecError("newlines_in_values needs a quote character; set quote")
         if not self.header and self.columns is None:
-            raise SourceSpecError(
-                "a file without a header needs columns, the list of its field names"
-            )
+            raise SourceSpecError("a file without a header needs its field names in columns")
         try:
             codecs.getincrementaldecoder(self.encoding)().decode(b"")
             "".encode(self.encoding)

@@ -140,7 +140,6 @@ class RecordParser:
         return split_fields(line, self._format) == self._all_names
 
     def _with_missing(self, columns: pa.RecordBatch) -> pa.RecordBatch:
-        """Return the selected columns, with nulls for those that the file lacks."""
         if len(self._found) == len(self._select):
             return columns
         lacking = pa.nulls(columns.num_rows)
@@ -175,7 +174,6 @@ class RecordParser:
         return self._prepared(b"".join(lines)), np.array(kept, np.int64)
 
     def _recoded(self, data: bytes) -> bytes:
-        """Transcode to UTF-8. Raises UnicodeDecodeError."""
         return data.decode(self._encoding).encode()
 
     def _forbidden(self, text: bytes) -> str | None:
@@ -278,7 +276,6 @@ def parse_options(
 
 
 def _trimmed(columns: pa.RecordBatch) -> pa.RecordBatch:
-    """Strip spaces around values."""
     names = columns.schema.names
     trimmed = [compute.utf8_trim(columns[name], " ") for name in names]
     return pa.RecordBatch.from_arrays(trimmed, names=names)

@@ -74,7 +74,6 @@ class FileSource:
         return self._all
 
     def partitions(self) -> Sequence[str]:
-        """Return one partition per file, or several if files are sorted."""
         with self._naming:
             if self._files is None:
                 self._name_all(())
@@ -170,7 +169,6 @@ class FileSource:
         ]
 
     def _parts_of(self, name: str, known: Sequence[Part]) -> Sequence[Part]:
-        """Return the parts of a file that remain to be read."""
         sorts = self._sorts
         if sorts is None:
             return parts_in_order(name, known, self._learned)
@@ -204,7 +202,6 @@ class FileSource:
             self._files = {name: named.get(name, file) for name, file in before.items()}
 
     def _listed(self) -> Sequence[DataFile]:
-        """List the files that exist now."""
         if self._find_again is None:
             return [file for file in self._all if file.filesystem.isfile(file.path)]
         try:
@@ -213,7 +210,6 @@ class FileSource:
             return ()
 
     def _recognised(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
-        """Return the files by partition name, and notes for the user."""
         partitions = KnownPartitions(known)
         for _ in range(_MOST_LOOKS):
             looks, notes = [], []

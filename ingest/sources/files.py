@@ -76,7 +76,6 @@ class DataFile:
     bookmarks: Bookmarks | None = field(default=None, kw_only=True, compare=False)
 
     def __str__(self) -> str:
-        """Return the path in printable form."""
         return _printable(self.path)
 
     @property
@@ -229,7 +228,6 @@ def located(url: str) -> tuple[Any, str]:
 
 
 def _matches(filesystem: Any, pattern: str) -> tuple[str, list[str]]:
-    """Return a pattern's base folder and the files that match it."""
     prefix = pattern[: min(pattern.index(sign) for sign in _GLOB_SIGNS if sign in pattern)]
     if not isinstance(filesystem, LocalFileSystem):
         paths = [path for path in filesystem.glob(pattern) if filesystem.isfile(path)]
@@ -249,7 +247,6 @@ def _relative(path: str, base: str) -> str:
 
 
 def _shown(url: str) -> str:
-    """Return a URL without its secrets, for messages."""
     return _printable(printable_url(url))
 
 

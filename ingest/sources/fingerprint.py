@@ -104,8 +104,7 @@ class KnownFile(DataFile):
             raise MovedError(
                 self.partition,
                 0,
-                f"{self} was replaced with other content, and its original content was not found "
-                "elsewhere",
+                f"{self} was replaced, and its original content was not found elsewhere",
             )
         return raw
 
@@ -147,7 +146,6 @@ def blocks_of(file: DataFile) -> Iterator[bytes]:
 
 
 def _head_in(raw: BinaryIO, codec: Codec | None) -> bytes:
-    """Return the head of an open file, as head_of() does, and leave the file open."""
     packed = raw if codec is None else BytesIO(raw.read(_PACKED_BYTES))
     head = next(_blocks(packed, codec), b"")
     if not head.startswith(_WRITTEN_ONCE):
@@ -187,7 +185,6 @@ def _decompressed(raw: BinaryIO, codec: Codec | None) -> BinaryIO | pa.NativeFil
 
 
 def _read(stream: BinaryIO | pa.NativeFile, n_bytes: int) -> bytes:
-    """Read `n_bytes`, or fewer at the end of the stream."""
     block = stream.read(n_bytes)
     while 0 < len(block) < n_bytes and (more := stream.read(n_bytes - len(block))):
         block += more

@@ -67,7 +67,6 @@ class FollowedFiles(FileSource):
         self._stamp: dict[str, _Stamp] = {}
 
     def partitions(self) -> Sequence[str]:
-        """Return one partition per file that currently has records."""
         with self._naming:
             self._refresh()
             return super().partitions()

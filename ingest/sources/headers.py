@@ -105,7 +105,6 @@ def _plain(name: str) -> str:
 
 
 def _cells(line: str, file_format: DelimitedFormat, delimiter: str) -> list[str]:
-    """Split a line into fields, and strip the spaces around them."""
     return [cell.strip(" \ufeff") for cell in _unquoted(line, file_format, delimiter, spaced=True)]
 
 

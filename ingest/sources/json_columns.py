@@ -84,7 +84,6 @@ def _plain_names(value: dict[str, Any], prefix: str = "") -> list[str]:
 
 
 def _mixed(values: list[Any]) -> ArrowArray:
-    """Build a column from values for which Arrow infers no type."""
     if any(isinstance(value, list) for value in values):
         offsets = [0]
         items: list[Any] = []

@@ -119,11 +119,7 @@ class ObjectParser:
         return EventChunk(span, offsets, columns, rejected, skipped)
 
     def _one_by_one(
-        self,
-        partition: str,
-        offsets: I64,
-        objects: Sequence[bytes],
-        rejected: Sequence[Rejected],
+        self, partition: str, offsets: I64, objects: Sequence[bytes], rejected: Sequence[Rejected]
     ) -> tuple[list[Any], I64, Sequence[Rejected]]:
         found, more = [], list(rejected)
         good = np.ones(len(objects), np.bool_)
@@ -140,7 +136,6 @@ class ObjectParser:
         return found, offsets[good], sorted(more, key=attrgetter("offset"))
 
     def _decoded(self, record: bytes) -> Any:
-        """Return the decoded record, or the reason to reject it as a string."""
         try:
             return self._members.decode(record)
         except _REFUSALS:
@@ -149,8 +144,6 @@ class ObjectParser:
 
 
 class _AllMembers:
-    """A decoder of all members of each object."""
-
     def __init__(self, encoding: Encoding) -> None:
         self.decode = _decoder(encoding, dict)
 
@@ -239,7 +232,6 @@ def parsed_object(line: bytes) -> dict[str, Any] | str:
 
 
 def _parsed_msgpack(record: bytes) -> dict[str, Any] | str:
-    """Return the object in a msgpack message, or a rejection reason."""
     try:
         value = msgspec.msgpack.decode(record)
     except _REFUSALS:
@@ -298,7 +290,6 @@ def is_delete(text: bytes) -> bool:
 
 
 def _is_deleted(value: dict[str, Any]) -> bool:
-    """Return whether a decoded object is a change-stream delete."""
     if value.keys().isdisjoint(_SIGNS):
         return False
     return _says_gone(_Change(*map(value.get, _OF_CHANGES)))

@@ -46,7 +46,6 @@ def misfits(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> dict[int,
 
 
 def _fits(column: ArrowArray, kind: str) -> Bool:
-    """Return a mask of the values that are null or of the given scalar type."""
     found = column.type
     fits: Any
     if pt.is_null(found) or kind == "string":

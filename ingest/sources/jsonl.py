@@ -72,7 +72,6 @@ class JsonLinesReader:
             return None if text is None or text.is_quiet else self._parsed(file.partition, text)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Yield chunks of `chunk_rows` records, starting at record `begin`."""
         with Records(file, self._framing) as records:
             for text in records.read(begin, self._chunk_rows):
                 if text.is_quiet:

@@ -87,9 +87,7 @@ class LogFilesReader:
         if self._may_be_stranger(chunk, absent) and self._is_stranger(file):
             return quiet_chunk(file.partition, 0)
         if len(absent) == len(self._select):
-            next(
-                self._reader.read(file, 0), None
-            )  # raises the error that explains why the file is unusable
+            next(self._reader.read(file, 0), None)  # raises an explanatory error
         columns = dict(zip(chunk.columns.schema.names, chunk.columns.columns, strict=True))
         columns |= {
             name: pa.nulls(chunk.columns.num_rows) for name in absent if name not in columns
@@ -131,7 +129,6 @@ class LogFilesReader:
         return first
 
     def _absent(self, chunk: EventChunk) -> tuple[str, ...]:
-        """Return the selected columns for which the chunk has no values."""
         schema = chunk.columns.schema
         there = {
             name
@@ -294,7 +291,6 @@ def _likely_name(name: str, others: Sequence[str]) -> str | None:
 
 
 def _is_longer(name: str, short: str) -> bool:
-    """Return whether `name` is `short` with a prefix or suffix added."""
     return len(short) > 2 and (name.startswith(short) or name.endswith(short))
 
 

@@ -102,7 +102,6 @@ class LogPartition:
                 yield from self._pass_over(failure)
 
     def close(self) -> None:
-        """Close the log's files."""
         self._cursor.close()
 
     def _chunk(self, columns: pa.RecordBatch) -> EventChunk:
@@ -116,7 +115,6 @@ class LogPartition:
         )
 
     def _written_us(self, rows: int) -> I64 | None:
-        """Return the append times of the last `rows` records."""
         written = self._cursor.written
         if written is None:
             return None
@@ -126,7 +124,6 @@ class LogPartition:
         return found
 
     def _pass_over(self, error: Exception) -> Iterator[EventChunk]:
-        """Skip unreadable records if the settings allow it, or else raise SourceError."""
         lost = 0
         is_lost = isinstance(error, CorruptSegmentError | RecordsGoneError)
         if self._view.skip_lost and is_lost and not isinstance(error, NewerSegmentError):
@@ -140,7 +137,6 @@ class LogPartition:
             yield chunk
 
     def _projected(self, records: pa.RecordBatch) -> pa.RecordBatch:
-        """Return the selected columns, with nulls for those that the records lack."""
         names = self._view.columns
         if names is None:
             return records

@@ -101,7 +101,6 @@ class LogSource:
 
     @property
     def is_live(self) -> bool:
-        """Whether the source follows new records."""
         return self._follow
 
     def partitions(self) -> Sequence[str]:
@@ -199,7 +198,6 @@ class LogSource:
         return self._logs[identity], first
 
     def _find(self) -> None:
-        """Open any new logs."""
         with self._finding:
             self._open_new({log.folder for log in self._logs.values()})
 

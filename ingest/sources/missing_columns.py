@@ -48,7 +48,6 @@ def missing_columns(
 
 
 def _never_mentioned(files: Sequence[DataFile], names: list[str]) -> list[str]:
-    """Return the names that do not occur in the searched part of the files' text."""
     needles = {
         name: (
             json.dumps(last).encode(),

@@ -66,10 +66,7 @@ def open_movietweetings(path: str, *, order_by: str | None = "timestamp") -> Sou
 
 
 def _ratings(
-    file: DataFile,
-    ratings: DelimitedFormat,
-    attributes: list[Attributes],
-    order_by: str | None,
+    file: DataFile, ratings: DelimitedFormat, attributes: list[Attributes], order_by: str | None
 ) -> Source:
     reader: Reader = DelimitedReader(ratings)
     if order_by is not None:
@@ -134,9 +131,7 @@ def _read_beside(
 def _only_file(path: str) -> DataFile:
     files = find_files(path)
     if len(files) > 1:
-        raise SourceError(
-            path, 0, "the path matches several files; use the path of the ratings file"
-        )
+        raise SourceError(path, 0, "several files match; use the path of the ratings file")
     return files[0]
 
 
@@ -145,7 +140,6 @@ def _double_colon(columns: Sequence[str], encoding: str = "utf-8") -> DelimitedF
 
 
 def _title_and_year(text: str) -> tuple[str, str | None]:
-    """Split "Toy Story (1995)" into ("Toy Story", "1995")."""
     match = _TITLE_AND_YEAR.match(text)
     return (match[1], match[2]) if match else (text, None)
 

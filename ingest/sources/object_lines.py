@@ -66,8 +66,7 @@ class ObjectLines:
             self._first_member = re.compile(rb"\{\s*" + re.escape(found[1]))
         data, is_lost = b"", False
         while True:
-            # A carriage return is equivalent to a newline here: invalid in a string, and whitespace
-            # elsewhere.
+            # A carriage return, like a newline, is invalid in a string and whitespace elsewhere.
             data += head.replace(b"\n", b"\r")
             if is_lost and (again := self._first_member.search(data)):
                 yield b"\n"
@@ -183,7 +182,6 @@ def _outermost(data: bytes) -> tuple[list[int], list[int]]:
 
 
 def _are_escaped(raw: U8, quotes: I64) -> Bool:
-    """Return whether each quote follows an odd number of backslashes."""
     others = np.where(raw == _BACKSLASH, -1, np.arange(len(raw)))
     last = np.maximum.accumulate(others)[quotes - 1]
     are_odd: Bool = (quotes - 1 - last) % 2 == 1

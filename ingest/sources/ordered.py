@@ -136,16 +136,13 @@ class OrderedReader:
             order = pc.sort_indices(keys.filter(pa.array(usable)))
         except (pa.ArrowNotImplementedError, TypeError) as error:
             raise SourceError(
-                file.partition,
-                0,
-                f"cannot order by {self._by}: its type {keys.type} is not sortable",
+                file.partition, 0, f"cannot sort by {self._by} of type {keys.type}"
             ) from error
         n = len(order)
         rejected = [replace(one, offset=n + i) for i, one in enumerate(usable_only.rejected)]
         return usable_only.columns.take(order), rejected
 
     def _keys(self, columns: pa.RecordBatch) -> tuple[ArrowArray, Mapping[int, str]]:
-        """Return the sort keys, and a rejection reason for each row without a key."""
         if self._event_time is None:
             keys, usable = _comparable(columns[self._by])
             nothing = f"{self._by} has no value to order by"

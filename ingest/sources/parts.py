@@ -131,7 +131,6 @@ def _closed(known: Iterable[Part]) -> tuple[list[Part], Part | None]:
 
 
 def _left(closed: Iterable[Part], learned: Mapping[str, int]) -> list[Part]:
-    """Return the parts that are not known to be fully trained on."""
     return [part for part in closed if learned.get(part.name, 0) < (part.end or 0) - part.first]
 
 
@@ -150,7 +149,6 @@ class PartReader:
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        """Yield chunks from the partition's record `begin`."""
         part = Part.named(file.partition)
         return self._reader.read(file, begin) if part.is_whole else self._read(file, part, begin)
 
@@ -173,7 +171,6 @@ class PartReader:
 
 
 def _moved(chunk: EventChunk, first: int) -> EventChunk:
-    """Return the chunk with its offsets counted from `first`."""
     span = chunk.span
     return replace(
         chunk,
@@ -184,7 +181,6 @@ def _moved(chunk: EventChunk, first: int) -> EventChunk:
 
 
 def _up_to(chunk: EventChunk, end: int) -> EventChunk:
-    """Return the records before the offset `end`."""
     if chunk.span.end == end:
         return chunk
     rows = int((chunk.offsets < end).sum())

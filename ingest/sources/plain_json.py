@@ -53,7 +53,6 @@ def plain_columns(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
 
 
 def _has_an_object_a_line(data: bytes) -> bool:
-    """Return whether each line is one valid JSON object."""
     if b"\\" in data and _SURROGATE.search(data):
         return False
     try:

@@ -46,8 +46,7 @@ class NumberMarks:
     def __post_init__(self) -> None:
         if self.thousands is not None and self.thousands == self.decimal:
             raise SourceSpecError(
-                f"decimal and thousands are both {self.decimal!r}; set each to the character that the "
-                "files use"
+                f"decimal and thousands are both {self.decimal!r}; set each to match the files"
             )
 
 

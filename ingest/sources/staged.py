@@ -56,8 +56,7 @@ class StagedSource:
         until_us: Callable[[], int],
     ) -> None:
         """since_us: The start of history, or None for its first record.
-        until_us: Computes the boundary if no existing name has it. It may read all history and raise
-            SourceError.
+        until_us: Computes the boundary if no name has it. It may read all history and raise SourceError.
         """
         self._sources: dict[Stage, Source] = {"history": history, "live": live_stream}
         self._event_time = event_time
@@ -271,10 +270,7 @@ class AbsentHistory:
 
 
 def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: int | None) -> int:
-    """Read a finite source in full and return its latest plausible event time.
-
-    Raises SourceError if it is unreadable or has no event times.
-    """
+    """Read a finite source and return its latest plausible event time. Raises SourceError if it has none."""
     newest = BEFORE_ALL
     for partition in source.partitions():
         for chunk in timed(partial(source.read, partition), 0, event_time, max_jump_us):
@@ -282,14 +278,11 @@ def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: in
                 newest = max(newest, int(chunk.keys[-1]))
     if newest == BEFORE_ALL:
         raise SourceError(
-            "history",
-            0,
-            "no historical record has an event time, so the end of the history is unknown",
+            "history", 0, "no record has an event time, so the history's end is unknown"
         )
     return newest
 
 
 def _own(partition: str) -> str:
-    """Return a partition's name without its stage prefix."""
     found = stage_of(partition)
     return partition if found is None else found[2]

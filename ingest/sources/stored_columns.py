@@ -79,7 +79,6 @@ def locate(fields: Iterable[pa.Field[Any]], name: str) -> ColumnPath | None:
 
 
 def _located_in(kind: Any, name: str) -> ColumnPath | None:
-    """Return the path of a name inside values of a type, or None."""
     whole = kind
     while _is_list(kind):
         kind = kind.value_type
@@ -184,7 +183,6 @@ def _member(column: ArrowArray, name: str) -> ArrowArray:
 
 
 def _is_member(kind: Any, name: str) -> bool:
-    """Return whether a type is a list of structs with this member."""
     return _is_list(kind) and kind.value_type.get_field_index(name) >= 0
 
 
@@ -224,7 +222,6 @@ def _binary_type(kind: Any) -> Any:
 
 
 def _is_text(value: Any) -> bool:
-    """Return whether all bytes in a value are UTF-8."""
     match value:
         case bytes():
             try:

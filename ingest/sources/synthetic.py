@@ -45,52 +45,35 @@ class ClickEffects:
 
     schema_name = "SyntheticEffects"
 
-    bias: float = key(
-        "The constant that is added to every logit.", -4.0, ge=-100, le=100, default=-2.3
-    )
+    bias: float = key("A constant added to every logit.", -4.0, ge=-100, le=100, default=-2.3)
     user: _Effect = key("The standard deviation of the per-user effect.", 0.5, default=0.25)
     item: _Effect = key("The standard deviation of the per-item effect.", 1.0, default=0.6)
     drift: _Effect = key(
         "The amplitude of the slow oscillation of each item's effect.", 0.5, default=0.15
     )
     kind: _Effect = key(
-        "The standard deviation of the effects of user segment, device and item category.",
-        0.2,
-        default=0.35,
+        "The standard deviation of segment, device and category effects.", 0.2, default=0.35
     )
     tag: _Effect = key("The standard deviation of the effect of an item's tags.", 0.2, default=0.4)
-    position: _Effect = key(
-        "The logit gained for each position higher in the slate.", 0.1, default=0.25
-    )
+    position: _Effect = key("The logit gain per position up the slate.", 0.1, default=0.25)
     hour: _Effect = key("The amplitude of the time-of-day effect.", 0.5, default=0.25)
     interaction: _Effect = key(
-        "The standard deviation of the interaction between user segment and item category.",
-        0.3,
-        default=0.08,
+        "The standard deviation of the segment-by-category effect.", 0.3, default=0.08
     )
     number: _Effect = key("The slope of the logit in user age and log price.", 0.5, default=0.2)
     drift_period_s: Duration = key(
-        "The period of the `drift` oscillation, in event time.",
-        "1d",
-        name="drift_period",
-        default=7_200.0,
+        "The period of `drift`, in event time.", "1d", name="drift_period", default=7_200.0
     )
 
 
 @section
 class _StreamSpec:
-    """The settings that all synthetic click logs share."""
-
     records: Count | None = key(
-        "The total number of records in all partitions. null means an endless stream.",
-        1_000_000,
-        default=None,
+        "The total number of records. null means endless.", 1_000_000, default=None
     )
     seed: int = key("The random seed.", 7, ge=0, lt=1 << 63, default=1)
-    partitions: int = key("The number of partitions in the stream.", 4, ge=1, le=65_536, default=1)
-    records_per_s: RatePerS = key(
-        "The number of records per second of event time.", 100, default=1_000.0
-    )
+    partitions: int = key("The number of partitions.", 4, ge=1, le=65_536, default=1)
+    records_per_s: RatePerS = key("Records per second of event time.", 100, default=1_000.0)
 
 
 @section
@@ -102,15 +85,11 @@ class ClickStreamSpec(_StreamSpec):
     format: Literal["synthetic"] = tag_key("synthetic")
     # Popularity is Zipf-distributed over slots. An ID occupies a slot for its lifetime, then fades out over a
     # quarter of that time while its successor fades in.
-    users: int = key(
-        "The number of users that are active at any time.", 100_000, ge=1, lt=1 << 24, default=5_000
-    )
+    users: int = key("The number of active users.", 100_000, ge=1, lt=1 << 24, default=5_000)
     user_life_s: Duration = key(
         "How long a user stays active, in event time.", "7d", name="user_life", default=6_000.0
     )
-    items: int = key(
-        "The number of items that are active at any time.", 20_000, ge=1, lt=1 << 24, default=1_500
-    )
+    items: int = key("The number of active items.", 20_000, ge=1, lt=1 << 24, default=1_500)
     item_life_s: Duration = key(
         "How long an item stays active, in event time.", "1d", name="item_life", default=3_000.0
     )
@@ -122,19 +101,13 @@ class ClickStreamSpec(_StreamSpec):
         default=0.02,
     )
     noise_columns: int = key(
-        "The number of extra columns with random numbers that do not affect clicks.",
-        10,
-        ge=0,
-        le=10_000,
-        default=0,
+        "The number of columns that hold only noise.", 10, ge=0, le=10_000, default=0
     )
     malformed_share: float = key(
         "The fraction of records that are deliberately malformed.", 0.01, ge=0, lt=1, default=0.0
     )
     effects: ClickEffects = key(
-        "The sizes of the effects that determine the click probability.",
-        {"bias": -4, "item": 1},
-        default=ClickEffects(),
+        "The effects that make up the logit.", {"bias": -4, "item": 1}, default=ClickEffects()
     )
     start_us: int = _START_US
     user_exponent: float = 1.0
@@ -163,12 +136,8 @@ class WideStreamSpec(_StreamSpec):
 
     format: Literal["synthetic-wide"] = tag_key("synthetic-wide")
     # Frequencies are Zipf-like, and cardinalities grow geometrically.
-    n_categorical: int = key(
-        "The number of ID columns, named C1, C2 and so on.", 100, ge=0, le=10_000, default=26
-    )
-    n_numeric: int = key(
-        "The number of numeric columns, named I1, I2 and so on.", 0, ge=0, le=10_000, default=13
-    )
+    n_categorical: int = key("The number of ID columns.", 100, ge=0, le=10_000, default=26)
+    n_numeric: int = key("The number of numeric columns.", 0, ge=0, le=10_000, default=13)
     max_cardinality: int = key(
         "The number of distinct IDs in the last ID column. The first has 10.",
         10_000,
@@ -185,13 +154,9 @@ class WideStreamSpec(_StreamSpec):
 
     def __post_init__(self) -> None:
         if self.partitions < 1 or self.n_categorical < 0 or self.n_numeric < 0:
-            raise SourceSpecError(
-                "partitions must be at least 1, and n_categorical and n_numeric must be at least 0"
-            )
+            raise SourceSpecError("partitions must be at least 1, and column counts at least 0")
         if self.n_categorical + self.n_numeric == 0:
-            raise SourceSpecError(
-                "the stream needs at least one column; raise n_categorical or n_numeric"
-            )
+            raise SourceSpecError("n_categorical or n_numeric must be at least 1")
         if self.max_cardinality < 10:
             raise SourceSpecError("max_cardinality must be 10 or more")
         _check_stream(self.records, self.malformed_share)
@@ -233,7 +198,6 @@ class _SyntheticSource(ABC, Generic[SpecT]):
             at = end
 
     def _records_of(self, number: int) -> int | None:
-        """Return a partition's record count, or None if it is endless."""
         if self.spec.records is None:
             return None
         return len(range(number, self.spec.records, self.spec.partitions))

@@ -53,7 +53,7 @@ def batches(
     """
     if batch_size < 1 or begin < 0:
         raise ValueError(
-            f"batch_size must be above 0 and begin at least 0, not {batch_size} and {begin}"
+            f"batch_size ({batch_size}) must be above 0, and begin ({begin}) at least 0"
         )
     if stop is not None and begin >= stop:
         return

@@ -137,8 +137,6 @@ def _filled(
 
 
 class _Reading:
-    """A feed with its buffered records."""
-
     def __init__(self, rank: int, feed: Feed) -> None:
         self.rank = rank
         self.feed = feed
@@ -216,7 +214,6 @@ class _Reading:
 
 
 def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
-    """Merge the given number of records from each partition into one piece."""
     parts = sorted(parts, key=lambda part: part[0].rank)
     offsets = tuple(one.position for one, _ in parts)
     keys = np.concatenate([one.keys[:count] for one, count in parts]) if len(parts) > 1 else None

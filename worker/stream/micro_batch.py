@@ -221,7 +221,6 @@ class MicroBatch:
         return offsets
 
     def _counts(self, place: int) -> list[int]:
-        """Return how many of each partition's records come before a place."""
         if self.origins is None:
             return [place - self.begin, *[0] * (len(self.partitions) - 1)]
         before = self.origins[: place - self.begin]

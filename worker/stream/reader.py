@@ -195,14 +195,7 @@ class StreamReader:
             if self._slate_keys is not None:
                 yield from batches_of_slates(pieces, self._size_at, stop, self._sizes)
                 return
-            yield from batches(
-                pieces,
-                place,
-                self._batch_size,
-                stop,
-                self._sizes,
-                self._at_once,
-            )
+            yield from batches(pieces, place, self._batch_size, stop, self._sizes, self._at_once)
         except SourceError as error:
             failures.append(error)
 
@@ -251,7 +244,6 @@ class StreamReader:
         return found
 
     def _first_believed(self, partition: str) -> int:
-        """Return a partition's first plausible event time."""
         try:
             for chunk in self._timed(partition, 0, limit=None):
                 if chunk.chunk.is_quiet:

@@ -89,8 +89,6 @@ def with_replays(
 
 
 class _Replay:
-    """A cache of the replayed run for each partition's current block."""
-
     def __init__(self, spec: ReplaySpec, read: ReadExamples) -> None:
         self._spec = spec
         self._read = read

@@ -49,10 +49,8 @@ class SharedStream(Generic[T]):
         at_work: int | None = None,
         processor_s: Callable[[], float],
     ) -> None:
-        """most_ahead, at_once: The fastest follower's maximum lead, and the number of items produced
-        together.
-        at_work: The number of followers that may run at once, or None for all.
-        processor_s: Returns the calling thread's CPU time.
+        """most_ahead, at_once: The fastest follower's maximum lead, and the items produced per call.
+        at_work, processor_s: How many followers may run at once (None for all), and a thread CPU clock.
         """
         self._items = items
         self._most_ahead = max(most_ahead, at_once)

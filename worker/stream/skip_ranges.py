@@ -34,7 +34,6 @@ def drop_skipped(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBa
 
 
 def _without(records: MicroBatch, skips: Skips) -> MicroBatch:
-    """Return the batch without the records whose offsets are in a skip range."""
     dropped = np.zeros(records.end - records.begin, np.bool_)
     for number, (partition, begin) in enumerate(
         zip(records.partitions, records.offsets, strict=True)

@@ -117,7 +117,6 @@ class _Table:
         ]
 
     def _deleted(self, actions: Any) -> Mapping[str, I64]:
-        """Return the positions of the rows that deletion vectors remove, by file name."""
         if "deletion_vector" not in actions.schema.names:
             return {}
         base = self._table.table_uri

@@ -66,9 +66,7 @@ def current_metadata(filesystem: Any, folder: str) -> str:
     name = _hinted(filesystem, log, names)
     if name is None or _number(name) < _number(names[0]):
         reason = (
-            "version-hint.text names this file, but newer files exist"
-            if name
-            else "this is the newest file"
+            "version-hint.text names it, but newer files exist" if name else "it is the newest file"
         )
         name = name or _newest(filesystem, log, names)
         logger.warning(

@@ -48,8 +48,7 @@ class MaskedFile(DataFile):
 class LakeTableReader:
     """A reader of MaskedFiles that marks the rows to skip, for without_skipped().
 
-    The rows are not dropped here, because a sorting reader must assign the same offsets whichever are
-    skipped.
+    The rows stay, because a sorting reader must assign the same offsets whichever are skipped.
     """
 
     def __init__(self, table: LakeTable, select: Sequence[str], opener: Opener) -> None:
