@@ -1,4 +1,4 @@
-"""Figures as people read them: numbers, durations, sizes, instants."""
+"""Format numbers, durations, sizes and timestamps for display."""
 
 from __future__ import annotations
 
@@ -8,34 +8,34 @@ UNKNOWN = "–"
 
 
 def number(value: float | None, digits: int = 0) -> str:
-    """A number with thousands set apart, or a dash if it is unknown."""
+    """Format a number with thousands separators, or None as a dash."""
     return UNKNOWN if value is None else f"{value:,.{digits}f}"
 
 
 def count(n: int, noun: str) -> str:
-    """A number and its noun: 1 file, 2 files."""
+    """Format a count with its noun: 1 file, 2 files."""
     return f"{n:,} {noun}{'' if n == 1 else 's'}"
 
 
 def metric(value: float | None, digits: int = 4) -> str:
-    """A metric, or a dash if it is unknown yet."""
+    """Format a metric with a fixed number of decimals, or None as a dash."""
     return UNKNOWN if value is None else f"{value:.{digits}f}"
 
 
 def amount(value: float | None) -> str:
-    """A number of any size, to four digits, or a dash if it is unknown."""
+    """Format a number of any magnitude to four significant digits, or None as a dash."""
     if value is None:
         return UNKNOWN
     return f"{value:,.0f}" if 1e3 <= abs(value) < 1e9 else f"{value:.4g}"
 
 
 def rate(per_s: float | None) -> str:
-    """Things per second."""
+    """Format a rate per second, or None as a dash."""
     return UNKNOWN if per_s is None else f"{per_s:,.0f}/s"
 
 
 def seconds(value: float | None) -> str:
-    """A duration that is short as a rule: 250 ms, 1.50 s; from a minute on as span() has it."""
+    """Format a short duration, such as 250 ms or 1.50 s. From one minute up, format as span() does."""
     if value is None:
         return UNKNOWN
     if value >= 60:
@@ -44,7 +44,7 @@ def seconds(value: float | None) -> str:
 
 
 def span(value_s: float) -> str:
-    """A duration of any length: 3.4 s, 2 min 05 s, 1 h 03 min, 4 d 02 h."""
+    """Format a duration of any length: 3.4 s, 2 min 05 s, 1 h 03 min, 4 d 02 h."""
     if value_s < 60:
         return f"{value_s:.1f} s"
     minutes, rest = divmod(round(value_s), 60)
@@ -57,14 +57,14 @@ def span(value_s: float) -> str:
 
 
 def instant(ts_us: int | None) -> str:
-    """A time in UTC, to the second; a dash if there is none."""
+    """Format a timestamp in UTC to the second, or a missing timestamp as a dash."""
     if ts_us is None or ts_us <= 0:
         return UNKNOWN
     return datetime.fromtimestamp(ts_us / 1e6, UTC).strftime("%Y-%m-%d %H:%M:%S")
 
 
 def size(n_bytes: float) -> str:
-    """An amount of memory, rounded: 512 B, 20 KiB, 4.7 GiB."""
+    """Format a number of bytes: 512 B, 20 KiB, 4.7 GiB."""
     for unit in ("B", "KiB", "MiB"):
         if n_bytes < 1024:
             return f"{n_bytes:,.0f} {unit}"

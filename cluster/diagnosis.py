@@ -40,7 +40,7 @@ def underperformance(
         recent.append(window)
         if len(recent) >= _LEAST_WINDOWS and sum(one.examples for one in recent) >= _LEAST_EXAMPLES:
             break
-    # Without enough windows, as with a stream that has no event times, the total stands in for them.
+    # If there are too few windows, as in a stream without event times, use the total.
     found = together(recent) if len(recent) >= _LEAST_WINDOWS else total
     found = found if found.examples >= _LEAST_EXAMPLES else total
     share = found.share_of_guessing
@@ -67,8 +67,8 @@ def _likely_cause(
         return f"gradients are {skew.gradient_delay:.0f} batches old; lower cluster.staleness"
     if recent.calibration is not None and abs(recent.calibration - 1) > _MISCALIBRATED:
         return (
-            f"it predicts {recent.calibration:.2f} times the observed labels; check whether the label rate "
-            "has changed, and train.initial_bias"
+            f"the mean prediction is {recent.calibration:.2f} times the mean label; check whether the "
+            "label rate has changed, and check train.initial_bias"
         )
     by_example = in_one_process and train.grain != "batch" and len(plan.shards) == 1
     if by_example and plan.examples.features.statistics is None:
@@ -79,7 +79,7 @@ def _likely_cause(
         )
     if recent.auc is not None and recent.auc < _WEAK_AUC:
         return (
-            f"the features carry little signal (AUC {recent.auc:.2f}), so it fits noise; "
-            "add `statistics: auto` or more features"
+            f"the features carry little signal (AUC {recent.auc:.2f}), so the model fits noise; add "
+            "`statistics: auto` or more features"
         )
-    return "its steps are too large for this stream; search for better settings with `trilith tune`"
+    return "the learning rate is too high for this stream; search for better settings with `trilith tune`"

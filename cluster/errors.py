@@ -1,4 +1,4 @@
-"""Errors of the cluster layer: job files, runs, clusters. Each message says what to do."""
+"""Errors about job files, runs and clusters."""
 
 from __future__ import annotations
 
@@ -14,36 +14,35 @@ if TYPE_CHECKING:
 
 
 class RunError(ClusterError):
-    """A run that did not reach its end."""
+    """A run failed before it finished."""
 
 
 class UnsavedError(RunError):
-    """A run whose store lacks the last that was learned; the next run reads the stream again."""
+    """A run could not save its last updates, so the next run trains on those records again."""
 
 
 class ClusterUnreachableError(ClusterError):
-    """No Ray cluster answers at an address in time."""
+    """No Ray cluster responded at the address before the timeout."""
 
     def __init__(self, address: str, why: str) -> None:
         self.address = address
         self.why = why
-        super().__init__(f"no Ray cluster answers at {address}: {why}")
+        super().__init__(f"cannot reach a Ray cluster at {address}: {why}")
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFault:
-    """Why one machine of a cluster cannot run the job. node: its name and address."""
+    """The reason why a cluster node cannot run the job. `node` is its name and address."""
 
     node: str
     message: str
 
     def __str__(self) -> str:
-        """NODE: MESSAGE."""
         return f"{self.node}: {self.message}"
 
 
 class UnfitNodesError(ClusterError):
-    """Machines that cannot run the job, each with its reason; nothing was started."""
+    """Some cluster nodes cannot run the job, so nothing was started."""
 
     def __init__(self, faults: Sequence[NodeFault]) -> None:
         self.faults = tuple(faults)
@@ -52,10 +51,11 @@ class UnfitNodesError(ClusterError):
 
 
 class ClusterTooSmallError(ClusterError):
-    """No free resources for the processes of a job; none of them is left running.
+    """The cluster lacks free resources for the job's processes. None of them is left running.
 
-    wanted: the processes without room; free: what each machine has; one line each. num_cpus: what the
-    whole job needs, where it is to start.
+    wanted: One line per process that could not be placed.
+    free: One line per node, with its free resources.
+    num_cpus: The CPUs that the whole job needs, if it was starting.
     """
 
     def __init__(
@@ -69,18 +69,18 @@ class ClusterTooSmallError(ClusterError):
         self.num_cpus = num_cpus
         self.wanted = tuple(wanted)
         self.free = tuple(free)
-        lines = [f"  wanted: {line}" for line in self.wanted]
+        lines = [f"  needed: {line}" for line in self.wanted]
         lines += [f"  free:   {line}" for line in self.free]
         listed = "\n".join(lines)
         advice = ""
         if num_cpus is not None:
             advice = (
-                f". The job needs {num_cpus:g} CPU in all: to try it on one machine with fewer, have Ray give "
-                f"out more than there are (ray start --head --num-cpus={math.ceil(num_cpus)})"
+                f". The job needs {num_cpus:g} CPU in total; to try it on one smaller machine, "
+                f"overcommit with: ray start --head --num-cpus={math.ceil(num_cpus)}"
             )
         super().__init__(
-            f"the cluster has no room for the job, after {waited_s:g} s:\n{listed}\n"
-            "add machines, lower cluster.resources or the numbers of shards, standbys, workers and "
+            f"the cluster still lacks free resources for the job after {waited_s:g} s:\n{listed}\nadd "
+            "machines, lower cluster.resources or the numbers of shards, standbys, workers and "
             "replicas, set cluster.standby_apart and cluster.replicas_apart to preferred, or allow an "
             f"autoscaler more time (cluster.start_timeout){advice}"
         )
@@ -96,20 +96,20 @@ class ProcessStartError(RunError):
 
 
 class JobRunningError(ClusterError):
-    """Another job of that name runs on the cluster already."""
+    """A job with the same name is already running on the cluster."""
 
     def __init__(self, job: str, difference: str) -> None:
         self.job = job
         self.difference = difference
         super().__init__(
-            f"a job {job} runs on this cluster already, and {difference}; stop it first (trilith stop "
-            "JOB.yaml --cluster ADDRESS), or give this one another name; trilith serve --replace takes its place "
-            "while its replicas go on answering"
+            f"job {job} is already running on this cluster, and {difference}; stop it (trilith stop "
+            "JOB.yaml --cluster ADDRESS), rename the new job, or replace it with zero downtime "
+            "(trilith serve --replace)"
         )
 
 
 class NotReplacedError(ClusterError):
-    """A new run cannot take over from the job on the cluster, which goes on as it was."""
+    """A new run cannot replace the running job, which continues unchanged."""
 
     def __init__(self, job: str, why: str) -> None:
         self.job = job
@@ -118,19 +118,21 @@ class NotReplacedError(ClusterError):
 
 
 class ReplacedError(RunError):
-    """The run that a command followed has made way for another one, which is not that command's to end."""
+    """Another command replaced the run that this command was following. This command must not stop the job."""
 
     def __init__(self, job: str) -> None:
         self.job = job
-        super().__init__(f"this run of {job} has ended, and another command has taken the job over")
+        super().__init__(f"this run of job {job} has ended because another command replaced it")
 
 
 class JobNotRunningError(ClusterError):
-    """No job of that name runs on the cluster."""
+    """No job with the given name is running on the cluster."""
 
     def __init__(self, job: str) -> None:
         self.job = job
-        super().__init__(f"no job {job} runs on this cluster; check the name and the address")
+        super().__init__(
+            f"job {job} is not running on this cluster; check the job name and the cluster address"
+        )
 
 
 if not TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""The progress of a run, while it goes on and at its end."""
+"""The progress of a training run."""
 
 from __future__ import annotations
 
@@ -16,23 +16,19 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RunProgress:
-    """A run at one moment. Rates and metrics are None until they are known.
+    """The progress of a run at one moment. Rates and metrics are None until they are known.
 
-    examples: learned by the model so far; examples_before: those of earlier runs. quarantined:
-    records rejected, by reason. batches_dropped: batches whose gradient was not finite. late: examples
-    that came more than source.lateness behind the event clock; they were learned from. retimed: examples
-    that were learned at the event time of those around them, since their own was far ahead. repeated: records that were
-    left out, as their events had been learned from. passed_over: records that are no events to learn from, as deletes in
-    a stream of changes, and those that somebody ruled out. window_*: of
-    the last closed window of event time. ranking: metrics within impressions, by name, where they are
-    measured. rmse: in place of AUC and log loss, where labels are numbers. staleness_*: seconds from reading an example to serving what
-    was learned from it, over recent blocks of all replicas. store: ok or failing; None: no
-    store. saved_epoch: of the newest checkpoint of this run. state: as ps-admin status tells it; a
-    rate is known while it is training. is_publishing: replicas get what is learned. allocated_bytes: memory of the
-    tables in all shards. history: how far it has come in its history; None: there is none, or it has learned it.
-    held: why the guard keeps what is learned from replicas. stall: why it does not get on, though there is something to
-    learn; "": it does, or the stream is quiet. skew: of the workers. underperformance: None unless the model has been
-    worse than the base-rate baseline for long.
+    examples: Examples trained on so far, including `examples_before` from earlier runs.
+    quarantined: Rejected records, by reason.
+    batches_dropped: Batches whose gradient was not finite.
+    late: Examples more than source.lateness behind the event clock. They were still trained on.
+    retimed: Examples whose event time was far ahead and was replaced by their neighbors'.
+    repeated, passed_over: Records skipped as duplicates, and as non-events (such as deletes) or by request.
+    window_*: Metrics of the last closed event-time window. ranking: Metrics within impressions.
+    staleness_*: Seconds from reading an example to serving its update, over recent blocks.
+    saved_epoch: The epoch of this run's newest checkpoint. state: As in `ps-admin status`.
+    history: The progress of the history stage, while that stage runs.
+    held: The guard's reasons to hold publishing. stall: Why training is stalled although data is waiting.
     """
 
     elapsed_s: float
@@ -73,10 +69,10 @@ class RunProgress:
 
     @property
     def finished(self) -> bool:
-        """Whether it learns nothing more for now: the stream has ended, or it was told to stop."""
+        """Whether training has reached the end of the stream or was stopped."""
         return self.state in ("finished", "stopped")
 
     @property
     def stopped(self) -> bool:
-        """Whether it was told to stop before the end of the stream."""
+        """Whether training was stopped before the end of the stream."""
         return self.state == "stopped"

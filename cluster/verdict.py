@@ -1,6 +1,4 @@
-"""The verdict on a model: whether its predictions are worth more than guessing the rate, and order pages better than what was clicked
-lately does; and that on each of several labels.
-"""
+"""Summarize in words whether a model beats the base-rate baseline and ranking by recent clicks."""
 
 from __future__ import annotations
 
@@ -20,26 +18,27 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 
-# Sums of predictions further than this from the clicks are told, even where the log loss is good.
+# Report a larger calibration error even if the log loss is good.
 _CALIBRATED_WITHIN = 0.1
-# A new model has to learn first how rare positives are; beyond these, it is told that it need not.
+# Suggest train.initial_bias if predictions are this many times too high and positives are this rare.
 _FAR_TOO_MANY, _RARE = 2.0, 0.01
-# On fewer examples the difference between two models is luck.
+# With fewer examples, the difference between two models is noise.
 _LEAST_COMPARED = 500
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What a person should know first. good: None: there is nothing to judge, or it has come right."""
+    """A short assessment of a model. `good` is None if the result is mixed or cannot be judged."""
 
     good: bool | None
     text: str
 
 
 def latest_half(windows: Sequence[WindowSummary]) -> MetricSummary | None:
-    """The latest windows that hold at least half of the examples of all; None where those are all windows.
+    """Merge the latest windows that hold at least half of the examples. Return None if that takes all
+    windows.
 
-    A new model guesses at first: its total says little of how it stands.
+    A new model predicts poorly at first, so its total understates its current quality.
     """
     wanted = sum(window.metrics.examples for window in windows) / 2
     first, found = len(windows), 0
@@ -50,17 +49,17 @@ def latest_half(windows: Sequence[WindowSummary]) -> MetricSummary | None:
 
 
 def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
-    """The verdict on all predictions, and on the latest half of them where that is known."""
+    """Compare a model with the baseline, in total and over the latest half of the examples if known."""
     if not total.examples:
-        return Verdict(None, "Nothing was learned from.")
+        return Verdict(None, "No examples were trained on.")
     if total.share_of_guessing is None:
         label = "positive" if total.positives else "negative"
         if total.errors is not None:
             label = f"{total.click_rate:g}"
-        return Verdict(None, f"All examples are {label}: there is nothing to tell apart.")
+        return Verdict(None, f"All examples are {label}, so the model cannot be evaluated.")
     now = latest if latest is not None and latest.share_of_guessing is not None else total
     is_good, was_good = _beats_guessing(now), _beats_guessing(total)
-    guessing = "guessing the rate" if total.errors is None else "guessing the mean"
+    guessing = "the base-rate baseline" if total.errors is None else "the mean baseline"
     if is_good and not was_good:
         text = (
             f"Worse than {guessing} in total ({_compared(total)}), better over the latest half "
@@ -79,12 +78,12 @@ def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
         )
     rate = total.click_rate or 0.0
     guess = f"{100 * rate:.3g} %" if total.errors is None else f"{rate:.4g}"
-    text = f"WORSE THAN {guessing.upper()}: {_compared(total)}, what predicting {guess} each time costs."
+    text = f"WORSE THAN {guessing.upper()}: {_compared(total)} for always predicting {guess}."
     return Verdict(False, text + _calibration(now, total))
 
 
 def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
-    """The verdict on all that was measured. It is good only where the model also beats the plain order that it is compared with."""
+    """Return the verdict on all metrics. It is good only if the model also beats the ranking baseline."""
     total = metrics.totals()
     verdict, plain = judge(total, latest_half(metrics.windows())), metrics.plain_order()
     ranking = metrics.ranking()
@@ -94,29 +93,30 @@ def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
     when = "over the latest half, " if plain.latest else ""
     compared = f"{when}GAUC {own:.4f} against {other:.4f}"
     if own <= other:
-        text = f"ORDERS PAGES NO BETTER THAN THE {plain.rule.upper()}: {compared}. {verdict.text}"
+        text = f"RANKS SLATES NO BETTER THAN THE {plain.rule.upper()}: {compared}. {verdict.text}"
         return Verdict(False, text)
     if total.auc is not None and plain.auc is not None and total.auc <= plain.auc:
-        text = f"Over all pages it does not: AUC {total.auc:.4f} against {plain.auc:.4f}."
+        text = f"Across slates it is no better: AUC {total.auc:.4f} against {plain.auc:.4f}."
         good = None if verdict.good else verdict.good
         return Verdict(
             good,
-            f"{verdict.text} Orders a page better than the {plain.rule} do: {compared}. {text}",
+            f"{verdict.text} Ranks within a slate better than the {plain.rule}: {compared}. {text}",
         )
     return Verdict(
-        verdict.good, f"{verdict.text} Orders pages better than the {plain.rule}: {compared}."
+        verdict.good, f"{verdict.text} Ranks slates better than the {plain.rule}: {compared}."
     )
 
 
 def worth_of_freshness(freshness: Freshness | None) -> str | None:
-    """What learning on is worth, in a sentence; None where too little was compared to say."""
+    """Describe the gain from online training in a sentence, or return None if there are too few examples."""
     if freshness is None or freshness.live.examples < _LEAST_COMPARED or freshness.gain is None:
         return None
     age, gain = format_duration(freshness.frozen_s), freshness.gain
     worth = f"worth {gain:.4f} of log loss" if gain > 0 else "worth nothing here"
     return (
-        f"Freshness is {worth}: frozen {age} before, the model has {freshness.frozen.log_loss:.4f}, live "
-        f"{freshness.live.log_loss:.4f}, on {freshness.live.examples:,} of the examples."
+        f"Freshness is {worth}: log loss is {freshness.frozen.log_loss:.4f} for a model frozen {age} "
+        f"earlier and {freshness.live.log_loss:.4f} for the live model, on {freshness.live.examples:,} "
+        "examples."
     )
 
 
@@ -133,12 +133,12 @@ def _compared(metrics: MetricSummary) -> str:
 
 
 def _calibration(metrics: MetricSummary, total: MetricSummary) -> str:
-    """A sentence where the predictions promise too much or too little; else nothing."""
+    """Return a sentence about miscalibration, or "" if the model is calibrated."""
     if metrics.errors is not None and metrics.click_rate is not None:
         mean, label = metrics.mean_prediction or 0.0, metrics.click_rate
         if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.of_guessing(label):
             return ""
-        return f" It predicts {mean:.4g} on the average, where labels are {label:.4g}."
+        return f" The mean prediction is {mean:.4g}, but the mean label is {label:.4g}."
     found = metrics.calibration
     if found is None or abs(found - 1.0) <= _CALIBRATED_WITHIN:
         return ""
@@ -147,15 +147,18 @@ def _calibration(metrics: MetricSummary, total: MetricSummary) -> str:
     rate = total.click_rate or 0.0
     if found < _FAR_TOO_MANY or not 0 < rate < _RARE:
         return text
-    return f"{text} With train.initial_bias: {math.log(rate / (1 - rate)):.1f}, a new model begins at their rate."
+    return (
+        f"{text} Set train.initial_bias: {math.log(rate / (1 - rate)):.1f} to start a new model at the "
+        "observed rate."
+    )
 
 
 HEADINGS = ("examples", "mean label", "mean prediction", "error", "guessing", "AUC")
-CAPTION = "The error is the log loss of labels that are positive or not, and the root mean squared error of numbers."
+CAPTION = "The error is the log loss for binary labels, and the root mean squared error for numeric labels."
 
 
 def label_figures(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
-    """By label, its metrics and the verdict on them; empty: there is one label."""
+    """Return each label's metrics and verdict, or nothing if the model has a single label."""
     found = {}
     for name, own in metrics_by_label(metrics).items():
         verdict = verdict_on(own)
@@ -168,7 +171,7 @@ def label_figures(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
 
 
 def label_row(found: Mapping[str, Any]) -> tuple[str, ...]:
-    """The figures of one label, in the order of HEADINGS."""
+    """Format one label's metrics in the order of HEADINGS."""
     count = f"{found['examples']:,}"
     if "rmse" in found:
         names = ("mean_label", "mean_prediction", "rmse", "rmse_of_guessing")

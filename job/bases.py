@@ -1,6 +1,6 @@
-"""The frozen models beneath those that learn: snapshots of another job's store (model.tiers).
+"""Frozen base models (see model.tiers), loaded from the snapshots of another job's checkpoint store.
 
-Each is in the memory of a process once, however many models of it are over the same one, and goes with its last user.
+A process holds one shared copy of each base model, and frees it when no model uses it.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
     from trilith.serving.predict.predictor import Predictor
 
 logger = logging.getLogger(__name__)
-# Which base users get is news to whoever runs the job, though nothing is wrong.
+# Operators want to see when the base model changes, although that is no warning.
 logger.setLevel(logging.INFO)
 
 
 class StoredBase:
-    """See model.tiers.Base. number: when the snapshot was made, in microseconds."""
+    """A model.tiers.Base loaded from a snapshot. `number` is the snapshot's creation time in microseconds."""
 
     def __init__(self, number: int, predictor: Predictor) -> None:
         self.number = number
@@ -46,30 +46,29 @@ class StoredBase:
         return self._predictor.logits(batch)
 
 
-# Of this process, by store and number.
+# The base models loaded in this process, by store URL and number.
 _HELD: WeakValueDictionary[tuple[str, int], StoredBase] = WeakValueDictionary()
 _READING = threading.RLock()
 
 
 @dataclass(slots=True)
 class _Newest:
-    """The newest base at hand, which is kept for those that will need it. refused: names of snapshots that do not fit."""
+    """The newest loaded base model, and the names of the snapshots rejected as incompatible."""
 
     base: StoredBase | None = None
     looked_s: float | None = None
     refused: set[str] = field(default_factory=set)
 
     def __reduce__(self) -> tuple[type[_Newest], tuple[()]]:
-        """Another process has its own."""
+        """Pickle as an empty cache, because each process loads its own base model."""
         return _Newest, ()
 
 
 @dataclass(frozen=True, slots=True)
 class StoredBases:
-    """See model.tiers.Bases. The newest snapshot of the store counts, except the guard's own.
+    """A model.tiers.Bases that follows a store's newest snapshot, ignoring the guard's snapshot.
 
-    plan: of the job that learns them. look_every_s: how often new ones are looked for. features: of the model above; None:
-    not known yet.
+    `plan` describes the job that trains the base model. `features` are those of the model on top, if known.
     """
 
     plan: Plan
@@ -79,34 +78,33 @@ class StoredBases:
     _newest: _Newest = field(default_factory=_Newest, repr=False)
 
     def beneath(self, features: Features) -> Self:
-        """The same for a model with these features."""
         return replace(self, features=features)
 
     @property
     def url(self) -> str:
-        """The store's. Raises NoStoreError."""
+        """The URL of the checkpoint store. Raises NoStoreError."""
         if self.plan.store is None:
-            raise NoStoreError("a base")
+            raise NoStoreError("a base model")
         return self.plan.store.url
 
     def snapshots(self) -> list[Snapshot]:
-        """Newest first. Raises NoCheckpointError where there is none, StoreError."""
+        """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none."""
         found = [
             one for one in Catalog(open_location(self.url)).snapshots() if one.name != LAST_GOOD
         ]
         if not found:
             raise NoCheckpointError(
-                f"store {printable_url(self.url)} has no snapshot to use as a base; once job {self.plan.name} has learned, "
-                f"make one: ps-admin snapshot create -t {printable_url(self.url)}"
+                f"store {printable_url(self.url)} has no snapshot to use as a base model; train job "
+                f"{self.plan.name}, then run: ps-admin snapshot create -t {printable_url(self.url)}"
             )
         return sorted(found, key=lambda one: one.created_us, reverse=True)
 
     def check(self) -> None:
-        """Raise SpecError where no snapshot fits the features; the reason is that of the newest. And as snapshots() does."""
+        """Raise SpecError if no snapshot is compatible with the features. Also raises as snapshots() does."""
         snapshots = self.snapshots()
         if all(self._misfit(one) for one in snapshots):
             raise SpecError(
-                f"snapshot {snapshots[0].name} does not fit: {self._misfit(snapshots[0])}"
+                f"snapshot {snapshots[0].name} cannot be the base model: {self._misfit(snapshots[0])}"
             )
 
     def newest(self) -> int:
@@ -117,7 +115,7 @@ class StoredBases:
         return 0 if newest.base is None else newest.base.number
 
     def base(self, number: int) -> StoredBase:
-        """For one that is gone, a newer one stands in; a warning says so."""
+        """Return the base model with this number. If it was deleted, log a warning and return a newer one."""
         held = _HELD.get((self.url, number)) if number else self._newest.base
         if held is not None:
             return held
@@ -129,12 +127,12 @@ class StoredBases:
                 chosen = next(fitting, None)
                 if chosen is None or chosen.created_us < number:
                     raise NoCheckpointError(
-                        f"the base of this model is in store {printable_url(self.url)} no more, nor is a newer one that "
-                        f"fits; learn another with job {self.plan.name}, and make a snapshot of it"
+                        f"the base model is no longer in store {printable_url(self.url)}, and no newer "
+                        f"snapshot is compatible; train job {self.plan.name} again and create a snapshot"
                     )
                 if number:
                     logger.warning(
-                        "the base of this model is in store %s no more; snapshot %s takes its place",
+                        "the base model is no longer in store %s; using snapshot %s instead",
                         printable_url(self.url),
                         chosen.name,
                     )
@@ -146,7 +144,7 @@ class StoredBases:
             return found
 
     def look(self) -> None:
-        """Have the newest snapshot at hand that fits. Raises StoreError."""
+        """Load the newest compatible snapshot, unless it is loaded already. Raises StoreError."""
         newest = self._newest
         for snapshot in self.snapshots():
             if newest.base is not None and snapshot.created_us <= newest.base.number:
@@ -154,20 +152,25 @@ class StoredBases:
             misfit = self._misfit(snapshot)
             if not misfit:
                 newest.base = self._read(snapshot)
-                logger.info("the base is snapshot %s from the next event on", snapshot.name)
+                logger.info(
+                    "using snapshot %s as the base model from the next event on", snapshot.name
+                )
                 return
             if snapshot.name not in newest.refused:
                 newest.refused.add(snapshot.name)
-                logger.warning("snapshot %s is no base for this job: %s", snapshot.name, misfit)
+                logger.warning(
+                    "snapshot %s cannot be this job's base model: %s", snapshot.name, misfit
+                )
 
     def _look(self) -> None:
         try:
             self.look()
         except PsError as error:
-            logger.warning("no newer base could be read; the present one stays: %s", error)
+            logger.warning(
+                "cannot read a newer base model, so the current one stays in use: %s", error
+            )
 
     def _read(self, snapshot: Snapshot) -> StoredBase:
-        """The base, read unless somebody has it."""
         key = self.url, snapshot.created_us
         with _READING:
             held = _HELD.get(key)
@@ -180,21 +183,21 @@ class StoredBases:
             return held
 
     def _misfit(self, snapshot: Snapshot) -> str:
-        """Why a snapshot cannot be a base; empty: it can."""
+        """Return why a snapshot cannot be the base model, or "" if it can."""
         manifest = snapshot.manifest
         if not manifest.holds_model:
-            return f"job {self.plan.name} had learned nothing when it was made"
+            return f"it was created before job {self.plan.name} had trained"
         stored, own = manifest.description.features, self.features
         if own is None:
             return ""
         if stored is None:
-            return "it is of a version that did not keep what features mean"
-        # Rows may lie in other tables.
+            return "it was written by a release that did not store feature definitions"
+        # The two jobs may keep a feature in different tables.
         read = tuple(replace(one, table="") for one in stored if one.in_use)
         names = {one.name for one in read}
         there = tuple(replace(one, table="") for one in own if one.name in names and one.in_use)
         missing = names - {one.name for one in there}
         if missing:
-            return f"it reads {', '.join(sorted(missing))}; add the same features to the job"
+            return f"it uses the features {', '.join(sorted(missing))}; add them to this job"
         changed = feature_differences(read, there)
         return "; ".join(f"feature {name}: {how}" for name, how in changed.items())

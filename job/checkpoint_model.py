@@ -1,4 +1,4 @@
-"""The model of one checkpoint: weights to predict with, and nothing to learn."""
+"""Load the model of one checkpoint for inference."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """plan: with the features as they were learned. replica: holds the checkpoint's weights, and is ready."""
+    """A checkpoint's weights in a ready replica, and the plan with the features that were trained."""
 
     plan: Plan
     manifest: Manifest
     replica: Replica
 
     def predictor(self, clock: Clock, weights: WeightSource | None = None) -> Predictor:
-        """Predicts with these weights, as a serving replica does. weights: see Predictor."""
+        """Return a predictor for this checkpoint. See Predictor for `weights`."""
         plan = self.plan
         return Predictor(
             plan.examples.features,
@@ -71,9 +71,9 @@ def read_model(
     shared: bool = False,
     buckets: BucketRange | None = None,
 ) -> StoredModel:
-    """Read a checkpoint of the store at a location; see tools.stored_model for the arguments.
+    """Load a checkpoint into a new replica. See tools.stored_model for the arguments.
 
-    Memory: the weights, and those of one shard once more. Raises NoCheckpointError, IncompatibleModelError, StoreError.
+    Needs memory for all weights plus one shard. Raises NoCheckpointError, IncompatibleModelError, StoreError.
     """
     if not manifest.holds_model:
         raise NoCheckpointError(
@@ -82,7 +82,7 @@ def read_model(
         )
     plan = plan.fitted(Learned(manifest.description))
     specs = _specs_for(plan, location, manifest)
-    # Who holds a part hands out its rows, and predicts nothing.
+    # A replica that holds only some buckets serves rows and makes no predictions.
     make_model = plan.make_model if buckets in (None, NO_BUCKETS) else None
     replica = replica_of(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
     load_checkpoint(replica, plan, location, manifest, say, buckets or ALL_BUCKETS)
@@ -97,7 +97,7 @@ def load_checkpoint(
     say: Callable[[str], None],
     buckets: BucketRange = ALL_BUCKETS,
 ) -> None:
-    """Have a replica serve a checkpoint in place of what it has. plan: fitted to it. Raises IncompatibleModelError, StoreError."""
+    """Replace a replica's weights with a checkpoint's. `plan` must be fitted to the checkpoint."""
     specs = _specs_for(plan, location, manifest)
     damaged: set[str] = set()
     source = manifest
@@ -109,14 +109,14 @@ def load_checkpoint(
             other = Catalog(location).chain_without(manifest, damaged)
             if other is None:
                 raise
-            say(f"{error}; reading other files")
+            say(f"{error}; restoring from other files")
             source = other
         else:
             return
 
 
 def _specs_for(plan: Plan, location: Location, manifest: Manifest) -> tuple[ShardSpec, ...]:
-    """The plan's shards, as many as a checkpoint has. Raises IncompatibleModelError."""
+    """Return the plan's shard specs for the checkpoint's shard count. Raises IncompatibleModelError."""
     specs = plan.shards
     if len(specs) != len(manifest.shards):
         specs = spread(specs, len(manifest.shards))
@@ -129,7 +129,7 @@ def _specs_for(plan: Plan, location: Location, manifest: Manifest) -> tuple[Shar
 def _bases(
     location: Location, manifest: Manifest, specs: tuple[ShardSpec, ...], buckets: BucketRange
 ) -> Iterator[Block]:
-    """The weights of every shard, in order, as the job has them: what is new to it is as at its start."""
+    """Yield each shard's weights in order. Variables that the checkpoint lacks get their initial values."""
     reset_filter = filter_for(manifest, specs)
     resliced = resliced_dense(location, manifest, reset_filter)
     with_state = keeps_evidence(specs)

@@ -1,4 +1,4 @@
-"""The sections of a job file for those who run it: admin, status_page, cluster. None changes what is learned."""
+"""The `admin`, `status_page` and `cluster` sections of a job file. They do not affect the model."""
 
 from typing import Annotated, Literal
 
@@ -18,13 +18,14 @@ from trilith.base.section import (
 
 @section
 class AdminSection:
-    """The service that `ps-admin` calls. To listen beyond this machine it needs `tokens` and `tls`."""
+    """The admin service, which `ps-admin` calls. A non-loopback address requires `tokens` and `tls`."""
 
-    # Of `listen`, which job takes apart; port 0: any free one.
+    # Parsed from `listen` by job. Port 0 picks a free port.
     host: str = "127.0.0.1"
     port: int = 0
     listen: Address = key(
-        "HOST:PORT. Port 0: any free one; `ps-admin` finds it through the store.",
+        "HOST:PORT to listen on. Port 0 picks a free port, which `ps-admin` looks up in the checkpoint "
+        "store.",
         "127.0.0.1:8600",
         default="127.0.0.1:0",
     )
@@ -34,15 +35,15 @@ class AdminSection:
 
 @section
 class StatusPageSection:
-    """The page that shows how the job stands, and the same figures for Prometheus at `/metrics`. It changes nothing. To listen
-    beyond this machine it needs `tokens`.
+    """The job's read-only status page, with Prometheus metrics at `/metrics`. A non-loopback address requires
+    `tokens`.
     """
 
-    # As of AdminSection.
+    # Parsed from `listen`, as in AdminSection.
     host: str = "127.0.0.1"
     port: int = 0
     listen: Address = key(
-        "HOST:PORT. Port 0: any free one, which the job says at its start.",
+        "HOST:PORT to listen on. Port 0 picks a free port, which the job prints at startup.",
         "127.0.0.1:8700",
         default="127.0.0.1:0",
     )
@@ -50,44 +51,52 @@ class StatusPageSection:
     tokens: ServiceTokens = tokens_key()
 
 
-# required: never two on one machine. preferred: on machines of their own where there are enough.
+# required: never two on one machine. preferred: on separate machines if there are enough.
 Apart = Literal["required", "preferred"]
 
 
 @section
 class NeedsSection:
-    """What one process needs free on its machine. Ray places it by that, and does not hold it to it."""
+    """The resources that one process reserves. Ray uses them for placement and does not enforce them."""
 
-    num_cpus: float = key("Processor cores.", 2, ge=0, le=1_024, default=1.0)
-    memory_bytes: Size | None = key("Memory. null: any.", "16GiB", name="memory", default=None)
+    num_cpus: float = key("CPU cores to reserve.", 2, ge=0, le=1_024, default=1.0)
+    memory_bytes: Size | None = key(
+        "Memory to reserve. null: no reservation.", "16GiB", name="memory", default=None
+    )
     custom: dict[Text, Annotated[float, bounded(gt=0, le=1e9)]] = key(
-        "Custom resources of Ray, by name, which only some machines offer.",
+        "Ray custom resources to reserve, by name. Use them to place a process on particular machines.",
         {"large_memory": 1},
         default_factory=dict,
     )
 
     def bundle(self) -> dict[str, float]:
-        """As Ray asks for it."""
+        """Return the resources as a Ray placement bundle."""
         found = {"CPU": self.num_cpus, "memory": float(self.memory_bytes or 0), **self.custom}
         return {name: amount for name, amount in found.items() if amount > 0}
 
 
 @section
 class RolesSection:
-    """What each kind of process needs free on its machine."""
+    """The resources that each kind of process reserves."""
 
     shard: NeedsSection = key(
-        "Each shard server, standbys included.", {"memory": "16GiB"}, default=NeedsSection()
+        "Resources for each shard server, including standbys.",
+        {"memory": "16GiB"},
+        default=NeedsSection(),
     )
-    worker: NeedsSection = key("Each worker.", {"num_cpus": 2}, default=NeedsSection())
-    replica: NeedsSection = key("Each replica.", {"num_cpus": 2}, default=NeedsSection())
+    worker: NeedsSection = key(
+        "Resources for each training worker.", {"num_cpus": 2}, default=NeedsSection()
+    )
+    replica: NeedsSection = key(
+        "Resources for each serving replica.", {"num_cpus": 2}, default=NeedsSection()
+    )
     coordinator: NeedsSection = key(
-        "The coordinator, which needs little.",
+        "Resources for the coordinator, which needs few.",
         {"num_cpus": 0.5},
         default=NeedsSection(num_cpus=0.1),
     )
     events: NeedsSection = key(
-        "The process that takes events and joins them, where the job has one.",
+        "Resources for the process that receives and joins events, if the job has one.",
         {"num_cpus": 2},
         default=NeedsSection(),
     )
@@ -98,62 +107,65 @@ class ClusterSection:
     """How the job runs on a Ray cluster. Read only with `--cluster`."""
 
     shards: Annotated[int, written_as(Annotated[int, bounded(ge=1, le=1_024)] | None)] = key(
-        "Shards that the rows are spread over. null: `train.shards`.",
+        "Number of shards that hold the embeddings. null: `train.shards`.",
         4,
         default=None,
     )
     standbys: Annotated[int, written_as(Annotated[int, bounded(ge=0, le=3)] | None)] = key(
-        "Hot copies of each shard, ready to take its place. null: `train.standbys`.",
+        "Number of hot standbys per shard. A standby takes over if its shard fails. null: "
+        "`train.standbys`.",
         1,
         default=None,
     )
     workers: int = key(
-        "Processes that learn. A partition of the stream is read by one of them at a time.",
+        "Number of training processes. Each stream partition is read by one worker at a time.",
         4,
         ge=1,
         le=1_024,
         default=1,
     )
     replicas: int | None = key(
-        "Servers of predictions. null: `serve.replicas` with `trilith serve`, none with "
-        "`trilith train`.",
+        "Number of serving replicas. null: `serve.replicas` with `trilith serve`, and 0 with `trilith "
+        "train`.",
         2,
         ge=0,
         le=64,
         default=None,
     )
     staleness: int = key(
-        "Batches that may be on their way to the shards while the next one is pulled.",
+        "Maximum number of batches whose gradients may be in flight while a worker pulls the weights "
+        "for its next batch.",
         0,
         ge=0,
         le=64,
         default=1,
     )
     resources: RolesSection = key(
-        "What each process needs free on its machine.",
+        "CPU, memory and custom resources to reserve for each kind of process.",
         {"shard": {"memory": "16GiB"}},
         default=RolesSection(),
     )
     standby_apart: Apart = key(
-        "Whether the copies of a shard must be on machines of their own. preferred: if there "
-        "are enough.",
+        "Whether a shard and its standbys must run on separate machines. preferred: only if there are "
+        "enough machines.",
         "required",
         default="preferred",
     )
     replicas_apart: Apart = key(
-        "Whether replicas must be on machines of their own. preferred: if there are enough.",
+        "Whether serving replicas must run on separate machines. preferred: only if there are enough "
+        "machines.",
         "required",
         default="preferred",
     )
     start_timeout_s: Annotated[Duration, at_most("1d")] = key(
-        "How long to wait for free resources, and for each process to come up.",
+        "How long to wait for free resources, and for each process to start.",
         "10m",
         name="start_timeout",
         default=60.0,
     )
     encrypt: bool | None = key(
-        "Encrypt what shards, workers and replicas send each other, with a certificate that is made "
-        "at each start. Ray carries it to them. null: where Ray encrypts its own messages (`RAY_USE_TLS=1`).",
+        "Encrypt the traffic between shards, workers and replicas. A certificate is generated at each "
+        "start and distributed through Ray. null: encrypt if Ray uses TLS (`RAY_USE_TLS=1`).",
         True,
         default=None,
     )

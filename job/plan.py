@@ -1,4 +1,4 @@
-"""A job, resolved: frozen objects from which a run is built, with nothing left to validate."""
+"""The plan: a validated, immutable form of a job file, from which a run is built."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Learned:
-    """What a store has learned, and what of it begins afresh (ps.store.resume.ResumeSpec.reset)."""
+    """A store's trained model, and the parts of it to reset (ps.store.resume.ResumeSpec.reset)."""
 
     description: ModelDescription
     reset: tuple[str, ...] = ()
@@ -43,7 +43,7 @@ class Learned:
 
 @dataclass(frozen=True, slots=True)
 class ModelPlan:
-    """The part of a plan that goes by what a store has learned: features in order, slots, shards."""
+    """The part of a plan that depends on the stored model: feature order, slots and shards."""
 
     examples: ExampleSpec
     make_model: Callable[[], Model]
@@ -54,16 +54,18 @@ class ModelPlan:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Everything a run needs. make_model gives a model of its own to each thread that asks.
+    """Everything needed to run a job. A field is None if the job does not use or support it.
 
-    store, admin, status_page, tracing, guard, events, open_join, init_from: None: there is none. streams: the folder that the last two have; None: there are
-    neither. actions: the stream that gets feedback. open_topic: makes what appends to a topic of a broker what is shown, and raises ingest.errors.SinkError; None: the
-    events service keeps it. make_shards: the shards of this plan in another number; None
-    where nobody but the shards themselves knows. cluster: how it is spread, where it runs on one.
-    fit_model: the model's part of the plan for a store that has learned something; None: it is fixed. open_source: the source
-    for examples that may have other columns; None: it stays. follow_model: another
-    job's model, as its store has it, for the servers of this job; None: they have this one alone. data_notes: what is
-    noteworthy of a source's first records; None: nobody looks.
+    make_model: Creates a model. Each thread needs its own.
+    open_topic: Opens a writer of impressions to a Kafka topic, which raises SinkError. If None, the events
+        service keeps the impressions.
+    streams: The folder of the event logs that `events` and `open_join` use.
+    actions: The stream that receives feedback.
+    make_shards: Returns the shard specs for another shard count.
+    fit_model: Adapts the model's part of the plan to a stored model.
+    open_source: Reopens the source for examples that need other columns.
+    follow_model: Loads another job's model from its store, for this job's servers.
+    data_notes: Returns warnings about a source's first records.
     """
 
     name: str
@@ -93,13 +95,12 @@ class Plan:
 
     @property
     def closes_loop(self) -> bool:
-        """Whether a process of the job takes events or joins them, where it runs on a cluster."""
+        """Whether the job needs a process on the cluster that receives or joins events."""
         return bool(self.cluster.replicas) and self.streams is not None
 
     def fitted(self, learned: Learned) -> Plan:
-        """The plan with the features in the order and in the slots in which they were learned.
-
-        Fitting it again to what its shards describe changes nothing. Raises JobFileError.
+        """Return the plan with the feature order and slots of a stored model. Idempotent. Raises
+        JobFileError.
         """
         if self.fit_model is None:
             return self
@@ -118,10 +119,7 @@ class Plan:
         )
 
     def shard_specs(self, shards: int) -> tuple[ShardSpec, ...]:
-        """The same tables and dense variables on this many shards.
-
-        Raises base.errors.SpecError, or JobFileError, for a number that cannot be.
-        """
+        """Return the shard specs for another shard count. Raises SpecError or JobFileError if it is invalid."""
         if shards == len(self.shards):
             return self.shards
         if self.make_shards is not None:
@@ -130,7 +128,7 @@ class Plan:
 
 
 def with_options(plan: Plan, *, max_examples: int | None, keep_going: bool) -> Plan:
-    """The plan with what a command asks for. keep_going: any share of records may be of no use."""
+    """Return the plan with command-line overrides. `keep_going` lifts the limit on invalid records."""
     train = plan.train
     if max_examples is not None:
         train = replace(train, max_examples=max_examples)
@@ -140,15 +138,15 @@ def with_options(plan: Plan, *, max_examples: int | None, keep_going: bool) -> P
 
 
 def source_columns(examples: ExampleSpec, train: TrainSection) -> tuple[str, ...]:
-    """The columns of the source that a job reads, each once."""
-    # With explode, examples know what metrics want of them.
+    """Return the distinct source columns that a job reads."""
+    # With explode, the example spec already includes the columns that the metrics need.
     of_metrics = train.metrics.columns if examples.explode is None else ()
     of_events = () if train.unique is None else (train.unique.column,)
     return tuple(dict.fromkeys([*examples.columns, *of_metrics, *of_events]))
 
 
 def spread(specs: Sequence[ShardSpec], shards: int) -> tuple[ShardSpec, ...]:
-    """Specifications of all shards of a model, for another number of shards. Raises SpecError."""
+    """Return a model's shard specs, redistributed over another number of shards. Raises SpecError."""
     dense = tuple({variable.name: variable for spec in specs for variable in spec.dense}.values())
     tables = tuple(
         table

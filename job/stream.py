@@ -1,4 +1,4 @@
-"""The job's stream as a worker reads it: pass by pass, from where the shards stand, prepared."""
+"""Read a job's stream for a worker, pass by pass, resuming from the shards' positions."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import Prepared
 
 _US = 1_000_000
-# Batches of a job that lets them grow: after how many examples (as a power of 2), and how often.
+# With growing batches: log2 of the examples before the first doubling, and the number of doublings.
 _GROWS_AFTER, _MOST_DOUBLINGS = 19, 3
 
 
@@ -63,9 +63,7 @@ def open_stream(
     *,
     unread: Unread | None = None,
 ) -> Iterator[tuple[int, Iterator[Prepared]]]:
-    """The passes over these partitions that are left: number, and batches to learn from; see passes(). unread: told what
-    cannot be read.
-    """
+    """Yield the number and the prepared batches of each remaining pass. See passes() for the arguments."""
     if unread is not None:
         unread.begin()
     _, stage = source_of(plan.source, partitions)
@@ -100,17 +98,17 @@ def passes(
     windows: Windows | None = None,
     unread: Unread | None = None,
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
-    """The passes over the source: number, and what is left of it, in batches.
+    """Yield the number and the remaining batches of each pass over the source. A finished pass has no
+    batches.
 
-    partitions: to read, by their names in the first pass. standings: where each shard stands. skips:
-    ranges that are not learned from. only_uneven: see StreamReader.read. is_over, windows: see StreamReader. unread: see
-    open_stream. A pass of which nothing is left
-    has no batches.
+    partitions: The partitions to read, by their names in the first pass.
+    standings: Each shard's positions. skips: Ranges to leave out. unread: Records read failures.
+    only_uneven, is_over, windows: See StreamReader.
     """
     source, stage = source_of(plan.source, partitions)
     recognise(source, partitions)
     there = source.partitions()
-    # Of what is gone by now, the shards may have different parts: what some lack is counted as lost.
+    # The shards may have different positions in a deleted partition. Missing records are counted as lost.
     gone = [name for name in partitions if name not in there]
     partitions = [*(name for name in there if name in partitions), *gone]
     at = oldest(standings)
@@ -139,7 +137,6 @@ def _reader(
     *,
     keeps_slates: bool = True,
 ) -> StreamReader:
-    """Reads a pass over the source."""
     train, explode = plan.train, plan.examples.explode
     features = plan.examples.features
     return StreamReader(
@@ -175,27 +172,27 @@ def _splits_freely(plan: Plan) -> bool:
 
 
 def _grown(batch_size: int, place: int) -> int:
-    """Examples of a batch that begins there: twice as many each time the stream has doubled."""
+    """Return the batch size at a stream position. It doubles each time the stream has doubled."""
     return batch_size << min((place >> _GROWS_AFTER).bit_length(), _MOST_DOUBLINGS)
 
 
 def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
-    """What was learned from some records of one partition. Raises ingest.errors.SourceError."""
+    """Read the examples of a span again. Raises ingest.errors.SourceError."""
     number = pass_of(span.partition)
     source, _ = source_of(plan.source, [name_in_source(span.partition)])
-    # What is there no more is not waited for.
+    # Do not wait for records that have been deleted.
     stream = _reader(
         plan, source, number, DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
     ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
     skipped = drop_skipped(stream, skips_in_pass(skips, number))
     batches = [each.batch for each in prepare(skipped, plan.examples, clock)]
     if not batches:
-        raise SourceError(span.partition, span.begin, "it does not hold these records any more")
+        raise SourceError(span.partition, span.begin, "the source no longer holds these records")
     return concatenated(batches)
 
 
 def _as_old(batches: Iterator[Prepared]) -> Iterator[Prepared]:
-    """What history teaches is as old as its events, not as their reading: so the age of what is served is true."""
+    """Date historical batches by event time instead of read time, so that the served model's age is accurate."""
     for prepared in batches:
         batch = prepared.batch
         if batch.size:
@@ -204,9 +201,9 @@ def _as_old(batches: Iterator[Prepared]) -> Iterator[Prepared]:
 
 
 def _stop(plan: Plan, known: int, partitions: Sequence[str], place: int) -> int | None:
-    """The place at which to end this pass; None: the end of the stream.
+    """Return the position at which this pass stops, or None for the end of the stream.
 
-    known: how many partitions there are. Where several workers read, each ends after its share of what is left.
+    `known` is the total number of partitions. Each worker stops after its share of the remaining records.
     """
     most = plan.train.max_examples
     if most is None:

@@ -1,4 +1,4 @@
-"""The section of a job file about learning: train, and what is measured meanwhile."""
+"""The `train` section of a job file."""
 
 from pathlib import Path
 from typing import Annotated, Literal
@@ -12,34 +12,34 @@ from trilith.worker.stream.replay import ReplaySpec
 
 @section
 class TrainSection:
-    """How the model learns from the stream."""
+    """How the model trains on the stream."""
 
-    # How far behind the event clock an example may come without being told as late; None: any.
+    # How far behind the event clock an example may be before it is reported as late. None means no limit.
     lateness_s: float | None = None
-    # Whether batches grow with the stream: what is known by then moves less with each example.
+    # Whether the batch size grows with the stream, as each example then changes the model less.
     grows: bool = False
-    # False for the exactness probe, which counts: its gradients are not corrected, and its loss means nothing.
+    # False for the exactness probe, which only counts: it needs no delay compensation and has no real loss.
     predicts: bool = False
-    # By what events are known that may come again; None: none does.
+    # How to recognize duplicate events. None means that the stream has no duplicates.
     unique: UniqueEvents | None = None
 
     grain: Annotated[
         Literal["batch", "example", "auto"] | None, written_as(Literal["batch", "example"] | None)
     ] = key(
-        "What a step learns from: a batch, or one example after another, which learns more from "
-        "each (logistic, fm and deepfm, with one shard in one process; the layers of deepfm learn from a batch "
-        "all the same). null: by example where that is possible.",
+        "Whether to update the weights once per batch or after every example. Per-example updates get "
+        "more from each example, and need a logistic, fm or deepfm model with one shard in one process "
+        "(deepfm's layers still update per batch). null: per example if possible.",
         "example",
         default=None,
     )
     batch_size: Annotated[int, written_as(Annotated[int, bounded(gt=0, le=1 << 20)] | None)] = key(
-        "Examples of a batch; where each is learned from alone, those between two pushes. A "
-        "record with `explode` is never split, and may alone be more. null: what suits the model.",
+        "Examples per batch. With per-example updates, the examples between two pushes. A record with "
+        "`explode` is never split, so it may exceed this size. null: a default for the model.",
         256,
         default=None,
     )
     initial_bias: float | None = key(
-        "Log-odds that predictions begin at: -6.2 for one positive in 500. null: the rate "
+        "Initial prediction, as log-odds: -6.2 for one positive in 500. null: the positive rate "
         "observed so far.",
         -6.2,
         ge=-30,
@@ -47,7 +47,7 @@ class TrainSection:
         default=None,
     )
     passes: int = key(
-        "How often the stream is read. Only the first pass counts in metrics.",
+        "Number of passes over the stream. Metrics cover only the first pass.",
         3,
         ge=1,
         le=10_000,
@@ -56,69 +56,77 @@ class TrainSection:
     replay: Annotated[
         ReplaySpec | None, written_as(Annotated[float, bounded(gt=0, le=0.5)] | None)
     ] = key(
-        "Share of what is learned from that was learned from before, drawn from all of the stream's "
-        "past, so that a model forgets less of it. Metrics leave it out. null: none.",
+        "Fraction of training examples that are replayed from the whole past of the stream, to reduce "
+        "forgetting. Metrics exclude replayed examples. null: no replay.",
         0.1,
         default=None,
     )
     max_examples: Count | None = key(
-        "Positions of the stream after which to stop. null: at its end.", 1_000_000, default=None
+        "Stop after this many records of the stream. null: train to the end.",
+        1_000_000,
+        default=None,
     )
-    shards: int = key("Shards that the rows are spread over.", 2, ge=1, le=1_024, default=1)
-    seed: int = key("Where initial weights are drawn from.", 7, ge=0, lt=1 << 63, default=1)
+    shards: int = key("Number of shards that hold the embeddings.", 2, ge=1, le=1_024, default=1)
+    seed: int = key("Random seed for the initial weights.", 7, ge=0, lt=1 << 63, default=1)
     metrics: MetricsSpec = key(
-        "What is measured.", {"window": "1d", "group_by": ["device"]}, default=MetricsSpec()
+        "Metrics to compute during training.",
+        {"window": "1d", "group_by": ["device"]},
+        default=MetricsSpec(),
     )
     max_jump_s: Duration | None = key(
-        "How far a record's time may be ahead of most records around it; one that is "
-        "further is trained on at the time of the record before it, and counted. In an ordered log, a few records "
-        "that are over 15 minutes ahead are treated likewise. null: no event time is checked for plausibility.",
+        "How far a record's event time may be ahead of most nearby records. A record that is further "
+        "ahead is counted, and trained on with the previous record's time. In an ordered log, this "
+        "also applies to isolated records over 15 minutes ahead. null: do not check event times.",
         "7d",
         name="max_jump",
         default=30 * 86_400.0,
     )
     quarantine: Annotated[Path | None, written_as(Text | None)] = key(
-        "File for records that cannot be learned from, with position and reason; relative to "
-        "the job file. null: they are only counted.",
+        "File that receives invalid records, each with its position and the reason. Relative to the "
+        "job file. null: only count invalid records.",
         "runs/clicks/quarantine.jsonl",
         default=None,
     )
     max_unusable: float | None = key(
-        "Share of records that may be quarantined; at more, training stops and says why. "
-        "null: any.",
+        "Training stops with an error if more than this fraction of records is invalid. null: no limit.",
         0.01,
         ge=0,
         le=1,
         default=0.2,
     )
     prefetch_batches: int = key(
-        "Batches that are prepared ahead; those of fewer than 8,192 records by as many as "
-        "make up that number.",
+        "Number of batches to prepare ahead of training. Small batches are grouped, and each group of "
+        "8,192 records counts as one.",
         4,
         ge=1,
         le=1_000,
         default=2,
     )
     standbys: int = key(
-        "Hot copies of each shard, ready to take its place.", 1, ge=0, le=1, default=0
+        "Number of hot standbys per shard. A standby takes over if its shard fails.",
+        1,
+        ge=0,
+        le=1,
+        default=0,
     )
     workers: int = key(
-        "Threads that learn, in one process. With more than one, runs differ in the order of "
-        "batches.",
+        "Number of training threads when the job runs in one process. With more than one, the order of "
+        "batches varies between runs.",
         2,
         ge=1,
         le=64,
         default=1,
     )
     max_drift_s: Duration | None = key(
-        "With several workers: the event time by which one may always be ahead of the slowest. Raise it to read files of "
-        "different days in parallel. Jobs with statistics or histories cannot set it. null: one minute.",
+        "How far in event time a worker may always run ahead of the slowest worker. Raise it to read "
+        "files of different days in parallel. Jobs with statistics or histories cannot set it. null: "
+        "one minute.",
         "1d",
         name="max_drift",
         default=None,
     )
     max_wait_s: Duration = key(
-        "With several workers: how long they wait for one that is silent, or that holds back a live stream.",
+        "How long workers wait for another worker that is unresponsive or holds back a live stream.",
         "1m",
         name="max_wait",
         default=MAX_WAIT_S,

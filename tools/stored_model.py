@@ -1,6 +1,6 @@
-"""A job's model as a checkpoint of its store has it: weights to predict with, and nothing to learn.
+"""Load a job's model from its checkpoint store for inference.
 
-Nothing is written and no lease is taken, so it can be read beside a running job, any number of times.
+Loading writes nothing and takes no lease, so it is safe while the job runs.
 """
 
 from __future__ import annotations
@@ -30,11 +30,12 @@ def load_stored_model(
     shared: bool = False,
     buckets: BucketRange | None = None,
 ) -> StoredModel:
-    """Read a checkpoint of the plan's store. checkpoint: its epoch or a snapshot's name; None: the newest, or
-    while the guard holds publishing, the last good one.
+    """Load a checkpoint from the plan's store. Needs memory for all weights plus one shard.
 
-    say: told of damaged files that are got round. shared: keep the rows where other processes can map them. buckets:
-    whose rows are read; None: all. Memory: the weights, and those of one shard once more.
+    checkpoint: An epoch or a snapshot name. None means the newest checkpoint, or the last good one while the
+        guard holds publishing.
+    say: Receives warnings, such as about damaged files.
+    shared: Keep the rows in shared memory. buckets: The buckets to load (default: all).
     Raises NoStoreError, NoCheckpointError, IncompatibleModelError, StoreError.
     """
     if plan.store is None:
@@ -43,8 +44,8 @@ def load_stored_model(
     if checkpoint is None and store.is_held:
         checkpoint = LAST_GOOD
         say(
-            "the job's guard holds publishing, as its data were not as usual: this is the last good checkpoint; "
-            "--epoch takes another"
+            "the job's guard found anomalous data and paused publishing, so the last good checkpoint "
+            "is used; choose another with --epoch"
         )
     manifest = store.manifest(checkpoint)
     return read_model(plan, store.location, manifest, clock, say, shared=shared, buckets=buckets)

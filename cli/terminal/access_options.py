@@ -1,6 +1,6 @@
-"""Options by which commands are let into a service, the same for all of them: a token and TLS.
+"""Token and TLS options shared by all commands that call a service.
 
-No option takes a token itself: other users of a machine can read command lines.
+No option takes the token itself, because other users of a machine can read command lines.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ OPTIONS: dict[str, Any] = {
         typer.Option(
             "--token-file",
             metavar="FILE",
-            help="A file that has the service's token. Without it: the variable TRILITH_PREDICT_TOKEN, "
-            "TRILITH_EVENTS_TOKEN or TRILITH_ADMIN_TOKEN.",
+            help="File that contains the service's token. Default: the environment variable "
+            "TRILITH_PREDICT_TOKEN, TRILITH_EVENTS_TOKEN or TRILITH_ADMIN_TOKEN.",
             show_default=False,
             rich_help_panel=_PANEL,
         ),
@@ -41,7 +41,7 @@ OPTIONS: dict[str, Any] = {
             "--tls-ca",
             envvar="TRILITH_TLS_CA",
             metavar="FILE.pem",
-            help="Use TLS, and trust the authorities in this file.",
+            help="Use TLS, and trust the certificate authorities in this file.",
             show_default=False,
             rich_help_panel=_PANEL,
         ),
@@ -52,7 +52,7 @@ OPTIONS: dict[str, Any] = {
             "--tls-cert",
             envvar="TRILITH_TLS_CERT",
             metavar="FILE.pem",
-            help="The certificate to show, where the other end asks for one.",
+            help="Client certificate, for a server that requires mutual TLS.",
             show_default=False,
             rich_help_panel=_PANEL,
         ),
@@ -73,7 +73,7 @@ OPTIONS: dict[str, Any] = {
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """What the options of a command say."""
+    """The values of a command's token and TLS options."""
 
     service: Service
     token_file: Path | None = None
@@ -83,12 +83,12 @@ class Access:
 
     @property
     def token(self) -> str | Path | None:
-        """A file with the token, or the text of the service's variable; None: there is none."""
+        """The token file, else the token in the service's environment variable, else None."""
         return self.token_file or os.environ.get(f"TRILITH_{self.service.upper()}_TOKEN") or None
 
     @property
     def tls(self) -> Tls | None:
-        """None: plain text. Raises SpecError for half a certificate."""
+        """The TLS settings, or None for plaintext. Raises SpecError if a certificate or key is missing."""
         if self.tls_ca is None and self.tls_cert is None and self.tls_key is None:
             return None
         from trilith.base.rpc.tls import Tls
@@ -97,7 +97,7 @@ class Access:
 
 
 def with_access(service: Service) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Make a command of a function whose argument `access` is an Access: its options take that one's place."""
+    """Return a decorator that replaces a command's `access` argument with the token and TLS options."""
 
     def decorate(function: Callable[..., None]) -> Callable[..., None]:
         @wraps(function)
@@ -117,7 +117,9 @@ def with_parameters(
     more: Mapping[str, Any],
     defaults: Mapping[str, Any] | None = None,
 ) -> Callable[..., None]:
-    """A command that typer gives its own parameters, and more options by their names. defaults: instead of None."""
+    """Set the signature that typer sees to `own` plus the options in `more`, whose default is None unless
+    given.
+    """
     hints = get_type_hints(inspect.unwrap(command), include_extras=True)
     parameters = [
         one.replace(annotation=hints[one.name], kind=inspect.Parameter.KEYWORD_ONLY) for one in own
@@ -131,7 +133,7 @@ def with_parameters(
         )
         for name, annotation in more.items()
     ]
-    # typer reads these; wraps() has set those of the function.
+    # typer reads these attributes, and wraps() copied them from the wrapped function.
     command.__annotations__ = {each.name: each.annotation for each in parameters}
     vars(command)["__signature__"] = inspect.Signature(parameters)
     del vars(command)["__wrapped__"]

@@ -1,6 +1,6 @@
-"""The command line of this process, which every user of the machine can read, without its secrets.
+"""Remove secrets from this process's command line.
 
-Ray also takes it up, as the entry point of the job, and shows it on its dashboard.
+Every user of the machine can read the command line, and Ray shows it on its dashboard.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def hide_secrets() -> None:
 
 
 def without_secrets(arguments: Sequence[str]) -> list[str]:
-    """The arguments as anybody may see them."""
+    """Return the arguments with tokens and URL credentials masked."""
     shown = []
     before = ""
     for argument in arguments:

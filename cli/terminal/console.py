@@ -1,4 +1,4 @@
-"""The console that a person reads: whatever is in the stream, it is printed as it is."""
+"""A rich console that prints text from the stream verbatim."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _PIPE_COLUMNS = 160
 
 
 def console(*, stderr: bool = False, quiet: bool = False) -> Console:
-    """Standard output, or error. Names and values of the stream are not markup: [/] is a text like any other."""
+    """Return a console for stdout or stderr. Markup is off, so data such as `[/]` prints as it is."""
     found = Console(stderr=stderr, quiet=quiet, highlight=False, markup=False, emoji=False)
     if not found.is_terminal and "COLUMNS" not in os.environ:
         found.width = _PIPE_COLUMNS

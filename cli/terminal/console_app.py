@@ -1,4 +1,4 @@
-"""What our console scripts have in common: help, exit codes and version."""
+"""The help, exit codes and --version option that the console scripts share."""
 
 import inspect
 from typing import Annotated
@@ -7,7 +7,7 @@ import typer
 
 
 def console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
-    """The app of a command, which commands are to be added to. exit_codes: what help ends with."""
+    """Return a typer app without commands. Its help ends with `exit_codes`."""
     app = typer.Typer(
         name=name,
         help=help_text,
@@ -33,7 +33,7 @@ def console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
                 "--version",
                 callback=show_version,
                 is_eager=True,
-                help="Print the version and its commit.",
+                help="Print the version and the commit, then exit.",
             ),
         ] = False,
     ) -> None:
@@ -42,12 +42,12 @@ def console_app(name: str, *, help_text: str, exit_codes: str) -> typer.Typer:
     return app
 
 
-# What click calls a paragraph whose lines stay.
+# click's marker for a paragraph that must not be rewrapped.
 _AS_WRITTEN = "\b\n"
 
 
 def reflow(app: typer.Typer) -> None:
-    """Join the lines of all paragraphs, which typer would break where the source does."""
+    """Join the lines of each help paragraph, because typer would keep the source's line breaks."""
     for command in app.registered_commands:
         command.help = _reflowed(command.help or inspect.getdoc(command.callback))
     for info in (app.info, app.registered_callback):
@@ -65,6 +65,6 @@ def _reflowed(text: str | None) -> str:
         if not paragraph.startswith(_AS_WRITTEN):
             found.append(" ".join(paragraph.split()))
             continue
-        # typer cuts the indent off all lines but the first of what follows the first paragraph.
+        # After the first paragraph, typer strips the indentation of every line but the first.
         found.append(paragraph if len(found) == 1 else paragraph.removeprefix(_AS_WRITTEN))
     return "\n\n".join(found)

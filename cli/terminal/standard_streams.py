@@ -1,7 +1,7 @@
-"""Standard output and error of a command: whatever is behind them, they never end it.
+"""Standard output and error streams whose failures never crash a command.
 
-A reader that goes away (`| head -1`), a full disk and a closed terminal cost the text alone; the
-command goes on and ends in order. Signs that the terminal does not know are printed as ones it does.
+A closed pipe (`| head -1`), a full disk or a closed terminal only loses the text. Characters that the
+terminal cannot encode are replaced with ASCII.
 """
 
 from __future__ import annotations
@@ -22,25 +22,23 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 _ERRORS = "trilith.plain"
-# The signs that our own texts have beyond ASCII; any other is printed as its code.
+# ASCII replacements for the characters in Trilith's own texts. Others are printed as escapes.
 _PLAIN = {
     "–": "-", "—": "-", "·": "-", "…": "...", "×": "x", "→": "->", "≥": ">=", "≤": "<=", "±": "+-",
     "‘": "'", "’": "'", "“": '"', "”": '"', "•": "*", "µ": "u", "\u00a0": " ", "█": "#", "░": ".",
     "━": "-", "─": "-", "│": "|", "╸": "-", "╺": "-",
 }  # fmt: skip
-# Whoever read the text has gone, which is their right: a pipe, or a terminal.
+# These errors mean that the pipe or terminal was closed, which is not a failure.
 _GONE = {errno.EPIPE, errno.EIO}
 
 
 def run_command(app: Callable[[], object]) -> None:
-    """Run a command of this process to its end, over streams that never fail. Raises SystemExit.
+    """Run a command with fail-safe standard streams, then raise SystemExit.
 
-    What could not be printed ends a command that was otherwise fine with exit code 1, unless nobody
-    wanted to read it.
+    A failed write to stdout turns exit code 0 into 1, unless the reader closed the stream.
     """
     hide_secrets()
-    # gRPC writes a line of its own for every handshake that fails, and who makes them fail may be anybody. What a
-    # call's error means, we say.
+    # gRPC logs every failed handshake, which any client can cause. Trilith reports call errors itself.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     _open_missing_descriptors()
     codecs.register_error(_ERRORS, _in_plain_signs)
@@ -54,15 +52,15 @@ def run_command(app: Callable[[], object]) -> None:
     finally:
         sys.stdout.flush()
         if out.failure is not None:
-            sys.stderr.write(f"standard output could not be written: {out.failure}\n")
+            sys.stderr.write(f"cannot write to standard output: {out.failure}\n")
         sys.stderr.flush()
     sys.exit(code or (1 if out.failure is not None else 0))
 
 
 class _Output(io.RawIOBase):
-    """A descriptor that is written to as long as that works; the rest is dropped.
+    """A file descriptor that drops all output after the first write error.
 
-    failure: why, in words; None if all was written, or nobody reads it any more.
+    `failure` describes that error. It stays None if the reader only closed the stream.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -84,7 +82,7 @@ class _Output(io.RawIOBase):
         while not self._has_ended:
             try:
                 return os.write(self._descriptor, data)
-            except BlockingIOError:  # a pipe that another process has set so
+            except BlockingIOError:  # another process made the pipe non-blocking
                 select.select([], [self._descriptor], [])
             except OSError as error:
                 self._has_ended = True
@@ -94,9 +92,9 @@ class _Output(io.RawIOBase):
 
 
 class _AsciiText(io.TextIOWrapper):
-    """A text stream for a terminal that knows ASCII only.
+    """A text stream for an ASCII-only terminal.
 
-    It calls itself Latin-1: typer takes a stream that says ASCII for misconfigured, and writes UTF-8.
+    It reports Latin-1, because typer treats an ASCII stream as misconfigured and writes UTF-8.
     """
 
     def write(self, text: str, /) -> int:
@@ -111,14 +109,14 @@ def _text(before: TextIO, output: _Output) -> TextIO:
         io.BufferedWriter(output),
         encoding="latin-1" if is_ascii else before.encoding,
         errors=_ERRORS,
-        # As Python has it: by line on a terminal and for errors, and if PYTHONUNBUFFERED says so.
+        # Like Python, buffer by line on a terminal, for stderr, and with PYTHONUNBUFFERED.
         line_buffering=bool(before.line_buffering or getattr(before, "write_through", False)),
     )
     return cast("TextIO", text)
 
 
 def _in_plain_signs(error: UnicodeError) -> tuple[str | bytes, int]:
-    """An error handler of codecs: see _PLAIN."""
+    """Replace unencodable characters using _PLAIN. This is a codecs error handler."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
     found = error.object[error.start : error.end]
@@ -131,16 +129,16 @@ def _code_of(sign: str) -> str:
 
 
 def _open_missing_descriptors() -> None:
-    """Let 0, 1 and 2 lead nowhere if they are closed.
+    """Point closed descriptors 0, 1 and 2 at the null device.
 
-    The next file that is opened would have such a number, and get what libraries print.
+    Otherwise the next opened file would get such a descriptor and receive what libraries print.
     """
     for descriptor in range(3):
         try:
             os.fstat(descriptor)
         except OSError:
             os.open(os.devnull, os.O_RDWR)
-    # Python has no stream for a descriptor that was closed at its start.
+    # Python creates no stream for a descriptor that was closed at startup.
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, "w", encoding="utf-8"))  # noqa: SIM115, PTH123

@@ -1,4 +1,4 @@
-"""The barrier: all workers stand still, and all shards at the same positions of the stream."""
+"""The barrier, which pauses all workers with all shards at the same stream positions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.job import Job
     from trilith.cluster.coordinator.under_way import Waiting
 
-# Time for workers to learn again what a shard that was replaced has lost, before they are stopped anew.
+# Time for workers to retrain what a replaced shard has lost, before they are paused again.
 _LEARN_S = 0.5
 _ANSWER_S = 5.0
 _POLL_S = 0.1
@@ -22,17 +22,16 @@ _POLL_S = 0.1
 
 @contextmanager
 def standstill(job: Job, what: str, deadline_s: float, asked: Waiting = NOBODY) -> Iterator[None]:
-    """Nothing is learned within, and all shards stand at the same positions:
+    """Pause training for the duration of the context, with all shards at the same positions.
 
-    1. tell the workers to stand still
-    2. wait until each that is up says that it does
-    3. compare where the shards stand. Where they differ, one was replaced and has not learned again
-       what the others have: give the workers time for that, and begin again. Those who are paused
-       make up for it as well, and learn nothing beyond
-    4. let the workers go, whatever happened
+    1. Tell the workers to pause.
+    2. Wait until every live worker confirms.
+    3. Compare the shards' positions. If they differ, a replaced shard is behind: let the workers retrain it
+    and start over. Workers paused by an operator also retrain it, but go no further.
+    4. Resume the workers, whatever happened.
 
-    what: begins the message of an error. asked: told what is waited for. Raises JobBusyError where that is not so
-    within deadline_s, OperationCancelledError; then workers go on as before.
+    `what` prefixes error messages, and `asked` receives wait reports. Raises JobBusyError after `deadline_s`,
+    or OperationCancelledError; the workers then continue as before.
     """
     by_s = job.clock.monotonic_s() + deadline_s
     while True:
@@ -49,13 +48,12 @@ def standstill(job: Job, what: str, deadline_s: float, asked: Waiting = NOBODY) 
             job.fleet.nudge()
         if job.clock.monotonic_s() >= by_s:
             raise JobBusyError(
-                f"{what}: the shards have stood at different positions for {deadline_s:g} s, since a "
-                "shard was replaced and the stream has not been read again so far; look at the "
-                "job's status, and try again"
+                f"{what}: the shards are still at different stream positions after {deadline_s:g} s, "
+                "because a replaced shard has not caught up; check the job's status and try again"
             )
-        asked.waits_for("a shard that was replaced to learn again what it lacks")
+        asked.waits_for("a replaced shard to catch up")
         if job.lifecycle.stopped.wait(_LEARN_S):
-            raise JobBusyError(f"{what}: its coordinator has stopped; look at the job's status")
+            raise JobBusyError(f"{what}: the coordinator has stopped; check the job's status")
 
 
 def _wait_still(job: Job, number: int, what: str, by_s: float, asked: Waiting) -> None:
@@ -67,24 +65,23 @@ def _wait_still(job: Job, number: int, what: str, by_s: float, asked: Waiting) -
         if left_s <= 0 or job.lifecycle.stopped.is_set():
             listed = ", ".join(map(str, missing))
             raise JobBusyError(
-                f"{what}: worker(s) {listed} did not come to rest in time; look at the job's status, "
-                "and try again"
+                f"{what}: worker(s) {listed} did not pause in time; check the job's status and try again"
             )
-        asked.waits_for(f"worker(s) {', '.join(map(str, missing))} to come to rest")
+        asked.waits_for(f"worker(s) {', '.join(map(str, missing))} to pause")
         # A dead worker sends no heartbeat, so poll too.
         job.members.wait_for(lambda: not _moving(job, number), min(left_s, _POLL_S))
 
 
 def _moving(job: Job, number: int) -> list[int]:
-    """The workers that are up, or seem to be, and have not said that they stand still."""
+    """Return the workers that seem to be up and have not confirmed the barrier."""
     found = []
     for worker in range(job.fleet.workers):
         process, heartbeat = job.fleet.worker_process(worker), job.members.worker(worker)
         if process is None or not job.compatibility.allows_worker(worker):
             continue
         if heartbeat is not None and heartbeat.process != process:
-            # A new process, which has not been given anything to do. One that has never reported may
-            # have been, by a coordinator before this one.
+            # This is a new process without an assignment. A worker that has never reported may still have one
+            # from an earlier coordinator.
             continue
         if heartbeat is None or (heartbeat.barrier != number and heartbeat.phase != "failed"):
             found.append(worker)
@@ -92,13 +89,13 @@ def _moving(job: Job, number: int) -> list[int]:
 
 
 def _is_aligned(job: Job, what: str, by_s: float, asked: Waiting) -> bool:
-    """Whether all shards stand at the same positions. Raises JobBusyError where one is not led."""
+    """Return whether all shards are at the same positions. Raises JobBusyError if one has no leader."""
     while not job.leaders.wait_whole(_POLL_S):
         if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.is_set():
-            raise JobBusyError(f"{what}: not every shard has a leader; look at the job's status")
+            raise JobBusyError(f"{what}: a shard has no leader; check the job's status")
         asked.waits_for("every shard to have a leader")
     answers = job.fanout.each(
-        "where it stands", job.leaders.all(), lambda _, led: led.seat.port.hello(), _ANSWER_S
+        "report its position", job.leaders.all(), lambda _, led: led.seat.port.hello(), _ANSWER_S
     )
     if answers.errors:
         return False

@@ -1,4 +1,4 @@
-"""The checkpoint store of a running job: its lease, its checkpoints, and their upkeep."""
+"""The checkpoint store of a running job: its lease, checkpoints and compaction."""
 
 from __future__ import annotations
 
@@ -41,15 +41,14 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
 
 _CLOSE_S = 5.0
-# A store that takes longer is told to be silent.
+# A store call that takes longer is reported as unresponsive.
 _PATIENCE_S = 10.0
 
 
 class CheckpointStore:
-    """A JobStore from the lease to its release. begin() comes before anything is committed; after it any
-    thread may call.
+    """A JobStore that holds the store's lease until it is closed. `say` receives messages for the user.
 
-    plan: frozen. say: told what a person should know.
+    Call begin() before the first commit. After that, it is thread-safe.
     """
 
     def __init__(
@@ -65,10 +64,10 @@ class CheckpointStore:
         on_kept: Callable[[Positions], None] | None = None,
         run_tasks: RunTasks = run_in_place,
     ) -> None:
-        """Become the store's only writer. is_replaced: see ps.store.lease_record. on_kept: see ps.store.upkeep.
-        run_tasks: runs compaction and resharding.
+        """Become the store's only writer. Raises StoreInUseError, StoreUnavailableError, SpecError.
 
-        Raises StoreInUseError, StoreUnavailableError, SpecError.
+        See ps.store.lease_record for `is_replaced` and ps.store.upkeep for `on_kept`. `run_tasks` runs
+        compaction and resharding.
         """
         self._plan = plan
         self._on_kept = on_kept
@@ -84,7 +83,7 @@ class CheckpointStore:
         self._failures_in_a_row = 0
         # Whether the last commit failed. Its manifest may be the newest in the store nevertheless.
         self.is_in_doubt = False
-        # Since when it is waited for, by each who does.
+        # The start time of each store call in flight.
         self._waits: list[float] = []
         self._lease = StoreLease(
             self._location,
@@ -99,7 +98,6 @@ class CheckpointStore:
 
     @property
     def url(self) -> str:
-        """The store's."""
         return self._location.url
 
     @property
@@ -108,37 +106,35 @@ class CheckpointStore:
 
     @property
     def generation(self) -> int:
-        """The newest drawn."""
         return self._lease.fencing_token
 
     @property
     def upkeep(self) -> Upkeep:
-        """Compaction and pruning."""
+        """The background compaction and pruning."""
         return self._upkeep
 
     def draw(self) -> int:
-        """A generation nobody has had and nobody else will. Raises FencedError, StoreUnavailableError."""
         return self._lease.advance()
 
     def check(self) -> None:
-        """Raise FencedError where another coordinator has taken over; keeps the lease fresh."""
         with self.attempt():
             self._lease.renew()
             self._lease.check()
 
     def announce(self, admin: str) -> None:
-        """Say in the store where the job's admin service listens."""
         self._lease.renew(admin)
 
     def restoring(self) -> Restorer:
-        """Reads shards of it, in one thread."""
-        # Has its own catalog: the shared one may be locked by a long restore.
+        """Return a new Restorer, for use by one thread."""
+        # It gets its own catalog, because a long restore may hold the lock of the shared one.
         memory_bytes = self._plan.compact_after.memory_bytes
         catalog = Catalog(self._location)
         return Restorer(self._location, catalog, self._say, memory_bytes, self._run_tasks)
 
     def write_start(self, start: WarmStart) -> Manifest:
-        """Write what a new model begins with; it counts once a checkpoint names it. Raises SpecError, StoreError."""
+        """Write a warm start's base snapshots, which a later commit makes valid. Raises SpecError,
+        StoreError.
+        """
         at = Cursor(self._catalog.newest_cursor().epoch + 1, self.generation)
         return write_start(start, self._location, at, self._say)
 
@@ -148,7 +144,6 @@ class CheckpointStore:
         chains: Sequence[ShardChain],
         manifest: Manifest | None,
     ) -> None:
-        """Go on from these chains. manifest: the checkpoint they are of, whole."""
         self._newest = manifest
         self._writer = StoreWriter(
             self._location,
@@ -159,8 +154,7 @@ class CheckpointStore:
             clock=self._clock,
             restored=manifest,
         )
-        # An adopted leader may save blocks of its earlier generation, which is not below where the store
-        # has its shard.
+        # An adopted leader may save blocks of its earlier generation, which is at least that of its chain.
         since = [self.term, *(chain.cursor.generation for chain in chains)]
         self._upkeep = Upkeep(
             self._location,
@@ -177,16 +171,16 @@ class CheckpointStore:
 
     @property
     def chains(self) -> tuple[ShardChain, ...]:
-        """How each shard would be restored now."""
+        """The chain from which each shard would be restored now."""
         return self._writer.chains
 
     def begin_chains(self, chains: Sequence[ShardChain]) -> None:
-        """From the next checkpoint on, shards are restored so: of a set that was cut anew."""
+        """Use these chains from the next checkpoint on, as after resharding."""
         self._writer.replace_chains(chains)
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
-        """The store is waited for meanwhile: where that takes long, status() says so."""
+        """Time a store call, so that status() can report the store as unresponsive."""
         since_s = self._clock.monotonic_s()
         self._waits.append(since_s)
         try:
@@ -195,7 +189,7 @@ class CheckpointStore:
             self._waits.remove(since_s)
 
     def commit(self, written: WrittenEpoch) -> Manifest:
-        """Make a checkpoint. Raises FencedError, StoreUnavailableError, StoreError."""
+        """Commit a checkpoint. Raises FencedError, StoreUnavailableError, StoreError."""
         try:
             manifest = self._writer.commit(written)
         except StoreError as error:
@@ -208,17 +202,14 @@ class CheckpointStore:
         return manifest
 
     def note_failure(self, error: str) -> None:
-        """A checkpoint could not be made."""
         self._failures_in_a_row += 1
         self._error = error
 
     @property
     def newest(self) -> Manifest | None:
-        """The newest checkpoint, as the job goes on from it; None: there is none."""
         return self._newest
 
     def latest(self) -> Manifest | None:
-        """The newest checkpoint by its newest chains: compaction may have shortened them since."""
         newest = self._newest
         if newest is None:
             return None
@@ -234,57 +225,56 @@ class CheckpointStore:
         return self
 
     def without_damage(self, manifest: Manifest, damaged: set[str]) -> Manifest | None:
-        """The same checkpoint without damaged files; None: no way. Raises StoreUnavailableError."""
+        """Return the checkpoint with chains that avoid the damaged files, or None. Raises
+        StoreUnavailableError.
+        """
         with self._reading:
             return self._catalog.chain_without(manifest, damaged)
 
     def go_on_from(self, manifest: Manifest | None) -> None:
-        """This checkpoint is the newest now."""
         self._newest = manifest
 
     @contextmanager
     def reading(self) -> Iterator[Catalog]:
-        """The catalog, for one thread at a time."""
         with self._reading:
             yield self._catalog
 
     def manifest_of(self, epoch: int) -> Manifest:
-        """The checkpoint of an epoch. Raises NoCheckpointError, StoreError."""
+        """Return the checkpoint of an epoch. Raises NoCheckpointError, StoreError."""
         with self._reading:
             return self._catalog.read_epoch(epoch)
 
     def present(self) -> Manifest:
-        """The newest checkpoint. Raises NoCheckpointError."""
+        """Return the newest checkpoint. Raises NoCheckpointError."""
         if self._newest is None:
             raise NoCheckpointError(f"store {self.url} has no checkpoint yet")
         return self._newest
 
     def restore(self, manifest: Manifest, spec: ShardSpec, shards: int) -> Shard:
-        """One shard of a checkpoint, as a reader. Raises StoreError, SpecError."""
+        """Load one shard of a checkpoint without writing to the store. Raises StoreError, SpecError."""
         return self.restoring().restore(manifest, [spec], shards)[0]
 
     def reshard(self, manifest: Manifest, shards: int, at: Cursor) -> tuple[ShardChain, ...]:
-        """Chains of so many shards that hold what the checkpoint does. Raises SpecError, StoreError."""
+        """Rewrite a checkpoint for another shard count and return its chains. Raises SpecError, StoreError."""
         return self.restoring().reshard(manifest, shards, at)
 
     def changed_since(self, earlier: Manifest, later: Manifest, shards: int) -> FidsByShard | None:
-        """The fids that changed from one checkpoint to another, by shard; None: nobody knows."""
+        """Return the feature IDs that changed between two checkpoints, by shard, or None if unknown."""
         with self._reading:
             manifests = self._catalog.survey().manifests.values()
         return changed_between(self._location, manifests, earlier, later, shards)
 
     def prune(self, *, dry_run: bool) -> PrunePlan:
-        """Delete what the plan does not keep, in this thread. Raises StoreError, CorruptFileError."""
+        """Delete what the retention policy does not keep, in this thread. Raises StoreError,
+        CorruptFileError.
+        """
         return self._upkeep.prune_now(dry_run=dry_run)
 
     def upkeep_held(self) -> AbstractContextManager[None]:
-        """Neither compaction nor pruning meanwhile. Raises StoreUnavailableError where what is under
-        way takes too long.
-        """
+        """Pause compaction and pruning. Raises StoreUnavailableError if a running task takes too long to end."""
         return self._upkeep.paused()
 
     def status(self) -> StoreStatus:
-        """How saving stands; never waits for the store."""
         newest, stored, silence = self._newest, self._upkeep.stored, self._silence()
         return StoreStatus(
             url=self.url,
@@ -298,14 +288,14 @@ class CheckpointStore:
         )
 
     def _silence(self) -> str | None:
-        """What to say where a checkpoint takes too long."""
+        """Return an error message if a store call has been in flight for too long."""
         now_s = self._clock.monotonic_s()
         silent_s = now_s - min([now_s, *self._waits])
         if silent_s <= _PATIENCE_S:
             return None
         return (
-            f"store {printable_url(self.url)} has not answered for {silent_s:.0f} s; check that it can be "
-            "reached. Training goes on, and saving as soon as it answers"
+            f"store {printable_url(self.url)} has not responded for {silent_s:.0f} s; check that it is "
+            "reachable. Training continues, and saving resumes when the store responds"
         )
 
     def serving(self) -> ServingRecord:
@@ -316,11 +306,10 @@ class CheckpointStore:
         write_serving_record(self._location, record)
 
     def close(self) -> None:
-        """Give the store up; again: no effect."""
         self._resources.close()
 
     def _release(self) -> None:
         try:
             self._lease.release()
         except StoreUnavailableError as error:
-            self._say(f"{error}; the store is free once this process has ended")
+            self._say(f"{error}; the store's lease is released when this process exits")

@@ -1,4 +1,4 @@
-"""Epochs and checkpoints: all leaders seal and save, the coordinator commits what they saved."""
+"""Seal epochs and commit checkpoints: all shard leaders seal and save, then the coordinator commits."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ if TYPE_CHECKING:
     from trilith.worker.state import WorkerState
 
 _SEAL_S = 10.0
-# Writing what was learned in one interval; a slow store takes its time.
+# The deadline for writing one interval's updates. It allows for a slow store.
 _SAVE_S = 120.0
-# How long a checkpoint waits for workers to report what they counted of it.
+# How long a checkpoint waits for the workers to report their metrics for it.
 _COUNTED_S = 2.0
-# Within a process, workers are waited for that often and long: a batch may be a large one.
+# Number and length of the waits for in-process workers to pause. A batch may be large.
 _STOP_LOOKS, _STOP_LOOK_S = 200, 0.05
-# How often whoever waits for another's checkpoint says so.
+# How often a caller that waits for another checkpoint reports the wait.
 _LOOK_S = 0.1
 
 
 @dataclass(slots=True)
 class _Saved:
-    """What the leaders have written, by shard, and who had it written.
+    """The blocks that the leaders saved for one epoch, by shard.
 
-    is_cut: the epoch was cut between two batches, when workers had counted this (None: nothing yet).
+    If `is_cut`, the epoch ended between two batches, and `counted` is the workers' state at that point.
     """
 
     at: int
@@ -63,10 +63,10 @@ class _Saved:
 
 
 class Checkpoints:
-    """Seals and commits, now and then or when asked to. Safe to use from several threads.
+    """Epoch sealing and checkpoint commits, on schedule or on request. Thread-safe.
 
-    suspect: told of a shard whose leader did not do as asked. restore: of one that must be restored
-    from the store, as what it learned since cannot be linked to it.
+    suspect: Called with a shard whose leader failed a request.
+    restore: Called with a shard that must be restored, because its blocks do not continue the stored chain.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Checkpoints:
         self._last_errors: dict[int, str] = {}
         self._state_request = 0
         self._is_cutting = False
-        # How often epochs were sealed, and when last, by the job's clock.
+        # The number of seals so far, and the monotonic time of the last one.
         self.seals = 0
         self.sealed_s = job.clock.monotonic_s()
 
@@ -91,12 +91,9 @@ class Checkpoints:
 
     @contextmanager
     def alone(self, asked: Waiting = NOBODY) -> Iterator[None]:
-        """Nobody else makes a checkpoint meanwhile; the caller may. Waits for one under way.
-
-        asked: told so. Raises OperationCancelledError.
-        """
+        """Hold the checkpoint lock, waiting for a checkpoint in flight. Raises OperationCancelledError."""
         while not self._committing.acquire(timeout=_LOOK_S):
-            asked.waits_for("the checkpoint under way to be saved")
+            asked.waits_for("the current checkpoint to be saved")
         try:
             asked.goes_on()
             yield
@@ -104,9 +101,9 @@ class Checkpoints:
             self._committing.release()
 
     def seal(self, deadline_s: float = _SEAL_S) -> int:
-        """End the epoch of every shard that is led, under one number above any before; the number.
+        """Seal a new epoch on every shard that has a leader, and return its number.
 
-        Shards that do not answer in time are left out. Pushes go on meanwhile.
+        Shards that do not respond in time are skipped. Pushes continue meanwhile.
         """
         with self._alone_sealing():
             return self._seal("seal", deadline_s, self._job.epochs.next()).at
@@ -118,19 +115,16 @@ class Checkpoints:
         is_wanted: Callable[[], bool] = lambda: True,
         asked: Waiting = NOBODY,
     ) -> Manifest | None:
-        """Make a checkpoint of what was learned since the last:
+        """Commit a checkpoint of the updates since the last one.
 
-        1. seal an epoch everywhere, cut between two batches where the fleet's workers stop for that
-        2. have every leader write what it sealed since the store's cursor, all at once
-        3. wait a little for the workers to report what they counted of it, where they did not stop
-        4. commit, which the store's lease must allow
+        1. Seal an epoch on all shards, between two batches if the fleet's workers pause for that.
+        2. Have all leaders write, in parallel, what they sealed since the store's cursor.
+        3. If the workers did not pause, wait briefly for their metrics.
+        4. Commit under the store's lease. A crash or cancellation before this leaves only unreferenced files.
 
-        A shard that has no leader, or whose leader does not answer, stays where the store has it. None
-        where nothing happened in any shard, or it turns out not to be wanted once 3 is done. whole: raise
-        where a shard cannot take part. asked: told what it waits for; it can be cancelled before 4.
-
-        A crash before 4 leaves files that nobody names. Raises FencedError, StaleTermError,
-        StoreError, OperationCancelledError, and (whole) ShardUnavailableError and what shard servers raise.
+        A shard without a responsive leader keeps its stored state, or raises ShardUnavailableError if
+        `whole`. Returns None if nothing changed, or if `is_wanted` is false after step 3. Raises FencedError,
+        StaleTermError, StoreError, OperationCancelledError and, if `whole`, the shard servers' errors.
         """
         with self.alone(asked), self._store.attempt():
             saved = self._saved(whole=whole, asked=asked)
@@ -149,10 +143,9 @@ class Checkpoints:
         skips: Skips | None = None,
         asked: Waiting = NOBODY,
     ) -> Manifest:
-        """Make a checkpoint of all shards, whether anything happened or not: see commit().
+        """Commit a checkpoint of all shards, even if nothing changed. See commit().
 
-        worker: what was known of the stream, instead of what is reported; skips: what is left out,
-        instead of what was.
+        `worker` and `skips` override the encoded worker state and the skip ranges.
         """
         with self.alone(asked):
             saved, job = self._saved(whole=True, asked=asked), self._job
@@ -161,14 +154,14 @@ class Checkpoints:
             return self._commit(saved, worker, job.ownership.skips if skips is None else skips)
 
     def commit_chains(self) -> Manifest:
-        """Make a checkpoint of where the store has the shards, by the chains there are now."""
+        """Commit a checkpoint of the store's current chains, without saving new blocks."""
         with self._committing:
             job = self._job
             saved = _Saved(job.epochs.next(), {})
             return self._commit(saved, self._counted(), job.ownership.skips)
 
     def commit_counted(self) -> None:
-        """Make a checkpoint of what workers have counted, if the newest did not wait for all of that."""
+        """Commit the workers' latest metrics, if the newest checkpoint did not wait for all of them."""
         with self._committing:
             newest, state = self._store.newest, self._job.members.merged()
             known = None if newest is None else state_in(newest)
@@ -181,19 +174,20 @@ class Checkpoints:
             epoch, is_cut, counted = job.epochs.next(), False, None
             if job.fleet.stops_at_checkpoints:
                 is_cut, counted = self._cut_between_batches(epoch)
-            saved = self._seal("seal for the store", _SEAL_S, epoch, whole=whole, asked=asked)  # 1
+            saved = self._seal("seal a checkpoint", _SEAL_S, epoch, whole=whole, asked=asked)  # 1
         saved.is_cut, saved.counted = is_cut, counted
         self._save(saved, whole=whole, asked=asked)  # 2
         return saved
 
     def _alone_sealing(self) -> AbstractContextManager[object]:
-        """Where workers stop at checkpoints, nobody ends an epoch while another is being cut."""
+        """Return the lock that keeps seals from overlapping a cut, if workers pause at checkpoints."""
         return self._sealing if self._job.fleet.stops_at_checkpoints else nullcontext()
 
     def _cut_between_batches(self, epoch: int) -> tuple[bool, WorkerState | None]:
-        """Have workers wait while all shards cut an epoch; whether they did, and what was counted by then.
+        """Pause the workers while all shards cut an epoch. Return whether that worked, and the workers'
+        state.
 
-        Where a worker takes too long, the epoch is not cut.
+        If a worker takes too long to pause, the epoch is not cut.
         """
         job, now_us = self._job, self._job.clock.now_us()
         self._state_request += 1
@@ -205,7 +199,7 @@ class Checkpoints:
                     break
             else:
                 return False, None
-            # Whatever goes wrong is found again when the epoch is gathered.
+            # Ignore errors here, because they recur when the epoch is sealed.
             job.fanout.each(
                 "cut",
                 job.leaders.all(),
@@ -218,7 +212,7 @@ class Checkpoints:
             job.fleet.nudge()
 
     def _have_stopped(self) -> bool:
-        """Whether every worker that is up waits between two batches, and has said what it counted."""
+        """Return whether every live worker is paused between two batches and has reported its state."""
         job = self._job
         for worker in range(job.fleet.workers):
             process, heartbeat = job.fleet.worker_process(worker), job.members.worker(worker)
@@ -230,14 +224,12 @@ class Checkpoints:
         return True
 
     def _counted_in(self, saved: _Saved) -> bytes | None:
-        """What workers have counted of what was saved, as a manifest has it."""
         if saved.is_cut:
             return None if saved.counted is None else saved.counted.encode()
         self._wait_counted(saved.heads())  # 3
         return self._counted()
 
     def _counted(self) -> bytes | None:
-        """What all workers have counted, as a manifest has it; None: nothing is known of it."""
         state = self._job.members.merged()
         return None if state is None else state.encode()
 
@@ -248,7 +240,7 @@ class Checkpoints:
         return self._store.commit(written)
 
     def forget_rows(self) -> None:
-        """Other shards take the place of those there were."""
+        """Forget the row counts of the old shards after resharding."""
         self._rows.clear()
 
     def _seal(
@@ -260,7 +252,7 @@ class Checkpoints:
         whole: bool = False,
         asked: Waiting = NOBODY,
     ) -> _Saved:
-        """End the epoch of every shard that is led under this number; it may have been cut already."""
+        """Seal this epoch, which may be cut already, on every shard that has a leader."""
         job, now_us = self._job, self._job.clock.now_us()
         led = job.leaders.all()
         self.seals, self.sealed_s = self.seals + 1, job.clock.monotonic_s()
@@ -312,7 +304,7 @@ class Checkpoints:
                 case StaleTermError():
                     raise error
                 case BlockGapError():
-                    self._job.say(f"shard {shard} is restored from the store: {error}")
+                    self._job.say(f"restoring shard {shard} from the checkpoint store: {error}")
                     self._restore(shard)
                 case ShardUnavailableError() | NotLeadingError():
                     self._suspect(shard)
@@ -329,12 +321,12 @@ class Checkpoints:
 
     @property
     def is_cutting(self) -> bool:
-        """Whether workers are to wait between two batches."""
+        """Whether workers must pause between two batches."""
         return self._is_cutting
 
     @property
     def state_request(self) -> int:
-        """Rises whenever a checkpoint waits for what workers have counted."""
+        """A counter that rises whenever a checkpoint waits for the workers' state."""
         return self._state_request
 
     def _wait_counted(self, heads: Mapping[int, Block]) -> None:
@@ -344,7 +336,7 @@ class Checkpoints:
         moved: dict[str, int] = {}
         for shard, head in heads.items():
             before = stood[shard]
-            # What has not moved, nobody may ever say anything of.
+            # Workers may never report a partition whose position has not moved.
             moved |= {
                 partition: at
                 for partition, at in head.positions.items()
@@ -353,7 +345,7 @@ class Checkpoints:
         awaited = {
             partition: at
             for partition, at in moved.items()
-            # Whoever owns a partition reads it in every pass, under other names.
+            # A partition's owner reads it in every pass, under a different name each time.
             if owned.get(partition, owned.get(name_in_source(partition))) in live
         }
         # In a large job, a request would cost an extra heartbeat from every worker. The regular ones come as soon.

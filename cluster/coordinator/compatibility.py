@@ -1,4 +1,4 @@
-"""Whether a process runs the job's code: one that does not is told of once, and not used."""
+"""Reject processes that run different code than the job, and report each of them once."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ if TYPE_CHECKING:
 
 
 class Member(Protocol):
-    """A shard server, a worker or a replica, as it tells of itself."""
+    """The self-description of a shard server, worker or replica."""
 
     @property
     def process(self) -> str:
-        """Drawn anew whenever its process starts."""
+        """An ID that is new each time the process starts."""
         ...
 
     @property
     def node(self) -> str:
-        """Where it runs, for people."""
+        """The machine that the process runs on, for display."""
         ...
 
     @property
     def fingerprint(self) -> str:
-        """Of the code it runs."""
+        """The fingerprint of the code that the process runs."""
         ...
 
 
 class Compatibility:
-    """fingerprint: what every process must run. Safe to use from several threads."""
+    """A check that every process has the job's code fingerprint. Thread-safe."""
 
     def __init__(self, fingerprint: str, say: Callable[[str], None]) -> None:
         self._fingerprint = fingerprint
@@ -40,7 +40,7 @@ class Compatibility:
         self._refused: dict[str, tuple[str, CodeMismatchError]] = {}
 
     def admits(self, where: str, member: Member) -> bool:
-        """Whether a process may be used. where: its seat, by which it is remembered."""
+        """Return whether a process may be used, and remember a rejection under the name `where`."""
         if member.fingerprint == self._fingerprint:
             with self._changing:
                 self._refused.pop(where, None)
@@ -54,10 +54,9 @@ class Compatibility:
         return False
 
     def allows_worker(self, worker: int) -> bool:
-        """Whether a worker has not been refused."""
         return self.refusal(f"worker {worker}") is None
 
     def refusal(self, where: str) -> CodeMismatchError | None:
-        """Why the process of a seat is not used; None: it is."""
+        """Return why the named process was rejected, or None."""
         found = self._refused.get(where)
         return None if found is None else found[1]

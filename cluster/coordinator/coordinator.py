@@ -1,4 +1,4 @@
-"""The coordinator of one job: put together, started, stopped; it decides for either fleet."""
+"""Assemble, start and stop a job's coordinator, for a local or a Ray fleet."""
 
 from __future__ import annotations
 
@@ -52,22 +52,19 @@ if TYPE_CHECKING:
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
 
-# Barriers are numbered on from here by each coordinator: terms only rise.
+# Each coordinator numbers its barriers from its term times this, so the numbers only rise.
 _BARRIERS_PER_TERM = 1 << 32
 _JOIN_S = 5.0
-# A resharding before may have left more shards than the job was begun with.
+# How long to wait for capacity. An earlier resharding may have increased the shard count.
 _ROOM_S = 600.0
 
 
 class Coordinator:
-    """Decides who leads which shard and who reads which partition, and makes checkpoints.
+    """The control plane of a job: it elects shard leaders, assigns partitions and commits checkpoints.
 
-    Operations (cluster.coordinator.operations) use its parts too, one at a time, by its turn (`operations`). It may be stopped, or die, at any moment: workers, shards and replicas go on as they
-    were told last, and another one with successor=True takes over from the store and from what the
-    processes hold.
-
-    plan: with its features as the store has learned them. failure: why a worker failed under the
-    assignments of now; None: none did.
+    Operations (cluster.coordinator.operations) use its parts too, one at a time. If it stops or dies,
+    workers, shards and replicas continue with their last instructions. A coordinator with successor=True then
+    takes over from the store and the processes' state.
     """
 
     def __init__(
@@ -82,17 +79,15 @@ class Coordinator:
         is_replaced: bool = False,
         is_current: Callable[[], bool] | None = None,
     ) -> None:
-        """Become the job's coordinator; nothing is started yet:
+        """Become the job's coordinator, without starting any thread.
 
-        1. acquire the store's lease, from a coordinator before this one, if it is its successor
-        2. choose the checkpoint to go on from, and refuse a store that does not fit the job; where a new model
-           begins with another one's, write that
-        3. where it is not simply the newest, make it the newest
+        1. Acquire the store's lease. A successor takes it from the previous coordinator.
+        2. Choose the checkpoint to resume from, rejecting an incompatible store, or write the warm start.
+        3. Commit that checkpoint as the newest, unless it already is.
 
-        A crash between any two leaves the store as it was, but for bases that nobody names. plan.source:
-        opened. go_on_from: heeded at a fresh start only. is_replaced: another coordinator is started should this one
-        die. is_current: see ps.store.lease.acquire_lease.
-
+        A crash between steps leaves at most unreferenced base snapshots. `plan.source` must be open.
+        go_on_from: Applies only to a fresh start. is_current: See ps.store.lease.acquire_lease.
+        is_replaced: Whether another coordinator is started if this one dies.
         Raises StoreInUseError, IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError.
         """
         store: CheckpointStore | NoStore = NoStore()
@@ -147,7 +142,8 @@ class Coordinator:
             barrier=Barrier(store.term * _BARRIERS_PER_TERM),
             compatibility=compatibility,
             fanout=Fanout(),
-            # Elsewhere these threads only wait, and one of low priority that holds the interpreter's lock stalls all others.
+            # On a cluster these threads only wait, and a low-priority thread that holds the GIL stalls all
+            # others.
             saving=Fanout("save", run_behind_training if fleet.stops_at_checkpoints else None),
             clock=clock,
             say=say,
@@ -181,7 +177,7 @@ class Coordinator:
                 for note in plan.data_notes(plan.source):
                     say(note)
             if self._is_new:
-                store.draw()  # bases may have been written at the generation before
+                store.draw()  # base snapshots may have been written at the previous generation
                 self.checkpoints.commit_chains()  # 3
         except BaseException:
             self._close()
@@ -200,14 +196,14 @@ class Coordinator:
         )
 
     def start(self) -> None:
-        """Start its threads, once there are seats for all shards, or raise JobBusyError. See wait_whole."""
+        """Create the shard instances and start the threads. Raises JobBusyError. See also wait_whole()."""
         job = self.job
         if job.fleet.replicas:
             self.models.begin()
         job.fleet.resize(job.shards, _ROOM_S)
         for shard in range(job.shards):
             self.leadership.ensure(shard, may_keep=not self._is_new)
-        # Seats there are beyond are of a resharding that was cut short, or were not retired yet.
+        # Extra shard instances are left over from an interrupted or recent resharding.
         self.supervisor.retire()
         threads = {
             "supervise": self.supervisor.run,
@@ -218,7 +214,7 @@ class Coordinator:
             threads |= {"commit": self.schedule.commit, "lease": self.schedule.renew}
         has_standbys = any(len(job.fleet.seats(shard)) > 1 for shard in range(job.shards))
         if self.plan.store is None or job.fleet.replicas or has_standbys:
-            # Else only checkpoints need epochs, and seal their own.
+            # Otherwise only checkpoints need epochs, and they seal their own.
             threads["seal"] = self.schedule.seal
         if self._switch is not None:
             threads["history"] = self._switch.run
@@ -229,12 +225,11 @@ class Coordinator:
         job.lifecycle.woken.set()
 
     def wait_whole(self, timeout_s: float) -> None:
-        """Wait until every shard is led. A fresh start whose checkpoint turns out to be damaged beyond
-        repair goes on from an older one.
+        """Wait until every shard has a leader. A fresh start falls back from a damaged checkpoint to an older
+        one.
 
-        Raises CodeMismatchError where a shard has no process that may be used, and runs into the time
-        limit; NoCheckpointError where no checkpoint can be read; else JobBusyError, which says what is
-        missing.
+        On timeout, raises CodeMismatchError if a shard's process was rejected, else JobBusyError. Raises
+        NoCheckpointError if no checkpoint is readable.
         """
         job, until_s = self.job, self.job.clock.monotonic_s() + timeout_s
         tried: set[str] = set()
@@ -257,7 +252,7 @@ class Coordinator:
                 if refusal is not None:
                     raise refusal
         why = "; ".join(self.leadership.errors.get(shard, f"shard {shard}") for shard in missing)
-        raise JobBusyError(f"not all shards were there within {timeout_s:g} s: {why}")
+        raise JobBusyError(f"not all shards were ready within {timeout_s:g} s: {why}")
 
     @property
     def routing_table(self) -> RoutingTable:
@@ -265,7 +260,7 @@ class Coordinator:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the shards hold the whole stream. Once the job has stopped: whether its last checkpoint does."""
+        """Whether the shards, or after a stop the last checkpoint, cover the whole stream."""
         return (
             self._last.holds_all
             if self.job.lifecycle.stopped.is_set()
@@ -274,12 +269,12 @@ class Coordinator:
 
     @property
     def history(self) -> HistoryProgress | None:
-        """How far it has come in its history; None: there is none, or it has learned it."""
+        """The progress of the history stage, or None if the job has none or has finished it."""
         return None if self._switch is None else self._switch.progress()
 
     @property
     def failure(self) -> WorkerHeartbeat | None:
-        """The heartbeat of a worker that failed at what it is to do now; None: none did."""
+        """The heartbeat of a worker that failed in its current assignment, or None."""
         return self._training.failure
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
@@ -289,16 +284,15 @@ class Coordinator:
         return self._heartbeats.of_replica(heartbeat)
 
     def stop(self, *, to_end: bool = False) -> Manifest | None:
-        """End the job in order, and return its last checkpoint. A second call has no effect.
+        """Stop the job gracefully, and return its last checkpoint. A second call has no effect.
 
-        1. commit the last checkpoint (see LastCheckpoint)
-        2. tell workers and replicas to end
-        3. stop, and release the store
+        1. Commit the last checkpoint (see LastCheckpoint).
+        2. Tell workers and replicas to exit.
+        3. Stop, and release the store.
 
-        If too much of the stream was unusable, nothing more is saved, so that the records are read again after the fix.
-
-        to_end: the job stops because it was seen to be finished, so the checkpoint must hold the whole stream.
-        Raises StoreError if it does not, or if the checkpoint cannot be saved. The job stops nevertheless.
+        If too many records were invalid, nothing more is saved, so that they are read again after the fix.
+        With `to_end`, the checkpoint must cover the whole stream. Raises StoreError if it does not or cannot
+        be saved. The job stops either way.
         """
         job = self.job
         if self._heartbeats.ending or job.lifecycle.stopped.is_set():
@@ -322,16 +316,13 @@ class Coordinator:
         return job.store.newest
 
     def abandon(self, join_s: float = _JOIN_S) -> None:
-        """Stop at once, saving nothing and keeping the lease: as if the process had died.
-
-        join_s: how long to wait for each thread to come to its end.
-        """
+        """Stop as if the process had died: save nothing and keep the lease. Wait `join_s` for each thread."""
         self._end_threads(join_s)
         if self.plan.store is not None:
             self.job.store.checkpoints("ending").upkeep.close(join_s)
 
     def _take_up(self, manifest: Manifest, reset: tuple[str, ...] = ()) -> None:
-        """Go on from a checkpoint: what was counted before is in it, or is not known any more."""
+        """Restore the stream positions, skip ranges and worker state of a checkpoint."""
         job = self.job
         self._partitions.take_up(manifest.positions, manifest.event_ts_us, self.plan.train.passes)
         state = state_in(manifest)
@@ -342,18 +333,20 @@ class Coordinator:
         where = f"epoch {manifest.at.epoch}"
         url = job.store.checkpoints("resuming").url
         if self._is_successor:
-            job.say(Routine(f"taken over at {where} from {url}"))
+            job.say(Routine(f"took over at {where} from {url}"))
             return
         examples = 0 if state is None else state.examples
-        without = f", but for {', '.join(reset)}: begun afresh" if reset else ""
+        without = f", and reset {', '.join(reset)}" if reset else ""
         job.say(Routine(f"resumed at {where}, {examples:,} examples, from {url}{without}"))
         for what in begun_afresh(state, self.plan.train.metrics):
-            job.say(f"begins afresh: {what}")
+            job.say(f"reset on resume: {what}")
 
     def _go_on_from_older(self, damaged: set[str]) -> None:
-        """Take another checkpoint than one that cannot be read. Raises NoCheckpointError, StoreError."""
+        """Resume from a checkpoint that needs none of the damaged files. Raises NoCheckpointError,
+        StoreError.
+        """
         job = self.job
-        store = job.store.checkpoints("going on from an older checkpoint")
+        store = job.store.checkpoints("resuming from an older checkpoint")
         with self.leadership.suspended(_ROOM_S):
             recovery = recover(
                 self.plan, store, ResumeSpec(), successor=self._is_successor, damaged=damaged
@@ -372,7 +365,7 @@ class Coordinator:
     def _end_threads(self, join_s: float = _JOIN_S) -> None:
         self.job.lifecycle.stopped.set()
         self.job.lifecycle.woken.set()
-        self.job.fleet.nudge()  # wakes whoever waits for a change of the fleet, where it can
+        self.job.fleet.nudge()  # wakes threads that wait for a fleet change, if the fleet supports it
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(join_s)

@@ -1,4 +1,4 @@
-"""Which of the processes of a shard is to lead it, and what it must do first."""
+"""Choose which process leads a shard, and what it must do first."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A seat, and what its process said of itself."""
+    """A shard instance and the status that its process reported."""
 
     seat: ShardSeat
     status: ShardServerStatus
@@ -23,7 +23,7 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class Election:
-    """adopt: it leads already. promote: as it stands. restore: from the newest checkpoint first."""
+    """The chosen leader. It already leads (adopt), is up to date (promote), or needs a checkpoint (restore)."""
 
     how: Literal["adopt", "promote", "restore"]
     candidate: Candidate
@@ -38,18 +38,19 @@ def elect(
     may_keep: bool = True,
     avoid: str | None = None,
 ) -> Election | None:
-    """Of the processes that answer; None where there is none.
+    """Choose a leader among the responsive processes, or return None if there are none.
 
-    saved: where the store has the shard. A candidate behind that is unusable: what it holds cannot be saved
-    any more. Generations are compared first, then epochs. may_keep: False: what they hold is not what the
-    job is to go on from. avoid: the process that is to be replaced, taken only where there is no other.
+    saved: The shard's cursor in the store. A candidate behind it (by generation, then epoch) must be
+        restored, because its state can no longer be saved.
+    may_keep: If False, the leader is always restored from the store.
+    avoid: The process to replace. It is chosen only if there is no other.
     """
     found = [one for one in candidates if one.status.process != avoid]
     useful = [one for one in found if may_keep and _stands(one, shard, shards, saved)]
     if useful:
         best = max(useful, key=_rank)
         return Election("adopt" if best.status.role == "leading" else "promote", best)
-    # One that holds nothing first: it has nothing to lose, and the memory for it.
+    # Prefer an empty process, which has nothing to lose and has free memory.
     ranked = sorted(
         found or candidates, key=lambda one: (one.status.role != "empty", one.seat.name)
     )
@@ -57,7 +58,7 @@ def elect(
 
 
 def _rank(one: Candidate) -> tuple[bool, tuple[int, int], str]:
-    """One that leads already comes first, then the one that is furthest."""
+    """Rank a current leader highest, then the most advanced cursor."""
     return one.status.role == "leading", _age(one.status.cursor), one.seat.name
 
 
@@ -77,5 +78,5 @@ def has_uncommitted_rollback(status: ShardServerStatus, saved: Cursor) -> bool:
 
 
 def _age(cursor: Cursor | None) -> tuple[int, int]:
-    """What cursors of one shard are ordered by: the generation comes first."""
+    """Return the sort key of a shard's cursor: generation, then epoch."""
     return (0, 0) if cursor is None else (cursor.generation, cursor.epoch)

@@ -1,4 +1,4 @@
-"""One call to many processes at once, without waiting longer for any than for all."""
+"""Call many processes in parallel under one deadline."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 
 
 class Callee(Protocol):
-    """The process that a call is for."""
+    """The target process of a call."""
 
     @property
     def process(self) -> str | None:
-        """By which it is known from others in its place."""
+        """The ID that distinguishes this process from its predecessors and successors."""
         ...
 
     @property
     def is_up(self) -> bool:
-        """Whether it is still there, as far as is known."""
+        """Whether the process is still believed to be alive."""
         ...
 
 
@@ -36,32 +36,31 @@ K = TypeVar("K", bound="Hashable")
 T = TypeVar("T", bound=Callee)
 R = TypeVar("R")
 
-# Threads are made as they are needed; calls beyond wait for their turn.
+# The maximum number of threads, which start on demand. Further calls are queued.
 _AT_ONCE = 256
-# How often it is looked whether those who have not answered are still there.
+# How often to check that the processes that have not responded are still alive.
 _LOOK_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class Answers(Generic[K, R]):
-    """What the calls returned, and the errors of those that did not, by key."""
+    """The results and errors of parallel calls, by key."""
 
     results: dict[K, R] = field(default_factory=dict)
     errors: dict[K, PsError] = field(default_factory=dict)
 
     def raise_first(self) -> None:
-        """Raise an error, if there is any."""
         for error in self.errors.values():
             raise error
 
 
 class Fanout:
-    """Makes calls in threads of its own. Safe to use from several threads."""
+    """A thread pool for parallel calls. Thread-safe."""
 
     def __init__(
         self, name: str = "coordinate", prepare: Callable[[], object] | None = None
     ) -> None:
-        """prepare: called first in each of its threads."""
+        """`prepare` runs at the start of each pool thread."""
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix=name, initializer=prepare)
         self._changing = threading.Lock()
         # Calls that outlasted their caller's wait, by name, key and process.
@@ -105,7 +104,7 @@ class Fanout:
                 futures[key] = self._pool.submit(do, key, value)
             except RuntimeError:  # the pool is closed
                 end(key)
-                answers.errors[key] = _late(what, key, "its coordinator has stopped")
+                answers.errors[key] = _late(what, key, "the coordinator has stopped")
             else:
                 futures[key].add_done_callback(lambda _, key=key: end(key))  # type: ignore[misc]
         with changed:
@@ -124,11 +123,13 @@ class Fanout:
         for key, future in futures.items():
             if key in late:
                 why = (
-                    f"no answer within {deadline_s:g} s" if of[key].is_up else "its process is gone"
+                    f"no response within {deadline_s:g} s"
+                    if of[key].is_up
+                    else "its process is gone"
                 )
                 answers.errors[key] = _late(what, key, why)
             elif future.cancelled():
-                answers.errors[key] = _late(what, key, "its coordinator has stopped")
+                answers.errors[key] = _late(what, key, "the coordinator has stopped")
             else:
                 try:
                     answers.results[key] = future.result()
@@ -137,12 +138,12 @@ class Fanout:
         return answers
 
     def submit(self, do: Callable[[], object]) -> None:
-        """Have something done that says itself how it went."""
+        """Run a function in the background. It must handle its own errors."""
         with suppress(RuntimeError):  # the pool is closed, because the coordinator has stopped
             self._pool.submit(do)
 
     def close(self) -> None:
-        """Begin nothing more; does not wait for what hangs."""
+        """Cancel the queued calls, without waiting for running ones."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
 

@@ -1,6 +1,6 @@
-"""The seam between a job's decisions and where they take effect: who is up, and how to reach it.
+"""The coordinator's interface to a job's processes: which are up, and how to reach them.
 
-Two fleets implement it: cluster.fleet.local in this process, cluster.fleet.ray on a cluster.
+cluster.fleet.local implements it in one process, and cluster.fleet.ray on a Ray cluster.
 """
 
 from __future__ import annotations
@@ -18,55 +18,50 @@ if TYPE_CHECKING:
 
 
 class ShardSeat(Protocol):
-    """A place for one process of a shard: its leader, or a standby. Restarted in place by the fleet.
-
-    name: for people, and the same over restarts. port: reaches whatever process sits there now.
-    """
+    """A shard instance: a named slot for one leader or standby process, which the fleet restarts in place."""
 
     @property
     def name(self) -> str:
-        """Such as shard-3.1: the second seat of shard 3."""
+        """A name that survives restarts, such as shard-3.1 for the second instance of shard 3."""
         ...
 
     @property
     def port(self) -> ShardPort:
-        """Its process."""
+        """The interface to the instance's current process."""
         ...
 
     @property
     def process(self) -> str | None:
-        """ShardServerStatus.process of the one that is up; None while it is down or starting."""
+        """The ShardServerStatus.process of the live process, or None while it is down or starting."""
         ...
 
 
 class Fleet(Protocol):
-    """All places. What is down is started again by whoever implements this, without being asked."""
+    """All processes of a job. An implementation restarts failed processes by itself."""
 
     def seats(self, shard: int) -> Sequence[ShardSeat]:
-        """The seats of one shard: one, and one for each standby. None of them is special.
-
-        Empty if the shard has no seats yet, or they were retired.
+        """Return a shard's interchangeable instances (one, plus one per standby), or none if it is retired or
+        new.
         """
         ...
 
     def resize(self, shards: int, deadline_s: float, asked: Waiting = NOBODY) -> None:
-        """Have seats for so many shards, beside those there are; seats beyond are kept until retire().
+        """Add instances until there are enough for `shards` shards. Extra instances stay until retire().
 
-        asked: told what is waited for. No effect where there are as many. May return before their processes are up.
-        Raises base.errors.JobBusyError where there is no room for them within the deadline, OperationCancelledError. Then
-        no seat is new.
+        May return before the processes are up. Raises JobBusyError if there is no capacity within the
+        deadline, or OperationCancelledError; no instance is added then.
         """
         ...
 
     def room_for(self, shards: int) -> str | None:
-        """Whether resize() would find room at once or wait for it, for people; None: it needs none.
+        """Describe whether resize() would have to wait for capacity, or return None if it needs none.
 
-        Raises base.errors.JobBusyError where it would wait in vain, as far as is known.
+        Raises JobBusyError if the capacity is known to be unobtainable.
         """
         ...
 
     def retire(self, shards: int) -> None:
-        """End the processes of seats beyond so many shards."""
+        """Stop the instances of all shards numbered `shards` and above."""
         ...
 
     def let_go(self) -> None:
@@ -74,45 +69,45 @@ class Fleet(Protocol):
         ...
 
     def worker_process(self, worker: int) -> str | None:
-        """WorkerHeartbeat.process of the worker that is up; None while it is down or starting."""
+        """Return the WorkerHeartbeat.process of a live worker, or None while it is down or starting."""
         ...
 
     @property
     def workers(self) -> int:
-        """How many workers there are to be."""
+        """The desired number of workers."""
         ...
 
     @property
     def replicas(self) -> int:
-        """How many replicas there are to be."""
+        """The desired number of replicas."""
         ...
 
     @property
     def stops_at_checkpoints(self) -> bool:
-        """Whether workers stop between two batches while shards cut the epoch of a checkpoint.
+        """Whether workers pause between two batches while the shards cut a checkpoint's epoch.
 
-        All shards of every checkpoint then stand at one position, and it has exactly what was counted
-        there, so that a job that goes on from it ends in the same bytes. It takes a fraction of a
-        millisecond where processes are called directly, else a round trip to the slowest of them.
+        All shards and metrics in a checkpoint are then at one position, so a resumed job gives identical
+        bytes. The pause takes under a millisecond in one process, and otherwise one round trip to the slowest
+        process.
         """
         ...
 
     @property
     def run_store_tasks(self) -> RunTasks:
-        """Runs compaction and resharding, one task for each shard. It works before any process is up."""
+        """The runner of per-shard compaction and resharding tasks. It works before any process is up."""
         ...
 
     def absent(self) -> Mapping[str, str]:
-        """Whose processes should be up and are not, by name (worker-0, replica-1, shard-2.0, events), and why."""
+        """Return why each missing process is down, by name (worker-0, replica-1, shard-2.0, events)."""
         ...
 
     def nudge(self) -> None:
-        """Have workers and replicas send a heartbeat now, since the answer will be another one.
+        """Have workers and replicas send a heartbeat now to fetch the new desired state.
 
-        Where a nudge is lost, or a fleet has no way to send one, the next heartbeat makes up for it.
+        This is best effort: otherwise the next regular heartbeat fetches it.
         """
         ...
 
     def wait_for_change(self, timeout_s: float) -> bool:
-        """Wait until a process came or went; False where none did in time."""
+        """Wait until a process starts or exits. Return False on timeout."""
         ...

@@ -1,4 +1,4 @@
-"""The answers to heartbeats: what each worker and replica is to do."""
+"""Respond to worker and replica heartbeats with their desired state."""
 
 from __future__ import annotations
 
@@ -21,10 +21,7 @@ if TYPE_CHECKING:
 
 
 class Heartbeats:
-    """Each is noted, and answered from the job's state of now. A process that misses an answer goes on as it was told last.
-
-    ending: whether all are told to end. Thread-safe.
-    """
+    """The heartbeat handler. A process that misses a response keeps its last desired state. Thread-safe."""
 
     def __init__(
         self, job: Job, supervisor: Supervisor, checkpoints: Checkpoints, models: ModelChoice
@@ -36,12 +33,12 @@ class Heartbeats:
         self._models = models
 
     def end(self) -> None:
-        """Tell all workers and replicas to end, in the response to their next heartbeat."""
+        """Tell all workers and replicas to exit, in the response to their next heartbeat."""
         self._job.fleet.let_go()
         self.ending = True
 
     def of_worker(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
-        """Raises JobBusyError once another coordinator has taken over."""
+        """Record a worker's heartbeat and return its desired state. Raises JobBusyError if superseded."""
         job = self._job
         self._check_in_charge()
         # A process that was replaced may still run. Its heartbeat must not hide that of its successor.
@@ -59,7 +56,7 @@ class Heartbeats:
         routing_table = job.leaders.routing_table
         assignment = job.ownership.of(heartbeat.worker, heartbeat.process)
         if assignment is not None and assignment.generation == heartbeat.generation:
-            # It has taken the state up, which may be large.
+            # The worker already has the state, which may be large.
             assignment = replace(assignment, state=None)
         return DesiredWorkerState(
             routing_table,
@@ -71,12 +68,12 @@ class Heartbeats:
         )
 
     def of_replica(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
-        """Raises JobBusyError once another coordinator has taken over."""
+        """Record a replica's heartbeat and return its desired state. Raises JobBusyError if superseded."""
         job = self._job
         self._check_in_charge()
         routing_table = job.leaders.routing_table
         if not job.compatibility.admits(f"replica {heartbeat.replica}", heartbeat):
-            # Without a leader to follow it never gets ready.
+            # Without leaders to follow, the replica never becomes ready.
             empty = RoutingTable(routing_table.version, (None,) * routing_table.shards)
             return DesiredReplicaState(empty, stop=self.ending)
         job.members.note_replica(heartbeat)
@@ -91,4 +88,6 @@ class Heartbeats:
 
     def _check_in_charge(self) -> None:
         if self._job.lifecycle.replaced is not None:
-            raise JobBusyError("this coordinator has been replaced by a later one; ask that one")
+            raise JobBusyError(
+                "this coordinator has been replaced; send the request to the new coordinator"
+            )

@@ -1,4 +1,4 @@
-"""From history to the live stream: when a job goes over, and how far it has come."""
+"""Switch a job from its history stage to the live stream, and report the progress until then."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How often it is looked whether history has been learned; a worker's report is noticed at once.
+# How often to check whether the history is finished. A worker's heartbeat triggers a check at once.
 _LOOK_S = 1.0
-# After something has kept the job from going over.
+# The delay before retrying a failed switch.
 _AGAIN_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryProgress:
-    """How far a job has come in its history. share: of all passes over it, 0 to 1; None: nobody can tell.
+    """The progress of the history stage. A field is None if it cannot be estimated yet.
 
-    left_s: wall time until the live stream begins, as fast as it has gone so far; None: it has just begun.
+    `share` is the finished fraction of all passes, and `left_s` the estimated time until the live stream.
     """
 
     share: float | None
     left_s: float | None
 
     def __str__(self) -> str:
-        """As a person reads it: "catching up with history: 63 %, live in about 4 min"."""
+        """Format as "catching up with history: 63 %, live in about 4 min"."""
         text = CATCHING_UP
         if self.share is not None:
             text += f": {math.floor(100 * self.share)} %"
@@ -51,21 +51,19 @@ class HistoryProgress:
 
 
 class HistorySwitch:
-    """Has a job go over to its live stream once it has learned its history; run() is a thread's.
+    """The switch from a job's finished history stage to its live stream.
 
-    Nothing of the live stream is given out before every shard has all of history in a checkpoint, and no shard comes
-    back as it was before its newest checkpoint. So whoever has a position in the live stream has all of history:
+    Live partitions are assigned only after a checkpoint has the whole history in every shard. No shard goes
+    back beyond its newest checkpoint, so any shard with a live position has trained on the whole history.
 
-    1. wait until every owner of a partition has learned it to its end, in every pass
-    2. keep operations out, and look again: one may have gone back meanwhile
-    3. make a checkpoint of all shards
-    4. compare it with what workers have counted: a shard that was replaced just now may lack some of it, which is
-       learned again first
-    5. give out the partitions of the live stream, at a new generation
+    1. Wait until every partition's owner has finished all passes.
+    2. Lock out operations and check again, because a rollback may have happened.
+    3. Commit a checkpoint of all shards.
+    4. Compare it with the workers' positions. A shard that was just replaced must catch up first.
+    5. Assign the live partitions at a new generation.
 
-    A crash before 3 costs what the last checkpoint lacks, which is learned again. After 3, and until a checkpoint has
-    something of the live stream, the next coordinator finds nothing left of history, and begins again at 1. A
-    rollback to before 3 leads back to history.
+    After a crash, the next coordinator starts at step 1, unless a checkpoint has live positions. A rollback
+    to before step 3 returns to the history stage.
     """
 
     def __init__(
@@ -82,12 +80,14 @@ class HistorySwitch:
         self._training = training
         self._operating = operating
         self._first_us: int | None = None
-        # The share learned when this process first knew it, and when that was.
+        # The first known progress and its time, for estimating the speed.
         self._began: tuple[float, float] | None = None
         self._told: str | None = None
 
     def run(self) -> None:
-        """Until the coordinator stops."""
+        """Wait for the history to finish and then switch, until the coordinator stops. Runs in its own
+        thread.
+        """
         job, has_looked = self._job, False
         while not job.lifecycle.stopped.is_set():
             if not job.ownership.is_in_history:
@@ -101,7 +101,7 @@ class HistorySwitch:
                 job.lifecycle.stopped.wait(_AGAIN_S)
 
     def step(self) -> bool:
-        """Go over, where history has been learned; whether that was done."""
+        """Switch to the live stream if the history is finished, and return whether that happened."""
         job = self._job
         if not self._operating.acquire(blocking=False):  # 2
             return False
@@ -115,16 +115,16 @@ class HistorySwitch:
             is_replaced = isinstance(error, PsError) and job.lifecycle.stop_if_replaced(error)
             if not is_replaced and str(error) != self._told:
                 self._told = str(error)
-                job.say(f"history has been learned, and the live stream waits: {error}")
+                job.say(f"the history is finished, but the live stream cannot start yet: {error}")
             return False
         finally:
             self._operating.release()
         job.lifecycle.woken.set()
-        job.say("history has been learned; going on with the live stream")
+        job.say("the history is finished; continuing with the live stream")
         return True
 
     def _is_saved(self) -> bool:
-        """Whether a checkpoint has all of history in every shard. Raises PsError."""
+        """Commit a checkpoint, and return whether every shard has the whole history in it. Raises PsError."""
         if self._job.plan.store is None:
             return True  # the shards live and die with this process
         counted = self._job.members.counted
@@ -132,7 +132,7 @@ class HistorySwitch:
         return all(manifest.positions.get(name, 0) >= at for name, at in counted.items())  # 4
 
     def progress(self) -> HistoryProgress | None:
-        """How far it has come, as workers have reported it; None: it has gone over."""
+        """Return the progress that the workers have reported, or None after the switch."""
         job = self._job
         if not job.ownership.is_in_history:
             return None
@@ -147,7 +147,9 @@ class HistorySwitch:
         return HistoryProgress(share, left_s)
 
     def _share(self) -> float | None:
-        """The first pass by event time, as nobody knows how many records are left; later ones by positions."""
+        """Estimate the first pass by event time, as its record count is unknown, and later passes by
+        position.
+        """
         workers = self._job.members.workers().values()
         times = [one.event_ts_us for one in workers if one.event_ts_us]
         if self._first_us is None or not times:
@@ -161,23 +163,23 @@ class HistorySwitch:
         return min(1.0, (first + records[1] / max(1, records[0])) / passes)
 
     def _find_first(self) -> None:
-        """When history begins; and whether the live stream reaches back to its end."""
+        """Find the history's first event time, and warn of a gap between the history and the live stream."""
         source = self._source
         try:
             self._first_us = source.stage("history").first_us()
             live_us = source.stage("live").first_us()
         except SourceError as error:
-            logger.info("%s: nobody can tell how long history takes", error)
+            logger.info("%s: cannot estimate how long the history takes", error)
             return
         if live_us is not None and live_us > source.until_us:
             self._job.say(
-                f"history ends at {instant(source.until_us)}, and the oldest event left in the live stream is of "
-                f"{instant(live_us)} (UTC): if anything happened in between, nobody learns from it"
+                f"history ends at {instant(source.until_us)}, but the live stream's oldest event is "
+                f"from {instant(live_us)} (UTC); events in between are not trained on"
             )
 
 
 def _about(seconds: float) -> str:
-    """A duration in its largest unit, rounded up."""
+    """Format a duration in its largest unit, rounded up."""
     for unit, length_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= length_s:
             return f"{math.ceil(seconds / length_s)} {unit}"

@@ -1,4 +1,4 @@
-"""What the parts of a coordinator share: the job, its processes, and what is known of them."""
+"""The state that all parts of a coordinator share."""
 
 from __future__ import annotations
 
@@ -27,10 +27,7 @@ if TYPE_CHECKING:
 
 
 class EpochSequence:
-    """The numbers of epochs: common to all shards, and above any there has been.
-
-    Safe to use from several threads.
-    """
+    """The source of epoch numbers, which are shared by all shards and never reused. Thread-safe."""
 
     def __init__(self, newest: int = 0) -> None:
         self._changing = threading.Lock()
@@ -38,42 +35,39 @@ class EpochSequence:
 
     @property
     def newest(self) -> int:
-        """The highest number there has been anywhere."""
         return self._newest
 
     def next(self) -> int:
-        """A number that nothing has been sealed as."""
         with self._changing:
             self._newest += 1
             return self._newest
 
     def note(self, epoch: int) -> None:
-        """There is such an epoch somewhere."""
         with self._changing:
             self._newest = max(self._newest, epoch)
 
 
 class Barrier:
-    """Counts who wants workers to stand still. Safe to use from several threads.
+    """A reference-counted request for workers to pause. Thread-safe.
 
-    A number belongs to the time from the first who wants it to the last who no longer does. So a
-    worker that reports the number has stopped since that time began.
+    Each uninterrupted period with holders has its own number, so a worker that reports the number has paused
+    within that period.
     """
 
     def __init__(self, first: int = 0) -> None:
-        """first: above any number of a coordinator before this one."""
+        """`first` must exceed every number that an earlier coordinator used."""
         self._changing = threading.Lock()
         self._number = first
         self._wanted = 0
 
     @property
     def number(self) -> int | None:
-        """What workers are told; None: go on."""
+        """The barrier number to send to workers, or None if they may train."""
         with self._changing:
             return self._number if self._wanted else None
 
     def raise_(self) -> int:
-        """Want workers to stand still; the number to look for in their heartbeats."""
+        """Request a pause, and return the number that paused workers report in their heartbeats."""
         with self._changing:
             if self._wanted == 0:
                 self._number += 1
@@ -81,16 +75,15 @@ class Barrier:
             return self._number
 
     def lower(self) -> None:
-        """Want it no more."""
         with self._changing:
             self._wanted -= 1
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Replicas get nothing that was learned, as the data are not as usual. reasons: for people. since_us: wall time.
+    """The guard's hold on publishing after anomalous data. `since_us` is wall time.
 
-    checkpoint: what they serve meanwhile; None: there was none, and they stay where they are.
+    Replicas serve `checkpoint` meanwhile or, if it is None, keep their current weights.
     """
 
     reasons: tuple[str, ...]
@@ -163,7 +156,7 @@ class Job:
 
     @property
     def term(self) -> int:
-        """By which shard servers know this coordinator from others."""
+        """The number by which shard servers distinguish this coordinator from others."""
         return self.store.term
 
     @property
@@ -171,12 +164,12 @@ class Job:
         return len(self.layout.specs)
 
     def note(self, status: ShardServerStatus) -> None:
-        """A process of a shard has said how it stands: epochs and names of partitions that are in use."""
+        """Record the epoch and the partition names in a shard server's status as in use."""
         if status.cursor is not None:
             self.epochs.note(status.cursor.epoch)
         self.ownership.note_positions(status.positions)
 
 
 def without_worker_state(manifest: Manifest) -> Manifest:
-    """A checkpoint as shard servers need it: they have no use for what workers know of the stream."""
+    """Return the manifest without the worker state, which shard servers do not need."""
     return replace(manifest, worker=b"")

@@ -23,19 +23,18 @@ if TYPE_CHECKING:
 
 # How long to wait for workers to pause.
 _BARRIER_S = 20.0
-# How often to retry while a shard is being replaced. After that, it stays where the store has it.
+# How often to retry while a shard is being replaced. After that, the shard keeps its stored state.
 _ATTEMPTS = 20
 _PAUSE_S = 0.2
-# How long a finished job waits for a replaced shard to be trained again. A user who stops the job expects it to end soon.
-# One who waits for the end of the stream does not, but a call to a cluster has a deadline.
+# How long a finished job waits for a replaced shard to catch up. A user who stops the job expects a quick
+# exit. A user who waits for the end of the stream does not, but cluster calls have a deadline.
 _RETRAIN_S, _RETRAIN_TO_END_S = 10.0, 300.0
 
 
 class LastCheckpoint:
-    """Commits the checkpoint with which a job ends.
+    """The final checkpoint of a job. `holds_all` is whether it covers the whole stream in every shard.
 
-    end_workers: tells workers and replicas to end. It is called behind the barrier, so that nothing is trained after the checkpoint.
-    holds_all: whether the checkpoint holds the whole stream in every shard.
+    `end_workers` tells workers and replicas to exit. It runs behind the barrier, so no training follows.
     """
 
     def __init__(
@@ -80,7 +79,7 @@ class LastCheckpoint:
                         self._end_workers()
                         return
         except JobBusyError as error:
-            job.say(f"{error}; saving what there is")
+            job.say(f"{error}; saving the current state")
         self._save(whole=False)
 
     def _await_finished(self, by_s: float, asked: Waiting) -> tuple[int, int] | None:

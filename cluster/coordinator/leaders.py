@@ -1,4 +1,4 @@
-"""Who leads which shard now, as the coordinator knows it and the routing table says it."""
+"""The current leader of each shard, and the routing table that publishes them."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Occupant:
-    """The process that was in a seat when somebody looked."""
+    """A shard instance and the process that it had when it was checked."""
 
     seat: ShardSeat
     process: str | None
 
     @property
     def is_up(self) -> bool:
-        """Whether that very process is still there, as far as is known."""
+        """Whether that same process is still believed to be alive."""
         return self.seat.process == self.process
 
 
 def occupants(seats: Iterable[ShardSeat]) -> dict[str, Occupant]:
-    """Of the seats where somebody is, by name."""
+    """Return the instances that have a live process, by name."""
     found = (Occupant(seat, seat.process) for seat in seats)
     return {one.seat.name: one for one in found if one.process is not None}
 
 
 @dataclass(frozen=True, slots=True)
 class ShardLeader:
-    """A shard that is led. process: the one in the seat that was told to."""
+    """A shard's leader: its routing entry, its instance, and the process that was told to lead."""
 
     leader: Leader
     seat: ShardSeat
@@ -43,12 +43,12 @@ class ShardLeader:
 
     @property
     def is_up(self) -> bool:
-        """Whether that very process is still there, as far as is known."""
+        """Whether that same process is still believed to be alive."""
         return self.seat.process == self.process
 
 
 class Leaders:
-    """The leaders by shard. Safe to use from several threads; every change raises the version."""
+    """The leader of each shard. Every change increments the routing version. Thread-safe."""
 
     def __init__(self, term: int, shards: int) -> None:
         self._changed = threading.Condition()
@@ -57,7 +57,6 @@ class Leaders:
 
     @property
     def routing_table(self) -> RoutingTable:
-        """As everybody is told."""
         with self._changed:
             leaders = tuple(None if led is None else led.leader for led in self._led)
             return RoutingTable(self._version, leaders)
@@ -68,36 +67,32 @@ class Leaders:
 
     @property
     def is_whole(self) -> bool:
-        """Whether every shard is led."""
         return all(led is not None for led in self._led)
 
     def of(self, shard: int) -> ShardLeader | None:
-        """The leader of one shard; None too where there is no such shard (any more)."""
+        """Return a shard's leader, or None if it has none or no longer exists."""
         led = self._led
         return led[shard] if shard < len(led) else None
 
     def all(self) -> dict[int, ShardLeader]:
-        """Those there are, by shard."""
         return {shard: led for shard, led in enumerate(self._led) if led is not None}
 
     def put(self, shard: int, led: ShardLeader) -> None:
-        """A shard is led by this one from now on."""
         with self._changed:
             self._replace_all((*self._led[:shard], led, *self._led[shard + 1 :]))
 
     def vacate(self, shard: int) -> None:
-        """A shard is led by nobody."""
         with self._changed:
             if self.of(shard) is not None:
                 self._replace_all((*self._led[:shard], None, *self._led[shard + 1 :]))
 
     def replace(self, led: Sequence[ShardLeader | None]) -> None:
-        """All shards, of whatever number, in one step."""
+        """Replace all leaders atomically. The number of shards may change."""
         with self._changed:
             self._replace_all(tuple(led))
 
     def wait_whole(self, timeout_s: float, unless: Callable[[], bool] | None = None) -> bool:
-        """Wait until every shard is led, or `unless` holds; False where not all are led by then."""
+        """Wait until every shard has a leader or `unless` is true. Return whether every shard has one."""
         with self._changed:
             self._changed.wait_for(
                 lambda: self.is_whole or (unless is not None and unless()), timeout_s
@@ -105,7 +100,7 @@ class Leaders:
             return self.is_whole
 
     def notify(self) -> None:
-        """Have whoever waits look again."""
+        """Wake the callers of wait_whole() so that they check their condition again."""
         with self._changed:
             self._changed.notify_all()
 

@@ -1,4 +1,4 @@
-"""Leadership: every shard has one process that learns, whichever of them dies."""
+"""Keep a leader for every shard, replacing processes that die."""
 
 from __future__ import annotations
 
@@ -33,36 +33,36 @@ if TYPE_CHECKING:
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.manifest import Manifest
 
-# A process that does not say hello in so long is not chosen.
+# A process that does not respond to hello() within this time is not elected.
 HELLO_S = 5.0
 _FIRST_RETRY_S = 0.05
 _MOST_RETRY_S = 1.0
 _LOOK_S = 0.1
-# Restoring keeps a thread waiting, and as many may be restored at once.
+# The maximum number of concurrent restores. Each blocks one thread.
 _AT_ONCE = 256
 
 
 class Leadership:
-    """Has shards led, each in a thread of its own until it is. Safe to use from several threads."""
+    """Background elections, each in its own thread until its shard has a leader. Thread-safe."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="lead")
         self._changed = threading.Condition()
-        self._wanted: dict[int, bool] = {}  # what is under way: may what is there be kept?
+        self._wanted: dict[int, bool] = {}  # may_keep of each running election
         self._busy = 0
         self._suspended = 0
         self._changes = 0
         self.sources: dict[int, str] = {}
         self.errors: dict[int, str] = {}
-        # Files that could not be read, and without which no shard could be restored.
+        # Unreadable files that a shard's restore could not avoid.
         self.damaged: set[str] = set()
 
     def ensure(self, shard: int, *, may_keep: bool = True, avoid: str | None = None) -> None:
-        """Have a shard led, by another process than that of `avoid` if there is one; returns at once.
+        """Start electing a leader for a shard, preferably not the process `avoid`. Does not block.
 
-        may_keep: False: from the newest checkpoint, whatever processes hold. Where that is under
-        way already: no effect, but that what is there may not be kept any more.
+        With may_keep=False, the leader is restored from the newest checkpoint. If an election is already
+        running, only that flag is passed on.
         """
         with self._changed:
             if shard in self._wanted:
@@ -73,25 +73,23 @@ class Leadership:
             self._pool.submit(self._until_led, shard, avoid)
 
     def is_at(self, shard: int) -> bool:
-        """Whether a leader is being looked for."""
+        """Return whether an election is running for the shard."""
         return shard in self._wanted
 
     def look_again(self) -> None:
-        """A process came or went: whoever waits to try again does so now."""
+        """Make waiting elections retry now, because a process has started or exited."""
         with self._changed:
             self._changes += 1
             self._changed.notify_all()
 
     @property
     def is_suspended(self) -> bool:
-        """Whether somebody holds it back."""
         return self._suspended > 0
 
     @contextmanager
     def suspended(self, timeout_s: float, asked: Waiting = NOBODY) -> Iterator[None]:
-        """Nobody is made a leader meanwhile but by the caller; waits for what is under way.
-
-        asked: told so. Raises JobBusyError where that takes longer, OperationCancelledError.
+        """Suspend elections, after waiting for running attempts. Raises JobBusyError,
+        OperationCancelledError.
         """
         by_s = self._job.clock.monotonic_s() + timeout_s
         with self._changed:
@@ -101,8 +99,8 @@ class Leadership:
                 while not self._changed.wait_for(lambda: self._busy == 0, _LOOK_S):
                     if self._job.clock.monotonic_s() >= by_s:
                         raise JobBusyError(
-                            f"a shard is being replaced for more than {timeout_s:g} s; look at the job's "
-                            "status, and try again once all shards are there"
+                            f"replacing a shard has taken more than {timeout_s:g} s; check the job's "
+                            "status, and try again when all shards are up"
                         )
                     asked.waits_for("a shard to be replaced")
             asked.goes_on()
@@ -113,13 +111,13 @@ class Leadership:
                 self._changed.notify_all()
 
     def close(self) -> None:
-        """Begin nothing more; does not wait."""
+        """Cancel the queued elections, without waiting for running ones."""
         with self._changed:
             self._changed.notify_all()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def candidates(self, shard: int, avoid: str | None = None) -> list[Candidate]:
-        """The processes of a shard that answer and may be used. avoid: one that is not waited for if others answer."""
+        """Return a shard's responsive, compatible processes. `avoid` is called only if no other responds."""
         job = self._job
         there = occupants(job.fleet.seats(shard))
         others = {name: one for name, one in there.items() if one.process != avoid}
@@ -135,15 +133,13 @@ class Leadership:
         return [one for one in current if self.admits(one.seat, one.status)]
 
     def admits(self, seat: ShardSeat, status: ShardServerStatus) -> bool:
-        """Whether a process may be used."""
+        """Return whether a process runs the job's code."""
         return self._job.compatibility.admits(seat.name, status)
 
     def restore(
         self, seat: ShardSeat, spec: ShardSpec, shards: int, manifest: Manifest | None
     ) -> ShardServerStatus:
-        """Have a seat hold a shard as of a checkpoint, round what is damaged. Raises StoreError,
-        ShardUnavailableError.
-        """
+        """Restore a shard into an instance, avoiding damaged files. Raises StoreError, ShardUnavailableError."""
         job, damaged = self._job, set[str]()
         while True:
             try:
@@ -179,7 +175,7 @@ class Leadership:
                 self._wanted.pop(shard, None)
 
     def _attempt(self, shard: int, avoid: str | None) -> bool:
-        """Whether the shard is led, or will not be by this coordinator."""
+        """Try one election. Return True if it succeeded or is no longer needed."""
         job = self._job
         with self._changed:
             self._changed.wait_for(lambda: not self._suspended or job.lifecycle.stopped.is_set())
@@ -191,7 +187,7 @@ class Leadership:
         try:
             self._have_led(shard, avoid)
         except SpecError as error:
-            # What is there cannot be led as it stands.
+            # The existing state cannot be used, so restore it on the next attempt.
             self._wanted[shard] = False
             self._note(shard, error)
         except PsError as error:
@@ -208,18 +204,17 @@ class Leadership:
         return False
 
     def _have_led(self, shard: int, avoid: str | None) -> None:
-        """Give a shard a leader:
+        """Give a shard a leader.
 
-        1. let nobody be sent any more to the one before
-        2. choose among the processes that answer
-        3. restore the shard there, where what is there will not do
-        4. draw a generation, also for one that leads already: replicas may have followed a later leader since
-        5. have it lead, epochs numbered on after any there has been
-        6. publish it in the routing table
+        1. Remove the previous leader from the routing table.
+        2. Choose among the responsive processes.
+        3. Restore the shard there, if its state is unusable.
+        4. Draw a generation, even for a current leader: replicas may have followed a later one since.
+        5. Tell the process to lead, numbering its epochs above all earlier ones.
+        6. Publish it in the routing table, after which the other instances follow it.
 
-        A crash after 2 leaves a process that is chosen again, or restored again; after 5 one that is
-        adopted. Others follow it once it is published. Raises ShardUnavailableError, StoreError,
-        SpecError, FencedError, StaleTermError.
+        After a crash, the process is chosen or restored again, or adopted if step 5 was done. Raises
+        ShardUnavailableError, StoreError, SpecError, FencedError, StaleTermError.
         """
         job = self._job
         before = job.leaders.of(shard)
@@ -240,7 +235,7 @@ class Leadership:
         job.fleet.nudge()
         is_first = shard not in self.sources
         self.sources[shard] = "store" if choice.how == "restore" else "standby"
-        # That a job begins with leaders is nothing to tell a person of.
+        # Do not log the first election of a job.
         if choice.how != "adopt" and not is_first:
             how = "its standby" if choice.how == "promote" else "from the store"
             job.say(
@@ -266,7 +261,7 @@ class Leadership:
 
     def _note(self, shard: int, error: PsError) -> None:
         told = f"shard {shard} has no leader yet: {error}"
-        # A process that is being started is nothing to tell a person of.
+        # Do not log that a process is still starting.
         if self.errors.get(shard) != told and not isinstance(error, ShardUnavailableError):
             self._job.say(told)
         self.errors[shard] = told
@@ -276,4 +271,4 @@ def _step_down(led: ShardLeader, term: int) -> None:
     try:
         led.seat.port.step_down(term)
     except ShardUnavailableError:
-        return  # what it still learns is nobody's, and learned again elsewhere
+        return  # its further updates are discarded, and the new leader trains them again

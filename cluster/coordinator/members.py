@@ -1,4 +1,4 @@
-"""Members: workers and replicas as they reported last, and what all workers have counted together."""
+"""The latest heartbeats of workers and replicas, and the merged state of all workers."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class _Merged:
 
 @dataclass(slots=True)
 class _Counting:
-    """What goes into the state of the whole job.
+    """The inputs of the job's merged worker state.
 
-    carried: of the checkpoint, and of assignments that have ended. last: what each worker has last
-    said of its assignment. since: assignments below this generation have no part in it: what they did
-    has been taken back, or is in `carried` already. merged: the latest result of Members.merged().
+    carried: The state of the checkpoint and of ended assignments. last: Each worker's latest heartbeat.
+    since: Lower generations are ignored, because they were rolled back or are already in `carried`.
+    merged: The latest result of Members.merged().
     """
 
     carried: WorkerState | None = None
@@ -50,20 +50,20 @@ class _Counting:
         return [state for state in reported if state is not None]
 
 
-# Who has said nothing for longer is gone, or will be told what it missed once it is back.
+# A process that is silent for longer counts as gone. If it returns, it is told what it missed.
 HEARD_WITHIN_S = 10.0
-# Reports come, and are asked for, more often.
+# Heartbeats and queries come more often, so a longer gap means that this process was paused.
 _LOOK_S = 2.0
 
 
 class Members:
-    """Takes reports, and keeps what outlasts them. Safe to use from several threads."""
+    """A registry of heartbeats and of the worker state accumulated from them. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
         self._changed = threading.Condition()
-        # While this process stood still, nobody could tell it anything.
+        # Time in which this process was paused does not count as silence of others.
         self._attention = Attention(clock, _LOOK_S)
-        # The latest of each, and when it came.
+        # Each process's latest heartbeat and its arrival time.
         self._workers: dict[int, tuple[WorkerHeartbeat, float]] = {}
         self._replicas: dict[int, tuple[ReplicaHeartbeat, float]] = {}
         self._counting = _Counting()
@@ -71,41 +71,37 @@ class Members:
         self._merging = threading.Lock()
 
     def reset(self, carried: WorkerState | None, since: int) -> None:
-        """From now on: this state, and what is done under assignments of a generation from `since` on."""
+        """Restart from the state `carried`, counting only assignments of generation `since` or later."""
         with self._changed:
             self._counting = _Counting(carried, since)
 
     def note(self, report: WorkerHeartbeat) -> None:
-        """A worker has said how it stands."""
         with self._changed:
             self._workers[report.worker] = (report, self._attention.look())
             self._count(report)
             self._changed.notify_all()
 
     def note_replica(self, report: ReplicaHeartbeat) -> None:
-        """A replica has."""
         with self._changed:
             self._replicas[report.replica] = (report, self._attention.look())
             self._changed.notify_all()
 
     def worker(self, number: int) -> WorkerHeartbeat | None:
-        """What a worker has last said; None: nothing yet."""
         heard = self._workers.get(number)
         return None if heard is None else heard[0]
 
     def heard_within(self, seconds: float) -> dict[int, WorkerHeartbeat]:
-        """Return the latest heartbeat of each worker that has sent one in so many seconds."""
+        """Return the latest heartbeat of each worker that has sent one in the last `seconds`."""
         with self._changed:
             since_s = self._attention.look() - seconds
             return {n: report for n, (report, at_s) in self._workers.items() if at_s >= since_s}
 
     def workers(self) -> dict[int, WorkerHeartbeat]:
-        """The latest of each, by number."""
         with self._changed:
             return {number: report for number, (report, _) in sorted(self._workers.items())}
 
     def replicas(self, within_s: float | None = None) -> list[ReplicaHeartbeat]:
-        """The latest of each, by number; within_s: of those that were heard of in so long."""
+        """Return each replica's latest heartbeat in order, optionally only if it is at most `within_s` old."""
         with self._changed:
             now_s = self._attention.look()
             return [
@@ -115,19 +111,19 @@ class Members:
             ]
 
     def silent(self) -> dict[str, str]:
-        """Those that have said nothing for too long, in words, by name."""
+        """Return a message for each process that has been silent for too long, by name."""
         with self._changed:
             now_s = self._attention.look()
             heard_s = {f"worker-{number}": at_s for number, (_, at_s) in self._workers.items()}
             heard_s |= {f"replica-{number}": at_s for number, (_, at_s) in self._replicas.items()}
         return {
-            name: f"not heard of for {now_s - at_s:.0f} s"
+            name: f"no heartbeat for {now_s - at_s:.0f} s"
             for name, at_s in heard_s.items()
             if now_s - at_s > HEARD_WITHIN_S
         }
 
     def merged(self) -> WorkerState | None:
-        """The state of the whole job, as far as it was reported; None: nothing is known of it."""
+        """Return the merged state of all workers as reported so far, or None if there is none."""
         with self._merging:
             with self._changed:
                 counting, now_s = self._counting, self._attention.look()
@@ -160,12 +156,12 @@ class Members:
 
     @property
     def counted(self) -> Positions:
-        """By partition, up to where workers have counted since reset(): a copy."""
+        """A copy of the positions that the workers' metrics have reached since reset()."""
         with self._changed:
             return dict(self._counting.counted)
 
     def wait_counted(self, positions: Mapping[str, int], timeout_s: float) -> bool:
-        """Wait until what is reported has counted up to these positions; False: not in time."""
+        """Wait until the reported metrics cover these positions. Return False on timeout."""
 
         def has_counted() -> bool:
             counted = self._counting.counted
@@ -175,12 +171,11 @@ class Members:
             return self._changed.wait_for(has_counted, timeout_s)
 
     def wait_for_heartbeat(self, timeout_s: float) -> None:
-        """Wait until anybody reports, or for so long."""
         with self._changed:
             self._changed.wait(timeout_s)
 
     def wait_for(self, holds: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait for reports until something holds; False: it did not in time."""
+        """Wait until `holds` is true, checking after each heartbeat. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(holds, timeout_s)
 
@@ -190,11 +185,11 @@ class Members:
             return
         before = counting.last.get(report.worker)
         is_new = before is None or _assignment(before) != _assignment(report)
-        # A report of an assignment that has ended, come late: its state is carried already.
+        # Ignore a late heartbeat of an ended assignment, whose state is already carried.
         if is_new and before is not None and (before.generation or 0) > report.generation:
             return
         if is_new and report.continues:
-            # Its state has in it all that anybody counted before.
+            # This worker's state includes everything that was counted before.
             counting.carried, counting.since = None, report.generation
             counting.last.clear()
         elif is_new and before is not None:

@@ -1,4 +1,4 @@
-"""The choice of models that the job's servers answer with: kept in its store, told to replicas in reply to heartbeats."""
+"""The set of models that a job serves. It is kept in the store and sent in heartbeat responses."""
 
 from __future__ import annotations
 
@@ -20,31 +20,32 @@ if TYPE_CHECKING:
     from trilith.ps.store.serving_record import ModelSource
     from trilith.serving.server.served_models import FollowedModel, ModelsReport
 
-# A model that could not be read when the job started is tried again so often.
+# How often to retry a model that could not be read when the job started.
 _RETRY_S = 10.0
 
 
 def check_servers(job: Job) -> None:
-    """Raise SpecError, with what to change, where the servers of a job can answer with its own model only."""
+    """Raise SpecError if the job's servers can serve only the job's own model."""
     serve = job.plan.serve
     if not job.fleet.replicas:
         raise SpecError("this job has no servers; start it with trilith serve")
     if serve.processes > 1:
         raise SpecError(
-            "serve.processes is more than 1, and such processes answer with one model; set it to 1, and serve.replicas "
-            "to more if one process is too slow"
+            "serving several models requires serve.processes: 1; if one process is too slow, raise "
+            "serve.replicas instead"
         )
     if serve.parts > 1:
         raise SpecError(
-            "serve.parts is more than 1, and each server would need all rows of the other model; leave it out"
+            "serving several models requires serve.parts: 1, because each server needs all embeddings "
+            "of the other model; remove serve.parts"
         )
 
 
 class ModelChoice:
-    """Safe to use from several threads. What a replica is told is always what the store has.
+    """The models that the replicas should serve. Changes are stored before they are sent. Thread-safe.
 
-    record: what is wanted. A job that never had another model has that of version 0, and replicas are told nothing.
-    trainers: looks after the jobs that learn the others.
+    record: The desired models. At version 0, the job never had another model, and nothing is sent.
+    trainers: Monitors the jobs that train the other models.
     """
 
     def __init__(self, job: Job) -> None:
@@ -57,12 +58,12 @@ class ModelChoice:
         self.trainers = Trainers(job.clock, job.lifecycle.stopped)
 
     def begin(self) -> None:
-        """Go on with what the store has. A model that cannot be had now is tried again until it can."""
+        """Load the stored choice. Models that cannot be read yet are retried in the background."""
         job = self._job
         try:
             self.record = job.store.serving()
         except PsError as error:
-            job.say(f"{error}; serving the job's own model alone")
+            job.say(f"{error}; serving only the job's own model")
             return
         if not self.record.version:
             return
@@ -70,7 +71,7 @@ class ModelChoice:
             check_servers(job)
         except SpecError as error:
             self.record = ServingRecord()
-            job.say(f"serving the job's own model alone: {error}")
+            job.say(f"serving only the job's own model: {error}")
             return
         self._read_again()
         self._tell()
@@ -78,26 +79,26 @@ class ModelChoice:
             threading.Thread(target=self._retry, name="models", daemon=True).start()
 
     def told(self, report: ModelsReport) -> ServedModels | None:
-        """What a replica is to answer with; None: it knows."""
+        """Return the models that a replica should serve, or None if its report is up to date."""
         wanted = self._wanted
         return None if wanted is None or wanted.version == report.version else wanted
 
     @property
     def live(self) -> str:
-        """The name of the model that answers what is no other's share."""
+        """The name of the live model, which gets all traffic that no challenger gets."""
         return self.record.live or self._job.plan.name
 
     @property
     def names(self) -> list[str]:
-        """Of all models, the job's own first."""
+        """The names of all models, with the job's own first."""
         return [self._job.plan.name, *(source.name for source in self.record.sources)]
 
     def followed(self, name: str) -> FollowedModel | None:
-        """Another job's model; None: it is the job's own, or cannot be had."""
+        """Return another job's model, or None for the job's own or an unreadable model."""
         return self._followed.get(name)
 
     def read(self, source: ModelSource) -> FollowedModel:
-        """What a job file and its store say of a model. Raises what reading a job does, and StoreError."""
+        """Describe a model from its job file and store. Raises job-file errors and StoreError."""
         follow = self._job.plan.follow_model
         if follow is None:
             raise SpecError("this job was not made from a job file, and cannot serve other models")
@@ -109,10 +110,10 @@ class ModelChoice:
         added: FollowedModel | None = None,
         asked: Waiting = NOBODY,
     ) -> int:
-        """Write what is wanted from now on, then tell the replicas; returns the version that they will report.
+        """Store a new choice, notify the replicas, and return the version that they will report.
 
-        update: makes the new record of the present one. added: the model of its newest source. Raises what update does,
-        NoStoreError, StoreError, OperationCancelledError; then nothing has changed.
+        `update` maps the current record to the new one, and `added` is the model of its last source. Nothing
+        changes if this raises NoStoreError, StoreError, OperationCancelledError or an error of `update`.
         """
         with self._changing:
             version = self.record.version + 1
@@ -144,7 +145,7 @@ class ModelChoice:
         self.trainers.follow(self._followed.values())
 
     def _read_again(self) -> bool:
-        """Read the models that are missing; whether there is a new one."""
+        """Read the missing models, and return whether any of them could be read."""
         has_new = False
         for source in self.record.sources:
             if source.name in self._followed:
@@ -168,4 +169,4 @@ class ModelChoice:
                 try:
                     self.change(lambda record: record)
                 except PsError as error:
-                    self._job.say(f"the choice of models cannot be written: {error}")
+                    self._job.say(f"cannot save the list of served models: {error}")

@@ -1,4 +1,4 @@
-"""Scores of models side by side: progressive validation of each job, over the windows in which both saw the same examples."""
+"""Compare served models by progressive validation, over the windows in which they saw the same examples."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
     Windows = Mapping[tuple[int, int], WindowSummary]
 
-# With fewer windows the spread of the differences says nothing.
+# With fewer windows, the variance of the differences is too unreliable.
 _LEAST_WINDOWS = 20
 _LEVEL = 0.95
 
 
 def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
-    """By model, against the live one; without those that have no window in common with it. Reads the stores of other jobs."""
+    """Score each model that shares a window with the live model. Reads the stores of other jobs."""
     choice, job = coordinator.models, coordinator.job
     own = metrics_of(job.members.merged(), job.plan.train.metrics)
     windows: dict[str, Windows] = {job.plan.name: _closed(own)}
@@ -49,10 +49,9 @@ def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
 
 
 def compared(one: Windows, live: Windows) -> ModelScore | None:
-    """A model's score over the windows whose examples it has in common with the live one; None: there is none.
+    """Score a model over the windows that it shares with the live model, or return None if there are none.
 
-    The interval is that of the mean of the windows' differences, weighted by their examples (worker.metrics.jackknife): what is
-    hard for both cancels out.
+    The margin is a jackknife interval of the paired window differences, weighted by their examples.
     """
     common = [
         (one[window], live[window])
@@ -80,7 +79,7 @@ def _closed(metrics: ProgressiveMetrics) -> Windows:
 
 
 def _stored(model: FollowedModel) -> Windows:
-    """As the newest checkpoint of another job has them; empty where it cannot be read."""
+    """Return the closed windows in another job's newest checkpoint, or none if it is unreadable."""
     try:
         manifest = Catalog(open_location(model.store)).newest_whole()
         state = None if manifest is None else state_in(manifest)

@@ -1,4 +1,4 @@
-"""Ownership: which worker reads which partitions of the stream, at which generation."""
+"""Assign the stream's partitions to workers, fenced by generation."""
 
 from __future__ import annotations
 
@@ -30,31 +30,30 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions, Stage
     from trilith.worker.state import WorkerState
 
-# A worker that has not reported for so long has lost its partitions, whatever else it may be doing.
+# A worker that sends no heartbeat for this long loses its partitions.
 SILENT_S = 10.0
-# Slow heartbeats get longer, so that two in a row may be lost.
+# With slowed heartbeats, the limit is this many intervals, so that two in a row may be lost.
 _SILENT_BEATS = 5
-# At first, workers come up one after another: not every one of them is a reason to deal anew.
+# Workers start one after another, so wait this long for all of them before the first assignment.
 _SETTLE_S = 3.0
-# Partitions come and go seldom, and looking may mean listing a folder far away. Those of a live stream come
-# with events that are to be learned now.
+# How often to list partitions, which may be a slow remote call. New live partitions are more urgent.
 _LOOK_S, _LIVE_LOOK_S = 10.0, 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class _Owner:
-    """process: the one that was given it; another has none of it."""
+    """An assignment and the process that received it. A restarted worker does not inherit it."""
 
     process: str
     assignment: Assignment
 
 
 class Partitions:
-    """What there is to read of a source. say: is told what is noteworthy of its files.
+    """The partitions of a source. `say` receives notes about its files.
 
-    staged: the source, if it has stages. stage: which one of them is read now; None: it has none. uneven: partitions of
-    which some shards have learned more than others. Such a one is read even if it is gone by now: a worker counts what the
-    others will never have. is_live: whether new ones may come.
+    staged, stage: The source and its current stage, if it has stages. is_live: New partitions may appear.
+    uneven: Partitions in which the shards' positions differ. They are assigned even if they were deleted, so
+        that a worker counts the lost records.
     """
 
     def __init__(self, source: Source, say: Callable[[str], None]) -> None:
@@ -67,12 +66,12 @@ class Partitions:
         self.look_s = _LIVE_LOOK_S if self.is_live else _LOOK_S
 
     def names(self, known: Collection[str]) -> Sequence[str]:
-        """All partitions by their names, of the present stage; known: names that are in use."""
+        """Return the partition names of the current stage. `known` lists the names already in use."""
         found = self.names_in(self.stage, known)
         return [*found, *sorted(self.uneven.difference(found))]
 
     def names_in(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
-        """The partitions of a stage; None: of a source that has none. Raises SourceError."""
+        """Return the partitions of a stage, or of the whole source if None. Raises SourceError."""
         for note in recognise(self._source, known):
             self._say(note)
         if self.staged is not None and stage is not None:
@@ -80,17 +79,18 @@ class Partitions:
         return self._source.partitions()
 
     def check(self) -> None:
-        """Raise SourceError where history is to be learned, and there is none."""
+        """Raise SourceError if the job is in its history stage and the history is empty."""
         if self.staged is None or self.stage != "history":
             return
         if not self.staged.stage("history").partitions():
             raise SourceError("history", 0, "it holds no records; see stages.history")
 
     def take_up(self, positions: Positions, event_ts_us: int, passes: int) -> None:
-        """Go on in the stage that a checkpoint has come to: whoever has learned of the live stream has all of history.
+        """Resume in the stage that a checkpoint has reached. A live position implies that history is
+        finished.
 
-        event_ts_us: the largest event time that was learned from. Raises SpecError where it has learned with stages,
-        and the job has none, or the other way round.
+        `event_ts_us` is the largest trained event time. Raises SpecError if only one of the checkpoint and
+        the job has stages.
         """
         go_on(self._source, positions_in_all_passes(positions, passes), event_ts_us)
         stages = {None if found is None else found[0] for found in map(stage_of, positions)}
@@ -99,34 +99,33 @@ class Partitions:
             return
         if (None in stages) == (self.staged is not None):
             how = (
-                "without stages, and the job has them"
+                "without stages, but the job has them"
                 if None in stages
-                else "in stages, and the job has none"
+                else "in stages, but the job has none"
             )
             raise SpecError(
-                f"what the store holds was learned {how}: records would be learned twice. Change that back, or give the "
-                "job a store of its own, with init_from to begin with this model"
+                f"the stored model was trained {how}, so records would be trained on twice. Undo that "
+                "change, or give the job a new store and use init_from to start from this model"
             )
         if None not in stages:
             self.stage = "live" if "live" in stages else "history"
             recognise(self._source, list(positions))
 
     def keep(self, job: str, positions: Positions, passes: int) -> None:
-        """Have a source that deletes old records keep what the job may read again: all from these positions on.
-
-        Raises what ingest.stream.events.Retained.keep() raises.
+        """Have a source with retention keep all records from these positions on. Raises as Retained.keep()
+        does.
         """
         source = retained(self._source)
         if source is not None:
-            # A later pass begins anew; of a live stream there is but one.
+            # A later pass starts over at 0. A live stream has only one pass.
             at = positions if passes == 1 or self.staged is not None else {}
             source.keep(job, {one: at.get(one, 0) for one in self._source.partitions()})
 
 
 class Ownership:
-    """Deals partitions out to the workers that are up. Orders may be read by any thread.
+    """The assignment of partitions to live workers. Any thread may read it.
 
-    store: draws the generations. is_fit: whether a worker's process may be given any.
+    `store` provides the generations, and `is_fit` returns whether a worker may get partitions.
     """
 
     def __init__(
@@ -144,7 +143,7 @@ class Ownership:
         self._store = store
         self._clock = clock
         self._is_fit = is_fit
-        # Taken in this order. Listing what there is to read may take its time.
+        # Acquire these locks in this order. Listing partitions may be slow.
         self._listing, self._changing = threading.Lock(), threading.Lock()
         self._owners: dict[int, _Owner] = {}
         self._known: tuple[str, ...] = ()
@@ -154,32 +153,31 @@ class Ownership:
         self.skips: Skips = {}
 
     def of(self, worker: int, process: str) -> Assignment | None:
-        """What a process is to read; None: nothing (yet)."""
+        """Return the assignment of a worker process, or None."""
         owner = self._owners.get(worker)
         return owner.assignment if owner is not None and owner.process == process else None
 
     def note_positions(self, positions: Positions) -> None:
-        """These partitions have been read from: whoever has them goes on under the same names."""
+        """Record the partition names in these positions, so that later owners keep using them."""
         if not self._in_use.issuperset(positions):
             self._in_use |= {name for name in positions if pass_of(name) == 0}
 
     def owned(self) -> dict[str, int]:
-        """The worker of each partition."""
+        """Return the worker that owns each partition."""
         owners = self._owners
         return {p: w for w, owner in owners.items() for p in owner.assignment.partitions}
 
     @property
     def is_in_history(self) -> bool:
-        """Whether what is given out is history, after which the live stream comes."""
         return self._partitions.stage == "history"
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nothing to give out, and never will be: a file without a record, say."""
+        """Whether the source has no partitions and never will, as with an empty file."""
         return self._looked_s is not None and not self._known and not self._partitions.is_live
 
     def live(self) -> dict[int, str]:
-        """The workers that are up, have reported of late, and run the job's code: their processes."""
+        """Return the process ID of each worker that is up, has reported recently, and runs the job's code."""
         silent_s = max(SILENT_S, _SILENT_BEATS * beat_s(self._fleet.workers))
         return {
             worker: report.process
@@ -188,9 +186,9 @@ class Ownership:
         }
 
     def review(self) -> list[int]:
-        """Deal anew where it is needed; the workers that have been given something else.
+        """Reassign partitions if necessary, and return the workers whose assignment changed.
 
-        Raises FencedError, StoreUnavailableError; then all is as it was.
+        Nothing changes if this raises FencedError or StoreUnavailableError.
         """
         waited_s = self._clock.monotonic_s() - self._began_s
         if not self._owners and len(self.live()) < self._fleet.workers and waited_s < _SETTLE_S:
@@ -217,7 +215,8 @@ class Ownership:
             self._members.reset(state, self._store.generation + 1)
             self._owners = {}
             if is_other:
-                # Last: those who had finished one stage must never look as if they had finished the other.
+                # Set the stage last, so that workers that finished one stage never seem to have finished the
+                # next.
                 self._partitions.stage, self._partitions.uneven = stage, frozenset()
 
     def _look(self) -> None:
@@ -230,10 +229,10 @@ class Ownership:
     def _assignment(
         self, generation: int, own: tuple[str, ...], state: WorkerState | None, *, is_fresh: bool
     ) -> Assignment:
-        # One that owned a part before may not have reported all it counted of that yet.
+        # A worker that already owned partitions may not have reported all its counts for them yet.
         continues = is_fresh and len(own) == len(self._known)
         if state is not None and not continues:
-            # Metrics are counted from nothing then, so they are not sent.
+            # The worker then starts its metrics from zero, so they are not sent.
             state = replace(state, metrics=what_was_clicked(state.metrics))
         return Assignment(generation, own, self.skips, state, continues, len(self._known))
 
@@ -268,10 +267,9 @@ class Ownership:
 def assign(
     partitions: Collection[str], workers: Collection[int], before: Mapping[int, Sequence[str]]
 ) -> dict[int, tuple[str, ...]]:
-    """Every partition to one of the workers, ascending; numbers differ by one at the most.
+    """Distribute partitions evenly and deterministically over workers, each in ascending order.
 
-    before: what each had; no more partitions change hands than evenness asks for. The same arguments
-    give the same answer. Without workers nobody has anything.
+    Moves as few partitions as possible from the assignment `before`.
     """
     if not workers:
         return {}
@@ -282,7 +280,7 @@ def assign(
         taken.update(own)
         kept[worker] = own
     least, more = divmod(len(known), len(kept))
-    # Those that have most keep the places beyond the least.
+    # The workers that already have the most partitions get the remainder.
     ranked = sorted(kept, key=lambda worker: (-len(kept[worker]), worker))
     room = {worker: least + (rank < more) for rank, worker in enumerate(ranked)}
     for worker, own in kept.items():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from trilith.worker.heartbeat import BEAT_S
 
-# So many workers keep the default interval.
+# Up to this many workers use the default interval.
 _PROMPT_WORKERS = 32
 # A heartbeat takes up to 3 ms of the coordinator's CPU, two thirds of it in Ray.
 _HEARTBEATS_PER_S = 50
@@ -12,7 +12,7 @@ _HEARTBEATS_PER_S = 50
 _LONGEST_BEAT_S = 4.8
 # A checkpoint waits up to two heartbeats for the workers' counts.
 _BEATS_PER_CHECKPOINT = 2.5
-# The guard takes a gap of 2 s for a pause of its own process.
+# The guard treats a gap of 2 s as a pause of its own process.
 _LONGEST_REVIEW_S = 1.5
 # Up to 16 shards are polled every second.
 _POLLS_PER_S = 16

@@ -1,4 +1,4 @@
-"""Recovery: which checkpoint a job goes on from, and what is left of the job's processes then."""
+"""Choose the checkpoint from which a job resumes, and whether its processes' state is still usable."""
 
 from __future__ import annotations
 
@@ -25,18 +25,17 @@ if TYPE_CHECKING:
 
 
 _BY_PLACE = (
-    "this store does not know its features by name yet: they are taken by their place in the job file, "
-    "which must list them as it did; from now on it knows them"
+    "this store has no feature names yet, so features are matched by their order in the job file, "
+    "which must be unchanged; the names are stored from now on"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What to go on from.
+    """The state from which a job resumes.
 
-    specs: of as many shards as there are to be. manifest: the checkpoint, with `chains`; None: nothing
-    was learned yet. newest: the highest epoch there ever was. is_new: the checkpoint is not simply the
-    newest, so the store is told at once, and what processes hold is of no use.
+    manifest, chains: The checkpoint. `manifest` is None for a new model. newest: The highest epoch ever used.
+    is_new: The checkpoint is not the store's newest, so it is committed at once and shards must be restored.
     """
 
     specs: tuple[ShardSpec, ...]
@@ -48,10 +47,7 @@ class Recovery:
 
 @dataclass(frozen=True, slots=True)
 class FittedPlan:
-    """A plan as a store has learned its features. changes: what became of these, a line each.
-
-    start: what a model begins with that has learned nothing yet; None: it has, or begins with nothing.
-    """
+    """A plan adapted to a stored model, with one line per feature change, and the warm start if there is one."""
 
     plan: Plan
     changes: tuple[str, ...] = ()
@@ -59,10 +55,9 @@ class FittedPlan:
 
 
 def fit_plan(plan: Plan, catalog: Catalog, wanted: ResumeSpec) -> FittedPlan:
-    """The plan for the checkpoint that a job goes on from, or a new model begins with.
+    """Adapt a job file's plan to the checkpoint that it resumes or warm-starts from.
 
-    plan: as the job file has it. Raises NoCheckpointError, StoreUnavailableError, ForeignFileError,
-    JobFileError.
+    Raises NoCheckpointError, StoreUnavailableError, ForeignFileError, JobFileError.
     """
     stored = catalog.survey().newest
     if stored is None:
@@ -94,9 +89,9 @@ def with_pinned_encoders(plan: Plan) -> Plan:
 
 
 def check_plan(plan: Plan, wanted: ResumeSpec) -> FittedPlan:
-    """fit_plan() for a job that does not run, without a lease; refuses what a start would refuse.
+    """Run fit_plan() and the startup checks without taking the lease or reading weights.
 
-    Nothing of a model is read. Raises IncompatibleModelError, SpecError, and what fit_plan() raises.
+    Raises IncompatibleModelError, SpecError, and the errors of fit_plan().
     """
     if plan.store is None:
         return FittedPlan(plan)
@@ -117,13 +112,11 @@ def recover(
     start: WarmStart | None = None,
     damaged: set[str] | None = None,
 ) -> Recovery:
-    """Choose what to go on from.
+    """Choose the checkpoint to resume from, or write the warm start `start`.
 
-    A successor goes on with the newest checkpoint and as many shards as that has: what was asked for
-    at the start has been done, and shards may have been cut anew since. start: what a new model begins with, which
-    is written to the store. damaged: files that cannot be
-    read; a checkpoint that needs one of them is passed over. Raises IncompatibleModelError,
-    NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError.
+    A successor always takes the newest checkpoint and its shard count, because startup options were already
+    applied and the job may have been resharded. Checkpoints that need a `damaged` file are skipped. Raises
+    IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError.
     """
     specs = plan.shards
     if start is not None:

@@ -1,4 +1,4 @@
-"""What a job says of itself and of what an operator had it do."""
+"""The status of a job, and the reports of operator commands."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
 
 Pausable = Literal["training", "publishing"]
-# The phase of a job that has not come to its live stream yet.
+# The phase of a job that has not reached its live stream yet.
 CATCHING_UP = "catching up with history"
 
-# bad: users or data suffer now. warning: look at it soon.
+# bad: users or data are affected now. warning: needs attention soon.
 Level = Literal["bad", "warning"]
 LEVELS: tuple[Level, ...] = ("bad", "warning")
 
-# What a problem is about. shard, worker, replica, events: a process that is away; of a shard, the one that leads it. leader,
-# standby: a shard that lacks one. source: it cannot be read. learning, joining: it stands still. trainer: the job behind a
-# model that answers. following: a replica answers, and gets nothing new. weights: what users get is old. quality: the
-# model is worse than the base-rate baseline.
+# The subject of a problem. shard (its leader), worker, replica, events: the process is down. leader, standby:
+# a shard lacks one. source: it is unreadable. learning, joining: it is stalled. trainer: the job that trains
+# a served model. following: a replica serves but gets no updates. weights: the served weights are stale.
+# quality: the model is worse than the base-rate baseline.
 Kind = Literal[
     "job",
     "paused",
@@ -51,8 +51,9 @@ Kind = Literal[
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """text: what is wrong. advice: what to do about it, or where to look. cause: the text of the problem that it most
-    likely follows from; "": of none that is known.
+    """A health problem of a running job, with advice on what to do.
+
+    `cause` is the text of the problem that most likely caused this one, or "".
     """
 
     level: Level
@@ -64,8 +65,9 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class GuardStatus:
-    """learning: what is usual is not known yet. watching: all is as usual. holding: it is not, for these reasons,
-    since then (wall time), and replicas serve the checkpoint of this epoch; 0: what they had.
+    """The guard's state: learning its baseline, watching normal data, or holding publishing.
+
+    A hold has `reasons` and a wall-clock start. Replicas serve checkpoint `epoch` (0: their current weights).
     """
 
     state: Literal["learning", "watching", "holding"]
@@ -76,9 +78,9 @@ class GuardStatus:
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """Something that an operator has under way. name: such as "reshard to 3".
+    """An operator command in flight, such as "reshard to 3". `since_us` is wall time.
 
-    waits_for: for people; None: it is at work. since_us: wall time. cancellable: it has changed nothing yet.
+    `waits_for` is None unless the operation is waiting. It is `cancellable` until it changes something.
     """
 
     name: str
@@ -89,14 +91,13 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class JobStatus:
-    """A job at a glance. state: training, paused, rolling back, resharding, failing over, finished
-    (the end of the stream), stopped, failed; or CATCHING_UP, with how far it has come.
+    """A summary of a running job.
 
-    paused: what an operator has paused. metrics: progressive validation, by name, of the latest
-    closed window and in total (window_auc, auc, ...); None where not known yet. guard: None: there is none.
-    models: what its servers answer with, the live one first; empty: it has no servers.
-    problems: what is wrong, the worst first, and a cause before what comes of it.
-    operations: what is under way; while one only waits, state tells what the workers are at.
+    state: training, paused, rolling back, resharding, failing over, finished (end of stream), stopped,
+        failed, or CATCHING_UP with its progress. An operation that only waits does not change it.
+    paused: What an operator has paused. operations: The operator commands in flight.
+    metrics: Progressive validation, in total (auc, ...) and for the last closed window (window_auc, ...).
+    models: The served models, with the live one first. problems: Worst first, and causes before effects.
     """
 
     job: str
@@ -126,13 +127,13 @@ class JobStatus:
 
     @property
     def phase(self) -> str:
-        """state, without how far it has come."""
+        """The state without its progress suffix."""
         return self.state.partition(":")[0]
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """One checkpoint of the store, as people read it. pinned_by: the snapshot's name."""
+    """A summary of one checkpoint. `pinned_by` names the snapshots that keep it."""
 
     epoch: int
     generation: int
@@ -148,10 +149,9 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True)
 class PruneReport:
-    """What pruning deletes, or (dry_run) would delete.
+    """The checkpoints and files that pruning deleted, or would delete in a dry run.
 
-    doubtful: how many checkpoints stay though the wall clock says that they are too old: it was set, or
-    the job stood still.
+    `doubtful` counts expired checkpoints that are kept because the clock was changed or the job was idle.
     """
 
     dry_run: bool
@@ -163,12 +163,12 @@ class PruneReport:
 
 @dataclass(frozen=True, slots=True)
 class RollbackReport:
-    """What going back to a checkpoint does, or (dry_run) would do.
+    """The effect of a rollback, or its expected effect in a dry run.
 
-    from_epoch: where the job stood; to_epoch: the checkpoint; epoch, generation: where it goes on.
-    rows_changed, rows_removed: what is published to replicas as the difference. positions: where the
-    stream is read again from. skips: what is left out from then on; learned_again: what was left out
-    before, and no longer is. seconds: how long training stood still.
+    from_epoch, to_epoch: The epoch before, and the target. epoch, generation: Where the job continues.
+    rows_changed, rows_removed: The difference that is published to replicas.
+    positions: Where reading resumes. skips: The ranges skipped from now on.
+    learned_again: The ranges that are no longer skipped. seconds: How long training was paused.
     """
 
     dry_run: bool
@@ -186,9 +186,9 @@ class RollbackReport:
 
 @dataclass(frozen=True, slots=True)
 class ReshardReport:
-    """Shards before and after, the generation since, and how long training stood still.
+    """The effect of resharding. `seconds` is how long training was paused.
 
-    room: of a dry run: whether there is room for the new shards, for people.
+    In a dry run, `room` describes whether the cluster has capacity for the new shards.
     """
 
     dry_run: bool
@@ -203,7 +203,7 @@ class ReshardReport:
 
 @dataclass(frozen=True, slots=True)
 class FailoverReport:
-    """A shard replaced. source: standby or store. positions: where its stream is read again from."""
+    """The result of replacing a shard's leader. Reading resumes from `positions`."""
 
     shard: int
     source: Literal["standby", "store"]
@@ -215,10 +215,10 @@ class FailoverReport:
 
 @dataclass(frozen=True, slots=True)
 class ModelScore:
-    """Progressive validation over the windows of event time in which two models saw the same examples.
+    """Progressive validation over the event-time windows that a model shares with the live model.
 
-    difference: of the log loss, to that of the live model; below 0 is better. margin: on both sides of it, at 95 %; None:
-    too few windows to say.
+    difference: The model's log loss minus the live model's. Negative is better.
+    margin: Half the width of its 95 % confidence interval, or None if there are too few windows.
     """
 
     examples: int
@@ -234,11 +234,11 @@ TrainerState = Literal["alive", "silent", "replacing", "ended", "vanished", "unk
 
 @dataclass(frozen=True, slots=True)
 class Trainer:
-    """The job that learns a model, by the lease of its store. host, pid: of its process; "", 0: not known.
+    """The job that trains a served model, as its store's lease shows it. Unknown fields keep their defaults.
 
-    state: alive; silent: it has not renewed its lease in time, so it hangs or is gone; replacing: its coordinator died, and its
-    cluster starts another one; ended: by itself, at ended_us; vanished: it died; unknown: its store cannot be read now.
-    silent_s: how long ago it last gave a sign of life; None: not known.
+    state: alive; silent (missed lease renewals); replacing (its cluster is restarting a dead coordinator);
+        ended (exited normally at ended_us); vanished (died); unknown (its store is unreadable).
+    silent_s: Seconds since the last lease renewal.
     """
 
     job: str
@@ -252,12 +252,12 @@ class Trainer:
 
 @dataclass(frozen=True, slots=True)
 class ServedModel:
-    """One of the models that a job's replicas answer with.
+    """One of the models that a job's replicas serve. A field is None if it is not known.
 
-    label: live or candidate. share: of the requests that name no model. ready: on how many of the replicas it answers.
-    behind_s: by how much the newest event that it learned from is older than that of any other model, on the replica furthest
-    behind; None: not known yet. age_s: of its weights. answers: predictions of all replicas since they have several models.
-    fault: why it is not ready, or not current. score: None: nothing to compare with. trainer: None: not known.
+    label: "live", or "candidate" for a challenger. share: Its fraction of the requests that name no model.
+    ready: The number of replicas that can serve it. age_s: The age of its weights.
+    behind_s: How far its newest event lags the most recent model's, on the worst replica.
+    answers: Its predictions since the replicas have had several models. fault: Why it is not ready or stale.
     """
 
     name: str
@@ -274,7 +274,7 @@ class ServedModel:
 
 
 def checkpoint_of(point: CheckpointInfo, name: str | None = None) -> Checkpoint:
-    """A checkpoint as people read it. name: of the snapshot that is meant, where it has several."""
+    """Summarize a checkpoint. `name` selects one of several snapshots that keep it."""
     return Checkpoint(
         epoch=point.at.epoch,
         generation=point.at.generation,

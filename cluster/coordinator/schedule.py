@@ -1,4 +1,4 @@
-"""The schedule of a job: when its coordinator seals epochs, makes checkpoints and renews the lease."""
+"""The coordinator's periodic tasks: seal epochs, commit checkpoints and renew the lease."""
 
 from __future__ import annotations
 
@@ -15,27 +15,26 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.checkpoints import Checkpoints
     from trilith.cluster.coordinator.job import Job
 
-# The lease is kept fresh that often at least, for those who cannot see whether this process lives.
+# Renew the lease at least this often, for observers that cannot see whether this process is alive.
 _RENEW_S = 5.0
-# An interval of 0 means as often as can be, and not a loop without pause.
+# The minimum pause, which keeps an interval of 0 from becoming a busy loop.
 _LEAST_PAUSE_S = 0.005
 
 
 class Interval:
-    """Is due about every `every_s` seconds when polled irregularly, without drift.
+    """A timer that fires about every `every_s` seconds without drift, even if polled irregularly.
 
-    A poll that comes a little early counts: the next may come nearly a whole poll late. What was late
-    is caught up on, but never two within half of every_s. One thread's own.
+    A slightly early poll counts. After a delay the timer catches up, but it never fires twice within half an
+    interval. Not thread-safe.
     """
 
     def __init__(self, every_s: float, now_s: float) -> None:
-        """The first is due every_s after now_s."""
         self._every_s = every_s
         self._due_s = now_s + every_s
         self._polled_s = now_s
 
     def is_due(self, now_s: float) -> bool:
-        """Whether now is the time; then the next is due about every_s from now."""
+        """Return whether the timer fires now, and if so schedule the next time."""
         tolerance_s = min(now_s - self._polled_s, self._every_s) / 2
         self._polled_s = now_s
         if now_s < self._due_s - tolerance_s:
@@ -45,16 +44,16 @@ class Interval:
 
 
 class Schedule:
-    """seal(), commit() and renew() are threads' bodies; each returns once the coordinator stops.
+    """The loops seal(), commit() and renew(), each of which runs in a thread until the coordinator stops.
 
-    What fails is told once, and tried again. state_error: why checkpoints can no longer say what workers
-    counted, so that the job must end; None: they can.
+    A failure is logged once and retried. `state_error` is set if the worker state can no longer be saved,
+    which must end the job.
     """
 
     def __init__(
         self, job: Job, checkpoints: Checkpoints, is_worth_saving: Callable[[], bool]
     ) -> None:
-        """is_worth_saving: asked before every checkpoint."""
+        """`is_worth_saving` is checked before every checkpoint."""
         self._job = job
         self._checkpoints = checkpoints
         self._is_worth_saving = is_worth_saving
@@ -73,12 +72,13 @@ class Schedule:
                 continue
             began_s = job.clock.monotonic_s()
             self._attempt(partial(checkpoints.seal, max(every_s, 1.0)))
-            # From one cut to the next; where sealing takes long, training has half of the interval to itself.
+            # The interval includes the seal. If sealing is slow, training still gets half an interval to
+            # itself.
             took_s = job.clock.monotonic_s() - began_s
             pause_s, seen = max(every_s - took_s, every_s / 2), checkpoints.seals
 
     def commit(self) -> None:
-        """Make checkpoints as often as the store wants them."""
+        """Commit checkpoints at the store's configured interval."""
         job, store = self._job, self._job.plan.store
         every_s = _RENEW_S if store is None else store.interval_s(job.plan.serve.sync_interval_s)
         every_s = checkpoint_s(job.fleet.workers, every_s)
@@ -92,7 +92,7 @@ class Schedule:
         self._repeat(min(every_s, _RENEW_S), commit)
 
     def renew(self) -> None:
-        """Keep the lease fresh, also while a checkpoint takes minutes."""
+        """Renew the lease regularly, even while a checkpoint takes minutes."""
         self._repeat(_RENEW_S, self._job.store.check)
 
     def _repeat(self, every_s: float, do: Callable[[], object]) -> None:
@@ -100,17 +100,16 @@ class Schedule:
         while not job.lifecycle.stopped.wait(max(every_s, _LEAST_PAUSE_S)):
             error = self._attempt(do)
             if error is not None and error != told:
-                job.say(f"{error}; training goes on, and saving is tried again")
+                job.say(f"{error}; training continues, and saving will be retried")
             told = error
 
     def _attempt(self, do: Callable[[], object]) -> str | None:
-        """What went wrong, if it is anything to tell."""
         try:
             do()
         except PsError as error:
             return None if self._job.lifecycle.stop_if_replaced(error) else str(error)
         except WorkerStateError as error:
-            # It only grows: the job must be told of it, and end.
+            # The state only grows, so retrying cannot help and the job must end.
             self.state_error = error
             return str(error)
         except Exception as error:  # noqa: BLE001  # told, and tried again

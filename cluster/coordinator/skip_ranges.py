@@ -1,4 +1,4 @@
-"""Skip ranges: which parts of the stream a job does not learn from after a rollback."""
+"""Validate the stream ranges that a job skips after a rollback."""
 
 from __future__ import annotations
 
@@ -20,11 +20,9 @@ _NAMES_SHOWN = 10
 
 
 def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips) -> Skips:
-    """The ranges that are left out from the checkpoint on: those it knows of itself, and `skips`.
+    """Return the target checkpoint's own skip ranges plus `skips`. Ranges added after it are dropped.
 
-    Not those that were left out later: going back undoes that as well. Raises SpecError where `skips`
-    names a partition that there is not, or begins before where the checkpoint stands: what it has
-    learned of it already would stay in the model.
+    Raises SpecError if `skips` names an unknown partition, or records that the checkpoint has trained on.
     """
     passes = plan.train.passes
     known = [
@@ -38,33 +36,32 @@ def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skip
             before = _newest_before(catalog.survey().manifests.values(), skips, passes)
         parts = "; ".join(_in_words(target, partition, learned) for partition in learned)
         advice = (
-            "no checkpoint that is kept stands before it"
+            "no retained checkpoint precedes those records"
             if before is None
-            else f"the newest checkpoint that stands before it is {before}: go back to that"
+            else f"roll back to checkpoint {before}, the newest that precedes those records"
         )
         raise SpecError(
-            f"checkpoint {target.at.epoch} has learned a part of what is to be left out, which "
-            f"would stay in the model: {parts}; {advice}"
+            f"checkpoint {target.at.epoch} has already trained on records that you want to skip, so "
+            f"they would stay in the model: {parts}; {advice}"
         )
     return union(target.skips, skips)
 
 
 def _partition(name: str, known: Sequence[str]) -> str:
-    """The partition of that name, or of the file of that name. Raises SpecError if there is none."""
+    """Resolve a partition or file name to a partition. Raises SpecError."""
     if name in known:
         return name
     of_file = [partition for partition in known if title_of(partition) == name]
     if len(of_file) == 1:
         return of_file[0]
     raise SpecError(
-        f"the stream has {'several partitions' if of_file else 'no partition'} {name!r} to leave anything "
-        f"out of; it has "
-        f"{_listed(of_file or known)}"
+        f"cannot skip records: the stream has {'several partitions' if of_file else 'no partition'} "
+        f"{name!r}; choose from {_listed(of_file or known)}"
     )
 
 
 def _learned_of(manifest: Manifest, skips: Skips, passes: int) -> Skips:
-    """What a checkpoint has learned from of these ranges: any shard of it, in any pass."""
+    """Return the parts of these ranges that any shard of the checkpoint trained on, in any pass."""
     behind = {
         partition: tuple((begin, min(end, _position(manifest, partition))) for begin, end in ranges)
         for partition, ranges in _in_all(skips, passes).items()
@@ -73,13 +70,12 @@ def _learned_of(manifest: Manifest, skips: Skips, passes: int) -> Skips:
 
 
 def _newest_before(manifests: Iterable[Manifest], skips: Skips, passes: int) -> int | None:
-    """The newest checkpoint that has learned nothing of these ranges; None: there is none."""
+    """Return the epoch of the newest checkpoint that trained on none of these ranges, or None."""
     before = (one.at.epoch for one in manifests if not _learned_of(one, skips, passes))
     return max(before, default=None)
 
 
 def _position(manifest: Manifest, partition: str) -> int:
-    """Where the shard stands that is furthest ahead."""
     return max(
         manifest.positions.get(partition, 0),
         *(chain.positions.get(partition, 0) for chain in manifest.shards),
@@ -93,7 +89,8 @@ def _in_all(skips: Skips, passes: int) -> Skips:
 def _in_words(manifest: Manifest, partition: str, learned: Skips) -> str:
     ranges = ", ".join(f"{begin:,} to {end:,}" for begin, end in learned[partition])
     return (
-        f"{ranges} of {title_of(partition)}, where it stands at {_position(manifest, partition):,}"
+        f"{ranges} of {title_of(partition)}, where the checkpoint is at "
+        f"{_position(manifest, partition):,}"
     )
 
 

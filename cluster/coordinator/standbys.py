@@ -1,4 +1,4 @@
-"""Standbys: whatever process of a shard does not lead is told whom to follow."""
+"""Tell each standby which leader to follow."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.leaders import ShardLeader
     from trilith.ps.server.port import ShardServerStatus
 
-# Of the process that follows: itself, and the leader's address and generation.
+# The standby's process ID, and the leader's address and generation.
 _Told = tuple[str, str, int]
 
 
 class Standbys:
-    """Remembers what each has been told, and tells it again where that has changed."""
+    """A record of the leader that each standby was told to follow."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -30,7 +30,7 @@ class Standbys:
         self._under_way: set[str] = set()
 
     def review(self, seen: Mapping[str, ShardServerStatus]) -> None:
-        """Tell those that are to be told something; returns at once. seen: how processes stand, by seat."""
+        """Redirect outdated standbys in the background. `seen` has the latest status of each instance."""
         job = self._job
         for shard, led in job.leaders.all().items():
             for seat in job.fleet.seats(shard):
@@ -52,7 +52,7 @@ class Standbys:
     def _tell(self, shard: int, seat: ShardSeat, led: ShardLeader, told: _Told) -> None:
         job = self._job
         try:
-            # Since this was decided the seat may have become the leader's.
+            # This instance may have become the leader in the meantime.
             if shard < job.shards and job.leaders.of(shard) is led:
                 way = job.store.latest()
                 manifest = None if way is None else without_worker_state(way)
@@ -61,7 +61,7 @@ class Standbys:
                 with self._changing:
                     self._told[seat.name] = told
         except PsError as error:
-            # It is told again when it is looked at next.
+            # The next review retries.
             job.lifecycle.stop_if_replaced(error)
         finally:
             with self._changing:

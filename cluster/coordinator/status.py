@@ -1,4 +1,4 @@
-"""The job at a glance, put together from what its processes said last."""
+"""Build a job's status from the latest reports of its processes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def job_status(
     guard: GuardStatus | None = None,
     models: Sequence[ServedModel] = (),
 ) -> JobStatus:
-    """doing: the operation under way, as state; None: whatever the workers are at."""
+    """Return the job's status. `doing` overrides its state while an operation runs."""
     job = coordinator.job
     shards = shard_statuses(coordinator)
     stream = (
@@ -72,7 +72,7 @@ def job_status(
 
 
 def useless(job: Job) -> dict[str, str]:
-    """The processes that do nothing for the job, and why: they are away, run other code, or report nothing."""
+    """Return why each unusable process is unusable: it is down, runs other code, or sends no heartbeats."""
     fleet = job.fleet
     found = dict(fleet.absent())
     places = {seat.name: seat.name for shard in range(job.shards) for seat in fleet.seats(shard)}
@@ -82,16 +82,16 @@ def useless(job: Job) -> dict[str, str]:
         refusal = job.compatibility.refusal(place)
         if refusal is not None:
             found.setdefault(
-                name, f"it runs {refusal.found} on {refusal.node}, and not the job's code"
+                name, f"it runs {refusal.found} on {refusal.node}, which is not the job's code"
             )
-    if not job.lifecycle.stopped.is_set():  # then nobody reports any more
+    if not job.lifecycle.stopped.is_set():  # heartbeats end when the job stops
         for name, why in job.members.silent().items():
             found.setdefault(name, why)
     return found
 
 
 def standby_faults(coordinator: Coordinator) -> dict[int, str]:
-    """Why standbys cannot follow just now, by shard."""
+    """Return the error of each standby that cannot follow its leader, by shard."""
     job, seen = coordinator.job, coordinator.supervisor.seen
     return {
         shard: one.last_error
@@ -102,20 +102,20 @@ def standby_faults(coordinator: Coordinator) -> dict[int, str]:
 
 
 def replica_heartbeats(job: Job) -> list[ReplicaHeartbeat]:
-    """What each replica has said last. One that is away is not ready, whatever it said."""
+    """Return each replica's latest heartbeat, with unusable replicas marked as not ready."""
     absent = useless(job)
     found = []
     for one in job.members.replicas():
         why = absent.get(f"replica-{one.replica}")
         status = one.status
         if why is not None:
-            status = replace(status, ready=False, last_error=f"away: {why}")
+            status = replace(status, ready=False, last_error=f"down: {why}")
         found.append(replace(one, status=status))
     return found
 
 
 def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
-    """The leaders as they were seen last, with the epoch of the standby furthest on."""
+    """Return each leader's latest status, with the epoch of its most advanced standby."""
     job, seen = coordinator.job, coordinator.supervisor.seen
     found = []
     for shard, led in sorted(job.leaders.all().items()):
@@ -133,7 +133,7 @@ def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
 
 
 def state_of(coordinator: Coordinator, paused: Sequence[Pausable]) -> str:
-    """What the workers are at, in a word or two. paused: what an operator has paused."""
+    """Return the job's training state, given what an operator has paused."""
     job = coordinator.job
     if coordinator.failure is not None or job.lifecycle.replaced is not None:
         return "failed"

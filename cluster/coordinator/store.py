@@ -1,4 +1,4 @@
-"""What a coordinator needs of a store of checkpoints, and the store of a job that keeps none."""
+"""The coordinator's interface to a checkpoint store, and a stand-in for jobs without one."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 
 class JobStore(Protocol):
-    """Generations, and the newest checkpoint of a job. Safe to use from several threads.
+    """The source of a job's generations and newest checkpoint. Thread-safe.
 
-    term: the first generation, by which shard servers know this coordinator from those before and after.
+    `term` is this coordinator's first generation, by which shard servers distinguish it from others.
     """
 
     @property
@@ -29,19 +29,19 @@ class JobStore(Protocol):
 
     @property
     def generation(self) -> int:
-        """The newest drawn."""
+        """The most recently drawn generation."""
         ...
 
     def draw(self) -> int:
-        """A generation nobody has had and nobody else will. Raises FencedError, StoreUnavailableError."""
+        """Return a new, globally unique generation. Raises FencedError, StoreUnavailableError."""
         ...
 
     def check(self) -> None:
-        """Raise FencedError where another coordinator has taken over; keeps the lease fresh."""
+        """Renew the lease. Raises FencedError if another coordinator has taken over."""
         ...
 
     def announce(self, admin: str) -> None:
-        """Say where the job's admin service listens."""
+        """Publish the address of the job's admin service."""
         ...
 
     def begin(
@@ -50,45 +50,45 @@ class JobStore(Protocol):
         chains: Sequence[ShardChain],
         manifest: Manifest | None,
     ) -> None:
-        """Go on from these chains. manifest: the checkpoint they are of, whole."""
+        """Start writing after these chains. `manifest` is the checkpoint that they belong to."""
         ...
 
     @property
     def newest(self) -> Manifest | None:
-        """The newest checkpoint, as the job goes on from it; None: there is none."""
+        """The checkpoint from which the job would resume, or None."""
         ...
 
     def latest(self) -> Manifest | None:
-        """The newest checkpoint by its newest chains: compaction may have shortened them since."""
+        """Return the newest checkpoint with its current chains, which compaction may have shortened."""
         ...
 
     def saved(self, shard: int) -> Cursor:
-        """Where the store has a shard."""
+        """Return a shard's cursor in the store."""
         ...
 
     def status(self) -> StoreStatus | None:
-        """How saving stands; None: the job keeps nothing. Never waits for the store."""
+        """Return the store's status without blocking, or None if the job has no store."""
         ...
 
     def checkpoints(self, asked: str) -> CheckpointStore:
-        """The store itself, for what only a store can do. Raises NoStoreError, which says what was asked."""
+        """Return the real checkpoint store, or raise NoStoreError for the action `asked`."""
         ...
 
     def serving(self) -> ServingRecord:
-        """Which models the job's servers answer with. Raises StoreError."""
+        """Read the record of the models that the job serves. Raises StoreError."""
         ...
 
     def keep_serving(self, record: ServingRecord) -> None:
-        """Replace that record. Raises NoStoreError, FencedError, StoreUnavailableError."""
+        """Write the record of the served models. Raises NoStoreError, FencedError, StoreUnavailableError."""
         ...
 
     def close(self) -> None:
-        """Give the store up; again: no effect."""
+        """Release the store. Idempotent."""
         ...
 
 
 class NoStore:
-    """The JobStore of a job that keeps nothing: its fencing tokens are a counter."""
+    """The JobStore of a job without checkpoints. Its generations come from a counter."""
 
     term = 1
     newest: Manifest | None = None
@@ -107,10 +107,10 @@ class NoStore:
             return self._generation
 
     def check(self) -> None:
-        """Nobody else can take over."""
+        """Do nothing, because no other coordinator can take over."""
 
     def announce(self, admin: str) -> None:
-        """Nobody looks for the job here."""
+        """Do nothing, because there is no store to publish the address in."""
 
     def begin(
         self,

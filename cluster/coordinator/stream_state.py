@@ -1,4 +1,4 @@
-"""What workers have counted of the stream, as checkpoints carry it and operators read it."""
+"""Read the workers' stream state and metrics from checkpoints, and summarize them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def state_in(manifest: Manifest) -> WorkerState | None:
-    """What a checkpoint says of the stream's readers; None: nothing that can be read."""
+    """Return a checkpoint's worker state, or None if it is missing or unreadable."""
     try:
         return WorkerState.decode(manifest.worker) if manifest.worker else None
     except WorkerStateError:
@@ -24,7 +24,7 @@ def state_in(manifest: Manifest) -> WorkerState | None:
 
 
 def uneven_partitions(manifest: Manifest) -> frozenset[str]:
-    """The partitions of which some shards of a checkpoint have learned more than others."""
+    """Return the partitions in which a checkpoint's shards are at different positions."""
     reached = [chain.positions for chain in manifest.shards]
     names = {name for positions in reached for name in positions}
     return frozenset(
@@ -35,9 +35,9 @@ def uneven_partitions(manifest: Manifest) -> frozenset[str]:
 
 
 def begun_afresh(state: WorkerState | None, spec: MetricsSpec) -> list[str]:
-    """What a job that goes on from a state cannot carry over, in words."""
+    """Describe the metrics that are reset when a job resumes from this state."""
     if state is None:
-        return ["all metrics, since what was known of the stream is lost"]
+        return ["all metrics, because the saved worker state is lost"]
     try:
         return new_metrics(spec).restore(state.metrics)
     except MetricsError as error:
@@ -45,7 +45,7 @@ def begun_afresh(state: WorkerState | None, spec: MetricsSpec) -> list[str]:
 
 
 def metrics_of(state: WorkerState | None, spec: MetricsSpec) -> ProgressiveMetrics:
-    """Progressive validation of all workers together."""
+    """Return the progressive validation metrics in a worker state, or empty metrics if it is unusable."""
     metrics = new_metrics(spec)
     if state is not None:
         try:
@@ -56,9 +56,9 @@ def metrics_of(state: WorkerState | None, spec: MetricsSpec) -> ProgressiveMetri
 
 
 def summary_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
-    """The metrics in total, and of the latest window that is closed; None where not known yet.
+    """Return the metrics in total and for the last closed window. Unknown values are None.
 
-    Those within impressions, and of the plain order that the model is compared with, are there where they are measured.
+    Ranking metrics and their baseline are included if they are measured.
     """
     total, ranking = metrics.totals(), ranking_of(metrics)
     latest, plain = metrics.latest_window(), metrics.plain_order()
@@ -85,7 +85,7 @@ def summary_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
 
 
 def ranking_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
-    """GAUC, NDCG@k and MRR in total, and of the latest closed window; empty: they are not measured."""
+    """Return GAUC, NDCG@k and MRR in total and for the last closed window, if they are measured."""
     total = metrics.ranking()
     if total is None:
         return {}

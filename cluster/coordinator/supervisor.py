@@ -1,4 +1,4 @@
-"""Supervision: what is no longer as it should be, and who sees to it."""
+"""The supervision loop, which detects failed leaders, standbys and workers and starts their repair."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.standbys import Standbys
     from trilith.ps.server.port import ShardServerStatus
 
-# Processes are looked at that often, and whenever something happens.
+# Processes are checked this often, and after every event.
 LOOK_S = 1.0
-# One that does not answer within that time is not waited for; it is not taken for dead, either.
+# A status poll waits this long. A process that misses it is not considered dead.
 _GLANCE_S = 1.0
-# A leader that is suspected must answer within that time: sooner if a standby can take its place, which costs little, and
-# users' weights wait for it.
+# A suspected leader must respond within this time. The limit is shorter if a standby can take over, because
+# that is cheap and model updates are stalled meanwhile.
 _ANSWER_S, _BESIDE_STANDBY_S = 3.0, 1.0
-# Replicas that have not changed over to other shards after so long have to begin anew.
+# Replicas that have not switched to the new shards after this long must reload.
 _RETIRE_S = 60.0
 _REPORTED_WITHIN_S = 10.0
 
 
 class Supervisor:
-    """step() looks at everything once; it never waits for long. seen: processes of shards, by seat."""
+    """The supervisor of a job's processes. `seen` has the latest status of each shard instance."""
 
     def __init__(self, job: Job, leadership: Leadership, standbys: Standbys) -> None:
         self._job = job
@@ -46,27 +46,28 @@ class Supervisor:
         self.seen: dict[str, ShardServerStatus] = {}
 
     def suspect(self, shards: Iterable[int]) -> None:
-        """Somebody gets no answer from the leaders of these."""
+        """Report that the leaders of these shards do not respond."""
         with self._changing:
             self._suspects.update(shards)
         self._job.lifecycle.woken.set()
 
     def retire(self) -> None:
-        """End what is beyond the shards there are, once no replica needs it."""
+        """Stop the surplus shard instances as soon as no replica needs them."""
         self._retire_by_s = self._job.clock.monotonic_s() + _RETIRE_S
 
     def keep(self) -> None:
-        """End nothing beyond the shards there are, until retire(): seats for more of them are made."""
+        """Keep surplus shard instances until the next retire(), because resharding is adding some."""
         self._retire_by_s = None
 
     def run(self) -> None:
-        """A thread's: until the coordinator stops."""
+        """Run the supervision loop until the coordinator stops."""
         self._repeat(self.step, self._job.lifecycle.woken)
-        self._stepped.set()  # deal() ends with it, at once
+        self._stepped.set()  # wakes deal() so that it exits too
 
     def deal(self) -> None:
-        """A thread's: gives workers their partitions. The source may take its time to say what there is to read, and the
-        store to give a generation: leaders are replaced meanwhile.
+        """Run the loop that assigns partitions to workers.
+
+        It has its own thread, so that a slow source or store does not delay the replacement of leaders.
         """
 
         def review() -> None:
@@ -76,7 +77,7 @@ class Supervisor:
         self._repeat(review, self._stepped)
 
     def _repeat(self, do: Callable[[], None], woken: threading.Event) -> None:
-        """Whenever something has happened, and every LOOK_S. What goes wrong is told once, and tried again."""
+        """Call `do` whenever `woken` is set, and every LOOK_S. A failure is logged once and retried."""
         job, told = self._job, None
         while not job.lifecycle.stopped.is_set():
             woken.wait(LOOK_S)
@@ -95,7 +96,7 @@ class Supervisor:
             told = fault
 
     def watch(self) -> None:
-        """A thread's: wakes the other, and whoever looks for a leader, when a process came or went."""
+        """Run the loop that wakes the supervisor and the elections when a process starts or exits."""
         job = self._job
         while not job.lifecycle.stopped.is_set():
             if job.fleet.wait_for_change(LOOK_S):
@@ -103,11 +104,7 @@ class Supervisor:
                 self._leadership.look_again()
 
     def step(self) -> None:
-        """Look once:
-
-        see to shards without a leader; ask every process how it stands; then see to standbys,
-        partitions, and processes that nobody needs. Raises FencedError.
-        """
+        """Check leaders, statuses, standbys, partitions and surplus processes once. Raises FencedError."""
         if not self._leadership.is_suspended:
             self._review_leaders()
         if self._is_poll_due():
@@ -126,7 +123,7 @@ class Supervisor:
         return True
 
     def look(self) -> None:
-        """Ask every process how it stands."""
+        """Poll every shard process for its status."""
         job = self._job
         there = occupants(seat for shard in range(job.shards) for seat in job.fleet.seats(shard))
         said = job.fanout.each("glance", there, lambda _, one: one.seat.port.hello(), _GLANCE_S)
@@ -137,7 +134,7 @@ class Supervisor:
         }
         for status in fit.values():
             job.note(status)
-        # Of those that did not answer just now, what they said last.
+        # Keep the previous status of processes that did not respond.
         late = {name: self.seen[name] for name in said.errors if name in self.seen}
         self.seen = {**late, **fit}
 
@@ -159,7 +156,7 @@ class Supervisor:
                 suspected[shard] = led
         for shard in self._silent(suspected):
             led = suspected[shard]
-            job.say(f"shard {shard}: its leader {led.seat.name} does not answer")
+            job.say(f"shard {shard}: its leader {led.seat.name} does not respond")
             self._leadership.ensure(shard, avoid=led.process)
 
     def _silent(self, suspected: Mapping[int, ShardLeader]) -> list[int]:
@@ -168,7 +165,7 @@ class Supervisor:
             return []
         has_standbys = all(len(self._job.fleet.seats(shard)) > 1 for shard in suspected)
         said = self._job.fanout.each(
-            "is it there",
+            "confirm that it leads",
             suspected,
             lambda _, one: one.seat.port.hello(),
             _BESIDE_STANDBY_S if has_standbys else _ANSWER_S,

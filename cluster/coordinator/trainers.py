@@ -1,4 +1,4 @@
-"""The jobs that learn the models of others: whether each of them lives, as the lease of its store says."""
+"""Monitor the jobs that train the other served models, through the leases in their stores."""
 
 from __future__ import annotations
 
@@ -22,23 +22,24 @@ if TYPE_CHECKING:
     from trilith.serving.server.served_models import FollowedModel
 
 _LOOK_S = 1.0
-# A store that has not answered for so long says nothing of now.
+# After this long without a response from its store, a job's state is unknown.
 _UNANSWERED_S = 10.0
-# A cluster takes some seconds to start another coordinator, and may have to look for room.
+# A cluster needs a few seconds to start another coordinator, and may have to wait for capacity.
 REPLACED_WITHIN_S = 30.0
-# Beyond two renewals that did not come.
+# The grace period after two missed renewals.
 _LATE_S = 2.0
-# Until two renewals were seen: a fourth of the lease, as processes of the first release do it, and the pause between two looks.
+# The assumed renewal interval until two renewals were seen: a quarter of the lease (as in the first release)
+# plus the pause between two checks.
 _RENEWALS_PER_LEASE, _PAUSE_S = 4, 5.0
-# What follows sooner is no renewal by the clock: the holder had something to say.
+# A quicker renewal was not periodic: the holder was updating the record.
 _LEAST_S = 4.0
 
 
 class TrainerSigns:
-    """What the store of one job says of whoever writes to it. Reads only; one thread's own.
+    """A read-only monitor of the lease in one job's store. Not thread-safe.
 
-    A process of this machine is looked up, so its death is seen at once. One elsewhere renews its lease every few seconds: how
-    long it has not is measured by the clock of this process alone, whatever the two machines take for the time.
+    The death of a local process is seen at once. For a remote process, the time since its last renewal is
+    measured on this process's clock, so clock skew does not matter.
     """
 
     def __init__(self, job: str, location: Location, clock: Clock) -> None:
@@ -50,7 +51,7 @@ class TrainerSigns:
         self._every_s: float | None = None
 
     def look(self) -> Trainer:
-        """How the job stands now. Raises StoreUnavailableError."""
+        """Return the job's current state. Raises StoreUnavailableError."""
         _, record = newest_lease(self._location)
         url = printable_url(self._location.url)
         if record is None:
@@ -70,7 +71,6 @@ class TrainerSigns:
         )
 
     def _note(self, record: LeaseRecord) -> None:
-        """There is news of it."""
         before, self._newest = self._newest, record
         self._heard_s = self._clock.monotonic_s()
         if before is None:
@@ -79,7 +79,7 @@ class TrainerSigns:
         elif before.holder.nonce != record.holder.nonce:
             self._every_s = None
         else:
-            every_s = (record.renewed_us - before.renewed_us) / 1e6  # both by its own clock
+            every_s = (record.renewed_us - before.renewed_us) / 1e6  # both on the holder's clock
             self._every_s = every_s if every_s >= _LEAST_S else self._every_s
 
     def _state(self, record: LeaseRecord, silent_s: float) -> TrainerState:
@@ -98,10 +98,7 @@ class TrainerSigns:
 
 
 class Trainers:
-    """Looks after the jobs behind some models, each in a thread of its own, so that no store holds up another.
-
-    Safe to use from several threads.
-    """
+    """Monitors of the jobs that train served models, with one thread per store. Thread-safe."""
 
     def __init__(self, clock: Clock, stopped: threading.Event) -> None:
         self._clock = clock
@@ -110,7 +107,7 @@ class Trainers:
         self._watches: dict[tuple[str, int], _Watch] = {}
 
     def follow(self, models: Iterable[FollowedModel]) -> None:
-        """Look after the jobs of these, and no others."""
+        """Monitor exactly the jobs of these models."""
         wanted = {(one.name, one.added): one for one in models}
         with self._changing:
             for key in self._watches.keys() - wanted.keys():
@@ -122,14 +119,14 @@ class Trainers:
                 ).start()
 
     def of(self, name: str) -> Trainer | None:
-        """The job behind a model; None: nobody looks after it, or the first look is not over."""
+        """Return the state of the job that trains a model, or None if it has not been checked yet."""
         with self._changing:
             found = [watch for (known, _), watch in self._watches.items() if known == name]
         return found[0].now() if found else None
 
 
 class _Watch:
-    """One job. is_wanted: False ends it."""
+    """The monitor thread of one job. It exits when `is_wanted` becomes False."""
 
     def __init__(self, model: FollowedModel, clock: Clock) -> None:
         self.is_wanted = True
@@ -139,7 +136,7 @@ class _Watch:
         self._said_s = clock.monotonic_s()
 
     def now(self) -> Trainer | None:
-        """What was seen last, unless that is too long ago."""
+        """Return the last seen state, or "unknown" if that is too old."""
         said, ago_s = self._said, self._clock.monotonic_s() - self._said_s
         if ago_s <= _UNANSWERED_S:
             return said
@@ -155,6 +152,6 @@ class _Watch:
                     signs = TrainerSigns(self._model.name, location, self._clock)
                 self._said, self._said_s = signs.look(), self._clock.monotonic_s()
             except PsError:
-                pass  # now() tells of it once it lasts; replicas say why they cannot read
+                pass  # now() reports a lasting failure, and the replicas report its reason
             if wait(_LOOK_S):
                 return

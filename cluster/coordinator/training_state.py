@@ -1,4 +1,4 @@
-"""How training stands, by what workers report of their assignments: finished, failed, or read in vain."""
+"""Derive from worker heartbeats whether training has finished, failed, or hit too many invalid records."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from trilith.ps.routing_table import RoutingTable
     from trilith.worker.heartbeat import WorkerHeartbeat
 
-# A stream that begins with records of no use is given that long to prove itself before it is saved.
+# If a stream starts with too many invalid records, checkpoints are withheld for up to this long.
 _DOUBT_S = 60.0
 
 
 class TrainingState:
-    """Of one job, from now on. What an assignment before the present one came to has no say."""
+    """The training state of a job, based only on the workers' current assignments."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -25,7 +25,7 @@ class TrainingState:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the stream has ended: after history comes the live stream."""
+        """Whether the stream has ended. The end of the history stage does not count."""
         return self.finished_version is not None
 
     @property
@@ -59,7 +59,7 @@ class TrainingState:
 
     @property
     def failure(self) -> WorkerHeartbeat | None:
-        """The heartbeat of a worker that failed at what it is to do now; None: none did."""
+        """The heartbeat of a worker that failed in its current assignment, or None."""
         job = self._job
         for worker, heartbeat in job.members.workers().items():
             given = job.ownership.of(worker, heartbeat.process)
@@ -70,15 +70,14 @@ class TrainingState:
 
     @property
     def is_in_vain(self) -> bool:
-        """Whether training has ended since too little of the stream was of use."""
+        """Whether training has ended because too many records were invalid."""
         failure = self.failure
         return failure is not None and isinstance(failure.error, UnusableDataError)
 
     def is_worth_saving(self) -> bool:
-        """Whether nothing says that what was read was read in vain.
+        """Return False if too many of the records read so far were invalid.
 
-        While that is in doubt, for a while, it is not saved either: who mends a setting wants to learn from
-        the first record on.
+        Early progress is then not saved, so that a corrected job trains from the first record.
         """
         max_unusable = self._job.plan.train.max_unusable
         is_young = self._job.clock.monotonic_s() - self._began_s < _DOUBT_S
@@ -88,6 +87,5 @@ class TrainingState:
         return bool(unusable <= max_unusable * (learned + unusable))
 
     def _counts(self) -> tuple[int, int]:
-        """Examples learned from, and records that were of no use."""
         states = self._job.members.states()
         return sum(one.examples for one in states), sum(one.quarantine.records for one in states)

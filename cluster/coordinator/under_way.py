@@ -1,4 +1,4 @@
-"""Operations under way: what each waits for, whose turn it is to change the job, and cancelling one that only waits."""
+"""Track operations in flight: what they wait for, which one may change the job, and cancellation."""
 
 from __future__ import annotations
 
@@ -14,36 +14,37 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
 
-# Another operation is waited for so long.
+# How long an operation waits for another one to finish.
 TURN_S = 10.0
-# How soon a cancelled one notices, and how long is waited until it has ended.
+# How often an operation checks for cancellation, and how long cancel() waits for it to end.
 _LOOK_S = 0.1
 _ENDED_S = 20.0
-# What is over sooner is not told.
+# Shorter waits are not logged.
 _SAY_AFTER_S = 2.0
 
 
 class Waiting:
-    """How an operation tells what it waits for. This one tells nobody, and nobody cancels it."""
+    """The interface through which an operation reports its waits. This base class ignores the reports."""
 
     def waits_for(self, what: str, now: str = "") -> None:
-        """Called again and again while it waits. now: how that stands, which changes.
-
-        Raises OperationCancelledError.
+        """Report, on every poll, what the operation waits for and its progress. Raises
+        OperationCancelledError.
         """
 
     def goes_on(self) -> None:
-        """It waits no more. Raises OperationCancelledError."""
+        """Report that the wait is over. Raises OperationCancelledError."""
 
     def changes(self) -> None:
-        """From now on it changes the job, and runs to its end. Raises OperationCancelledError."""
+        """Report that the operation now changes the job and cannot be canceled. Raises
+        OperationCancelledError.
+        """
 
 
 NOBODY = Waiting()
 
 
 class Undertaking(Waiting):
-    """One operation, which its own thread tells of; others look at it, and cancel it."""
+    """One operation in flight. Its own thread reports progress, and other threads may read or cancel it."""
 
     def __init__(self, name: str, clock: Clock, say: Callable[[str], None]) -> None:
         self.name = name
@@ -61,7 +62,7 @@ class Undertaking(Waiting):
         self.ended = threading.Event()
 
     def waits_for(self, what: str, now: str = "") -> None:
-        """Where it takes a while, the job's messages have it once."""
+        """Record the wait, and log it once if it lasts."""
         self._check()
         now_s = self._clock.monotonic_s()
         if what != self._what:
@@ -82,7 +83,7 @@ class Undertaking(Waiting):
             self._is_changing = True
 
     def cancel(self, why: str) -> bool:
-        """Have it end with nothing changed; False: it changes the job already. why: for whoever began it."""
+        """Cancel the operation with a reason. Return False if it has already started to change the job."""
         with self._deciding:
             if self._is_changing:
                 return False
@@ -90,7 +91,6 @@ class Undertaking(Waiting):
             return True
 
     def seen(self) -> Operation:
-        """As others see it."""
         return Operation(self.name, self._waits_for, self._since_us, not self._is_changing)
 
     def _check(self) -> None:
@@ -101,9 +101,9 @@ class Undertaking(Waiting):
 
 
 class Operations:
-    """All that is under way in a job. Safe to use from any thread.
+    """The operations in flight in a job. Thread-safe.
 
-    turn: held by whoever changes the job, an operator or the job itself.
+    An operator command or an automatic operation must hold the lock `turn` to change the job.
     """
 
     def __init__(self, clock: Clock, say: Callable[[str], None]) -> None:
@@ -117,19 +117,18 @@ class Operations:
 
     @property
     def state(self) -> str | None:
-        """What the job is at instead of training, while somebody has the turn; None: nothing."""
+        """The job state to report while an operation holds the lock, or None."""
         return self._state
 
     def listed(self) -> tuple[Operation, ...]:
-        """What is under way, in the order in which it began."""
         with self._changing:
             return tuple(one.seen() for one in self._under_way)
 
     @contextmanager
     def begun(self, name: str, *, is_single: bool = False) -> Iterator[Undertaking]:
-        """An operation of an operator, under way.
+        """Register an operator command for the duration of the context.
 
-        is_single: refused while another of its kind is, which is the first word of its name. Raises JobBusyError.
+        With `is_single`, raises JobBusyError if an operation whose name has the same first word is in flight.
         """
         one = Undertaking(name, self._clock, self._say)
         with self._changing:
@@ -146,12 +145,12 @@ class Operations:
 
     @contextmanager
     def last(self, name: str) -> Iterator[Undertaking]:
-        """The end of the job is under way: whatever only waits is cancelled, and nobody cancels this."""
+        """Register the job's shutdown, which cancels all waiting operations and cannot be canceled itself."""
         one = Undertaking(name, self._clock, self._say)
         one.changes()
         with self._changing:
             for other in self._under_way:
-                other.cancel("the job ends")
+                other.cancel("the job is stopping")
             self._under_way.append(one)
         try:
             yield one
@@ -163,9 +162,9 @@ class Operations:
     def alone(
         self, one: Undertaking, state: str | None, *, patience_s: float = TURN_S
     ) -> Iterator[None]:
-        """Its turn to change the job. state: what status tells of meanwhile.
+        """Hold the lock for changing the job, and report `state` as the job's state meanwhile.
 
-        patience_s: how long it waits for others. Raises JobBusyError, OperationCancelledError.
+        Raises JobBusyError if the lock is not free within `patience_s`, or OperationCancelledError.
         """
         by_s = self._clock.monotonic_s() + patience_s
         while not self.turn.acquire(timeout=_LOOK_S):
@@ -182,37 +181,37 @@ class Operations:
             self.turn.release()
 
     def cancel(self, name: str | None = None) -> Operation:
-        """Cancel an operation that only waits, and wait until it has ended.
+        """Cancel the newest operation with this name (default: the only one), and wait until it ends.
 
-        name: None: the only one there is; of several with one name the latest.
-        Raises SpecError where it is not clear which, JobBusyError where it changes the job already.
+        Raises SpecError if there is no clear match, or JobBusyError if it is already changing the job.
         """
         with self._changing:
             found = list(self._under_way)
         chosen = [one for one in found if name in (None, one.name)]
         names = ", ".join(repr(one.name) for one in found)
         if not found:
-            raise SpecError("nothing is under way that could be cancelled")
+            raise SpecError("there is no operation in progress to cancel")
         if not chosen:
-            raise SpecError(f"there is no operation {name!r} under way; there is {names}")
+            raise SpecError(f"no operation {name!r} is in progress; in progress: {names}")
         if name is None and len(chosen) > 1:
-            raise SpecError(f"several operations are under way; say which to cancel: {names}")
+            raise SpecError(f"several operations are in progress; name the one to cancel: {names}")
         one = chosen[-1]
         seen = one.seen()
         if not one.cancel("by an operator"):
             raise JobBusyError(
-                f"{one.name} changes the job already, so it cannot be cancelled any more; it goes on to its end"
+                f"{one.name} is already changing the job, so it can no longer be canceled; it will run "
+                "to completion"
             )
         one.ended.wait(_ENDED_S)
         return seen
 
 
 def _called(holder: Undertaking | None) -> str:
-    """None: the guard, or the change from history to the live stream."""
-    return "what the job does by itself" if holder is None else holder.name
+    """Return the lock holder's name. None stands for the guard or the switch to the live stream."""
+    return "an automatic operation" if holder is None else holder.name
 
 
 def _refused(holder: Undertaking | None, name: str) -> JobBusyError:
     return JobBusyError(
-        f"{_called(holder)} is under way, so {name} was not started; try again once it has ended"
+        f"{_called(holder)} is in progress, so {name} was not started; try again when it has finished"
     )

@@ -1,4 +1,4 @@
-"""Warm start: a new model begins with what another one's checkpoint holds, where that fits."""
+"""Warm start: initialize a new model from the compatible parts of another model's checkpoint."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class WarmStart:
-    """What to begin with.
+    """A planned warm start.
 
-    plan: with features in the slots that the other model has them in. manifest: the other model's checkpoint. reset:
-    names of which nothing is taken over. told: what is taken over and what is not, a line each.
+    plan: Uses the source model's feature slots. manifest: The source checkpoint.
+    reset: The names that are not copied. told: Log lines that describe what is copied.
     """
 
     plan: Plan
@@ -40,10 +40,9 @@ class WarmStart:
 
 
 def fit_to_other(plan: Plan, wanted: InitFromSection, reset: Collection[str]) -> WarmStart:
-    """Compare a new job with the model that it begins with; nothing of that is read yet.
+    """Plan a warm start without reading any weights. The names in `reset` are never copied.
 
-    reset: names that are to begin afresh in any case. Raises NoCheckpointError, SpecError, StoreUnavailableError,
-    ForeignFileError, JobFileError.
+    Raises NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError, JobFileError.
     """
     location = open_location(wanted.url)
     catalog = Catalog(location)
@@ -53,37 +52,37 @@ def fit_to_other(plan: Plan, wanted: InitFromSection, reset: Collection[str]) ->
     where = printable_url(location.url)
     if manifest is None or not manifest.holds_model:
         raise NoCheckpointError(
-            f"store {where} holds no model to begin with; init_from needs the store of a job that has learned "
-            "something"
+            f"store {where} holds no model to start from; init_from needs the store of a job that has "
+            "trained"
         )
     stored, dropped = manifest.description, frozenset(reset)
     while True:
-        # What is dropped frees slots, and what reads it changes too.
+        # Dropping a feature frees its slot and changes the variables that read it, so repeat.
         fitted = plan.fitted(Learned(stored, tuple(dropped)))
         found = misfits(stored, describe(fitted.shards), dropped)
         if not found.reset:
             break
         dropped |= found.reset
     named = misfits(stored, describe(fitted.shards), frozenset(reset))
-    told = (f"begins with checkpoint {manifest.at.epoch} of {where}", *named.told())
+    told = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.told())
     return WarmStart(fitted, manifest, dropped, told)
 
 
 def write_start(
     start: WarmStart, location: Location, at: Cursor, say: Callable[[str], None]
 ) -> Manifest:
-    """Write what goes over as bases of the job's own store; the checkpoint they are of.
+    """Write the copied weights as base snapshots in the job's store, and return their uncommitted manifest.
 
-    No manifest names them yet, so a crash leaves files that nobody uses. at: an epoch that the store has nothing of,
-    and the caller's generation. Memory: see ps.store.reshard. Raises SpecError, StoreError.
+    `at` is an unused epoch with the caller's generation. See ps.store.reshard for memory use. Raises
+    SpecError, StoreError.
     """
     plan, other = start.plan, start.manifest
     assert plan.init_from is not None and plan.store is not None  # noqa: S101, PT018  # else there is no start
     source = open_location(plan.init_from.url)
     specs = plan.shards
-    progress = ThrottledProgress("taking over the other model", say)
+    progress = ThrottledProgress("copying the source model", say)
     transfer = TransferFilter(other, specs, start.reset)
-    # Shards may be mixed though they stood at different positions: these are of the other model's stream.
+    # The positions belong to the other model's stream, so its shards need not be aligned.
     chains = tuple(replace(chain, positions={}) for chain in other.shards)
     manifest, damaged = replace(other, shards=chains, positions={}, aligned=True), set[str]()
     while True:
@@ -103,7 +102,7 @@ def write_start(
             way = Catalog(source).chain_without(manifest, damaged)
             if way is None:
                 raise
-            say(f"{error}; taking other files")
+            say(f"{error}; restoring from other files")
             manifest = way
         else:
             return replace(

@@ -1,4 +1,4 @@
-"""What closes the loop beside a model, in one process on either fleet: the events service and the joiner."""
+"""Run a job's events service and joiner in one process, on either fleet."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.standing import JoinStanding
     from trilith.job.plan import Plan
 
-# A joiner that fails begins again from its last commit after so long.
+# A failed joiner restarts from its last commit after this delay.
 _PAUSE_S = 2.0
 _JOIN_S = 10.0
-# After a pause it waits so much longer than for idle partitions, for what was on its way meanwhile.
+# After a pause, the joiner waits this much beyond the idle timeout for events that were in flight.
 _BEYOND_IDLE_S = 15.0
 # Opening streams takes milliseconds.
 _OPEN_S = 5.0
 
 
 class ClosedLoop:
-    """The parts that the plan names, running from start() to close(). One thread starts and closes it.
+    """The plan's events service and joiner. Call start() and close() from the same thread.
 
-    Other machines need a joiner of their own (`trilith join`) only where one thread is not enough.
+    A separate `trilith join` process is needed only if one joiner thread is too slow.
     """
 
     def __init__(self, plan: Plan, clock: Clock, say: Callable[[str], None]) -> None:
-        """say: told by any thread what a person should know."""
+        """`say` receives messages for the user, from any thread."""
         self._plan = plan
         self._clock = clock
         self._say = say
@@ -51,19 +51,19 @@ class ClosedLoop:
 
     @property
     def joining(self) -> JoinStanding | None:
-        """How its joiner stands; None: it has none."""
+        """The joiner's status, or None if the job has no joiner."""
         return None if self._plan.open_join is None else self._watch.standing
 
     @property
     def address(self) -> str | None:
-        """host:port of the events service; None: there is none."""
+        """The events service's host:port, or None if the job has none."""
         return None if self._server is None else self._server.address
 
     def start(self) -> None:
-        """Join, and take events. Raises ingest.errors.EventsStartError; then close() ends what was started.
+        """Start the joiner and the events service. If this raises EventsStartError, call close().
 
-        The joiner opens its streams first: who appends or reads would have them made meanwhile, by a writer that
-        is in its way.
+        The joiner opens its streams first, because otherwise a client could create them and lock the joiner
+        out.
         """
         plan = self._plan
         if plan.open_join is not None:
@@ -79,7 +79,7 @@ class ClosedLoop:
             put_up_signpost(plan.events, self._server.address)
 
     def append_impressions(self, records: pa.RecordBatch) -> None:
-        """Write what a replica showed; returns once it is durable. Raises ingest.errors.SinkError."""
+        """Append a replica's impressions, and return when they are durable. Raises ingest.errors.SinkError."""
         settings = self._plan.serve.impressions
         if self._append_to_topic is not None:
             self._append_to_topic(records)
@@ -87,7 +87,7 @@ class ClosedLoop:
             self._server.streams.stream(settings.stream).append(records)
 
     def close(self) -> None:
-        """End what was started: first the service, then the joiner. Idempotent."""
+        """Stop the events service and then the joiner. Idempotent."""
         self._stop.set()
         self._stack.close()
 
@@ -98,7 +98,7 @@ class ClosedLoop:
         from trilith.ingest.joiner.process import JoinerProcess
 
         told = ""
-        self._watch.begin(_BEYOND_IDLE_S)  # its disk may hang before it has opened anything
+        self._watch.begin(_BEYOND_IDLE_S)  # the disk may hang before anything is open
         while not self._stop.is_set() and self._plan.open_join is not None:
             try:
                 with self._plan.open_join() as plan:
@@ -113,5 +113,5 @@ class ClosedLoop:
                 self._watch.fail(str(error))
                 if str(error) != told:
                     told = str(error)
-                    self._say(f"joining stands still: {told}; trying again")
+                    self._say(f"the joiner has stalled: {told}; retrying")
                 self._stop.wait(_PAUSE_S)

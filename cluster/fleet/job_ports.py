@@ -1,4 +1,4 @@
-"""The ports of a job: held before its store is claimed, so that a second start ends at once."""
+"""Reserve a job's ports before taking its store, so that a duplicate start fails at once."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 Service = Literal["admin", "events", "serve"]
 
-_ANY_PORT = "or set its port to 0 for any free one"
+_ANY_PORT = "or set its port to 0 to pick a free port"
 
 
 class JobPorts:
-    """The fixed ports on which a job of this process will listen."""
+    """A reservation of the fixed ports on which this process will listen."""
 
     def __init__(self, plan: Plan, *services: Service) -> None:
         """Hold the ports of these services.
@@ -36,7 +36,9 @@ class JobPorts:
                 kind = AdminStartError if service == "admin" else ServerStartError
                 try:
                     if (host, port) in waited_at:
-                        waited_at.remove((host, port))  # a second key with the same is refused
+                        waited_at.remove(
+                            (host, port)
+                        )  # so that a second key with this address is rejected
                     else:
                         self._held[service].append(HeldPort(host, port))
                 except PortUnavailableError as error:
@@ -47,14 +49,14 @@ class JobPorts:
                     taken[port] = key
 
     def release(self, *services: Service) -> None:
-        """Let the servers of these services have their ports, at once; none: of all. Again: no effect."""
+        """Free the ports of these services (default: all) for their servers. Idempotent."""
         for service in services or self._held:
             for port in self._held[service]:
                 port.release()
 
 
 def _addresses(plan: Plan, service: Service) -> Iterator[tuple[str, str, int]]:
-    """(key of the job file, host, port) of every server."""
+    """Yield the job-file key, host and port of each server of a service."""
     if service == "admin":
         if plan.admin is not None:
             yield "admin.listen", plan.admin.host, plan.admin.port
@@ -70,12 +72,13 @@ def _addresses(plan: Plan, service: Service) -> Iterator[tuple[str, str, int]]:
 
 
 def share_ports(plan: Plan, claims: ExitStack) -> None:
-    """Have this process share the ports of its servers with the others of its store, until claims is closed (serving.server.port_claims).
+    """Share the serving ports with the store's other processes until `claims` closes
+    (serving.server.port_claims).
 
-    Raises ServerStartError where anybody else has one.
+    Raises ServerStartError if an unrelated process has one of the ports.
     """
     if plan.store is None or plan.serve.processes > 1:
-        JobPorts(plan, "serve").release()  # they are shared with nobody
+        JobPorts(plan, "serve").release()  # these ports are not shared
         return
     for key, host, port in _addresses(plan, "serve"):
         try:

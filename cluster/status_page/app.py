@@ -1,4 +1,4 @@
-"""The addresses of the status page: the page, its figures as JSON, the same for Prometheus, and a dashboard for Grafana."""
+"""The status page's routes: the page, its JSON, Prometheus metrics, a Grafana dashboard and alert rules."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _JSON = "application/json"
 _CSS, _SCRIPT = "text/css; charset=utf-8", "text/javascript; charset=utf-8"
-# By address: the package that has the file, its name there, and what it is.
+# By URL path: the package that ships the file, its name and its content type.
 _PAGE, _CHARTS = "trilith.cluster.status_page", "trilith.base"
 _ASSETS: Mapping[str, tuple[str, str, str]] = {
     "/": (_PAGE, "page.html", "text/html; charset=utf-8"),
@@ -53,9 +53,7 @@ class StatusApp:
         document: Callable[[float, bool], bytes],
         tokens: Tokens | None,
     ) -> None:
-        """document: of a moment and whether of the last day, the JSON for the page. tokens: None: whoever reaches this
-        machine's own address may read.
-        """
+        """`document(after_s, coarse)` returns the page's JSON. Without `tokens`, only localhost is served."""
         self._registry = registry
         self._document = document
         self._tokens = tokens
@@ -70,14 +68,19 @@ class StatusApp:
     def _answer(self, request: web.BaseRequest) -> web.Response:
         path = request.path
         if request.method not in ("GET", "HEAD"):
-            return _text(HTTPStatus.METHOD_NOT_ALLOWED, "this page is for reading; use ps-admin")
+            return _text(
+                HTTPStatus.METHOD_NOT_ALLOWED,
+                "the status page is read-only; use ps-admin to change the job",
+            )
         if path == "/metrics":
             return metrics_response(self._registry, request)
         if path == "/status.json":
             try:
                 after_s = float(request.query.get("after") or 0)
             except ValueError:
-                return _text(HTTPStatus.BAD_REQUEST, "after is a time, in seconds since 1970")
+                return _text(
+                    HTTPStatus.BAD_REQUEST, "the parameter `after` must be a Unix time in seconds"
+                )
             return web.Response(
                 body=self._document(after_s, bool(request.query.get("day"))),
                 headers={"Content-Type": _JSON},
@@ -87,30 +90,36 @@ class StatusApp:
             return web.Response(body=asset(package, name), headers={"Content-Type": kind})
         return _text(
             HTTPStatus.NOT_FOUND,
-            "there are /, /status.json, /metrics, /grafana.json and /alerts.yml",
+            "not found; the paths are /, /status.json, /metrics, /grafana.json and /alerts.yml",
         )
 
     def _refusal(self, request: web.BaseRequest) -> web.Response | None:
-        """Why somebody may not read; None: he may."""
+        """Return an error response if the request is not authorized, else None."""
         if self._tokens is None:
-            # A page from elsewhere may have its name lead here, and read with the browser's help.
+            # Check the Host header to prevent DNS rebinding.
             host = request.headers.get("Host", "")
             host = host_of(host) if host.rpartition(":")[2].isdigit() else host
             if is_loopback(host):
                 return None
-            return _text(HTTPStatus.FORBIDDEN, "ask for localhost, or give the status page tokens")
+            return _text(
+                HTTPStatus.FORBIDDEN,
+                "open the status page as localhost, or set status_page.tokens to allow other host names",
+            )
         refusal = self._tokens.refusal(_token(request.headers.get("Authorization", "")))
         if refusal is None:
             return None
         if refusal.retry_after_s is not None:
             return _text(HTTPStatus.TOO_MANY_REQUESTS, refusal.why)
-        # Browsers ask for a name and a password then.
-        asked = ("WWW-Authenticate", 'Basic realm="The token is the password; any name does"')
+        # This header makes browsers prompt for a user name and a password.
+        asked = (
+            "WWW-Authenticate",
+            'Basic realm="Enter any user name, and the token as the password"',
+        )
         return _text(HTTPStatus.UNAUTHORIZED, refusal.why, asked)
 
 
 def _token(authorization: str) -> bytes:
-    """Of `Bearer TOKEN`, or of `Basic` with any name and the token as password."""
+    """Return the token of a Bearer header, or the password of a Basic header."""
     scheme, _, said = authorization.partition(" ")
     if scheme.lower() == "bearer":
         return said.strip().encode(errors="replace")
@@ -123,7 +132,6 @@ def _token(authorization: str) -> bytes:
 
 
 def asset(package: str, name: str) -> bytes:
-    """A file that is shipped with a package."""
     return files(package).joinpath("assets", name).read_bytes()
 
 

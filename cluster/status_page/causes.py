@@ -1,4 +1,4 @@
-"""Which problems follow from which: so that a cause is told before what comes of it, and nobody guesses at what is known."""
+"""Link health problems to their likely causes, so that a cause is reported before its effects."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.reports import Kind, Problem
 
-# By kind, what it may follow from, the likeliest first. No kind follows from itself, over whatever way.
+# The possible causes of each kind of problem, most likely first. The graph has no cycles.
 CAUSES: Mapping[Kind, Sequence[Kind]] = {
     "leader": ("shard", "store"),
     "source": ("events",),
@@ -24,14 +24,14 @@ CAUSES: Mapping[Kind, Sequence[Kind]] = {
     "requests": ("replica", "serving"),
     "predictions": ("learning", "weights"),
 }
-# What says nothing new beside its cause: somebody has wanted it so.
+# (effect, cause) pairs in which the effect is intended, and so is not reported.
 _MEANT: frozenset[tuple[Kind, Kind]] = frozenset({("weights", "guard"), ("weights", "paused")})
 
 
 def in_order(found: Sequence[Problem]) -> list[Problem]:
-    """The worst first, each followed by what comes of it; that has the cause in place of advice, which was a guess.
+    """Sort problems worst first, each followed by its effects, which get their cause instead of advice.
 
-    A cause is as bad as the worst that comes of it.
+    A cause takes the level of its worst effect.
     """
     first: dict[Kind, Problem] = {}
     for one in found:
@@ -51,7 +51,7 @@ def in_order(found: Sequence[Problem]) -> list[Problem]:
             followers.setdefault(id(cause), []).append(one)
 
     def told(problem: Problem, cause: str) -> Iterator[Problem]:
-        """With all that comes of it. It is told of once: whatever has a cause has only that one."""
+        """Yield a problem and then its effects. Each problem has at most one cause, so none repeats."""
         after = [list(told(one, problem.text)) for one in followers.get(id(problem), ())]
         levels = [problem.level, *(one.level for some in after for one in some)]
         advice = "" if cause else problem.advice

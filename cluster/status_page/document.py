@@ -1,4 +1,4 @@
-"""What the status page shows, as one JSON object."""
+"""The JSON document behind the status page."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.incidents import Incidents
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
-# Of a float32, and as many as a person reads.
+# Significant digits to keep, which is enough for display.
 _DIGITS = 5
 
 
 def document(
     job: JobSnapshot, history: History, incidents: Incidents, after_s: float, *, coarse: bool
 ) -> bytes:
-    """The job now, and its course after a moment. coarse: of the last day, else of the last half hour."""
+    """Encode the job's state and its history after `after_s`, from the last half hour or (`coarse`) day."""
     status, lately = job.status, history.lately
     found: dict[str, Any] = {
         "job": status.job,
@@ -105,7 +105,6 @@ def document(
 
 
 def _tables(job: JobSnapshot) -> list[dict[str, Any]]:
-    """Each table over all shards."""
     found: dict[str, dict[str, Any]] = {}
     counts = ("rows", "rows_admitted", "rows_expired", "rows_evicted", "occurrences_refused")
     for some in job.tables.values():
@@ -117,7 +116,6 @@ def _tables(job: JobSnapshot) -> list[dict[str, Any]]:
 
 
 def _history(series: Series) -> dict[str, Any]:
-    """By column, the values in the order of time."""
     columns: Sequence[Sequence[float]] = series.columns.T.tolist()
     return {
         "every_s": series.every_s,
@@ -127,7 +125,7 @@ def _history(series: Series) -> dict[str, Any]:
 
 
 def _finite(value: Any) -> Any:
-    """As JSON has it: without NaN, and numbers as short as they can be read."""
+    """Prepare a value for JSON: replace non-finite floats with None, and round the others."""
     if isinstance(value, float):
         if not math.isfinite(value):
             return None

@@ -1,4 +1,4 @@
-"""What is wrong with a job now, in words that say what to do."""
+"""Detect a job's current health problems, each with advice."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot
     from trilith.serving.server.request_counts import RequestCounts
 
-# Of the requests of the last half minute.
+# The tolerated fraction of failed requests in the last half minute.
 _FAILED_SHARE = 0.01
 _FEW_CALLS = 100
 MISCALIBRATED = 0.1
-# Of the luck that a window of so many positives has.
+# Report miscalibration only beyond this many standard errors.
 _BEYOND_LUCK = 4.0
-# What the caller did wrong, or gave up.
+# These statuses are not the server's fault.
 _OF_CALLERS = ("OK", "INVALID_ARGUMENT", "NOT_FOUND", "UNAUTHENTICATED", "CANCELLED")
-# Of several problems of one kind, the first is taken for the cause of others.
+# Among several problems of one kind, the first counts as the cause of others.
 _RULES = (of_processes, of_shards, of_learning, of_trainers, of_replicas)
 
 
 def problems_of(job: JobSnapshot) -> list[Problem]:
-    """What is wrong, the worst first, and a cause before what comes of it."""
+    """Return the job's problems, worst first and causes before effects."""
     return in_order(
         [
             *_of_state(job),
@@ -53,13 +53,13 @@ def _of_quality(job: JobSnapshot) -> Iterator[Problem]:
 def _of_state(job: JobSnapshot) -> Iterator[Problem]:
     status = job.status
     if status.state == "failed":
-        yield Problem("bad", "The job has failed", "its log says why; start it again")
+        yield Problem("bad", "The job has failed", "check its log, then restart it")
     for what in status.paused:
         kind: Kind = "paused" if what == "publishing" else "job"
         yield Problem("warning", f"{what.capitalize()} is paused", f"ps-admin resume {what}", kind)
     failed = [worker.worker for worker in job.workers if worker.phase == "failed"]
     if failed and status.state != "failed":
-        yield Problem("bad", f"Worker {listed(failed)} has failed", "the log says why")
+        yield Problem("bad", f"Worker {listed(failed)} has failed", "check the job's log")
 
 
 def _of_guard(job: JobSnapshot) -> Iterator[Problem]:
@@ -69,10 +69,10 @@ def _of_guard(job: JobSnapshot) -> Iterator[Problem]:
     reasons = "; ".join(guard.reasons)
     yield Problem(
         "bad",
-        f"The guard holds publishing: {reasons}",
-        f"replicas serve epoch {guard.epoch:,} meanwhile; it goes on once the data are as usual"
+        f"The guard is holding back model updates: {reasons}",
+        f"replicas serve model version {guard.epoch:,} until the data is normal again"
         if guard.epoch
-        else "it goes on once the data are as usual",
+        else "updates resume when the data is normal again",
         "guard",
     )
 
@@ -80,9 +80,9 @@ def _of_guard(job: JobSnapshot) -> Iterator[Problem]:
 def _of_store(job: JobSnapshot) -> Iterator[Problem]:
     store = job.status.store
     if store is not None and store.state == "failing":
-        why = store.last_error or "it does not answer"
-        text = f"Checkpoints are not saved: {why}"
-        yield Problem("bad", text, "training goes on meanwhile", "store")
+        why = store.last_error or "the store does not respond"
+        text = f"Checkpoints are not being saved: {why}"
+        yield Problem("bad", text, "training continues meanwhile", "store")
 
 
 def _of_requests(lately: RequestCounts) -> Iterator[Problem]:
@@ -95,9 +95,9 @@ def _of_requests(lately: RequestCounts) -> Iterator[Problem]:
     if lately.calls >= _FEW_CALLS and share > _FAILED_SHARE:
         worst = max(failed, key=lambda code: failed[code])
         advice = (
-            "they ask for more than the replicas can answer: add some"
+            "the replicas are overloaded; add more"
             if worst == "RESOURCE_EXHAUSTED"
-            else "the log of the replicas says why"
+            else "check the replicas' logs"
         )
         yield Problem("bad", f"{share:.0%} of requests fail, most with {worst}", advice, "requests")
 
@@ -111,7 +111,7 @@ def _of_predictions(job: JobSnapshot) -> Iterator[Problem]:
         way = "more" if calibration > 1 else "less"
         yield Problem(
             "warning",
-            f"Predictions promise {abs(calibration - 1):.0%} {way} than came true in the latest window",
-            "the stream has changed, or the model has just begun",
+            f"The model predicted {abs(calibration - 1):.0%} {way} than was observed in the latest window",
+            "the data has changed, or the model is new",
             "predictions",
         )

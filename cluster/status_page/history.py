@@ -1,4 +1,4 @@
-"""How a job stood over time: the last half hour every other second, the last day every two minutes."""
+"""A job's recent metrics: the last half hour every two seconds, and the last day every two minutes."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
 EVERY_S = 2.0
-# Half an hour, and a day.
+# The sample counts for half an hour and for a day.
 _FINE, _COARSE = 900, 720
 _FINE_PER_COARSE = 60
-# Requests are counted over so many samples: a few seconds have too few for a percentile.
+# Request metrics cover this many samples, because a few seconds are too few for a percentile.
 _LATELY = 15
 
 
 class Sample(NamedTuple):
-    """A job at one moment; NaN: not known. staleness_s: from reading an example to serving what it taught, on the
-    replica furthest behind; while nothing reaches it, the age of what it serves; not known while another job's model
-    answers. auc, log_loss, rmse, calibration: of the
-    latest closed window of event time; before there is one, of all examples. latency: of the last half minute.
+    """A job's key metrics at one moment. Unknown values are NaN. Latencies cover the last half minute.
+
+    staleness_s: Time from reading an example to serving its update on the worst replica, or the age of the
+        weights if no updates arrive. Unknown while another job's model is live.
+    auc, log_loss, rmse, calibration: For the latest closed window, or for all examples until one closes.
     """
 
     examples_per_s: float
@@ -46,7 +47,7 @@ _UNKNOWN = Sample(*[float("nan")] * len(Sample._fields))
 
 
 class Series(NamedTuple):
-    """at_s: float64[n], wall time; columns: float32[n, len(Sample._fields)]."""
+    """Samples over time: n wall-clock times, and float32[n, len(Sample._fields)] values."""
 
     every_s: float
     at_s: list[float]
@@ -54,7 +55,7 @@ class Series(NamedTuple):
 
 
 class History:
-    """Samples of one job. note() is one thread's; the rest may be asked by any."""
+    """The sample history of one job. Only one thread may call note(), but any thread may read."""
 
     def __init__(self) -> None:
         self._changing = threading.Lock()
@@ -62,25 +63,25 @@ class History:
         self._coarse: deque[tuple[float, Sample]] = deque(maxlen=_COARSE)
         self._since_coarse = 0
         self._requests: dict[tuple[int, str], RequestCounts] = {}
-        # What each sample's time span had.
+        # The length and the request counts of each recent sample's interval.
         self._lately: deque[tuple[float, RequestCounts]] = deque(maxlen=_LATELY)
         self._before_s: float | None = None
 
     @property
     def lately(self) -> RequestCounts:
-        """Calls to Predict of the last half minute."""
+        """The Predict requests of the last half minute."""
         with self._changing:
             return together(requests for _, requests in self._lately)
 
     @property
     def latest(self) -> Sample:
-        """The newest; nothing is known before the first."""
+        """The newest sample, or all NaN before the first."""
         with self._changing:
             return self._fine[-1][1] if self._fine else _UNKNOWN
 
     def note(self, job: JobSnapshot) -> None:
-        """Take in how a job stands. Times must rise."""
-        now_s = round(job.status.now_us / 1e6, 2)  # as it is told
+        """Add a sample of the job. Times must increase."""
+        now_s = round(job.status.now_us / 1e6, 2)  # the precision that clients see
         span_s = 0.0 if self._before_s is None else now_s - self._before_s
         self._before_s = now_s
         requests = self._new_requests(job)
@@ -97,7 +98,7 @@ class History:
                 self._coarse.append((now_s, _mean([one for _, one in latest])))
 
     def series(self, after_s: float = 0.0, *, coarse: bool = False) -> Series:
-        """What was noted after a moment."""
+        """Return the samples after a time."""
         with self._changing:
             kept = [
                 (at, one) for at, one in (self._coarse if coarse else self._fine) if at > after_s
@@ -113,9 +114,10 @@ class History:
         return calls / spans_s if spans_s else float("nan")
 
     def _new_requests(self, job: JobSnapshot) -> RequestCounts:
-        """What came since the last sample, on all replicas.
+        """Return the requests since the last sample, summed over all replicas.
 
-        One that has been started again began with nothing; one that is heard of for the first time may have answered for days.
+        A restarted replica counts from zero. A replica seen for the first time is skipped, as it may be days
+        old.
         """
         known = {(one.replica, one.process): one.counts.requests for one in job.replicas}
         heard = {replica for replica, _ in self._requests}
@@ -161,7 +163,7 @@ def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> S
 
 
 def _mean(samples: list[Sample]) -> Sample:
-    """Of what is known."""
+    """Return the mean of the samples, ignoring NaN."""
     columns = np.array(samples, np.float64)
     known = ~np.isnan(columns)
     sums, counts = np.where(known, columns, 0.0).sum(axis=0), known.sum(axis=0)

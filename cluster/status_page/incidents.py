@@ -1,4 +1,4 @@
-"""What people were told of a job lately: operators' doings, the guard's alarms, who died and who is back."""
+"""A job's recent messages, such as operator commands, guard alarms and process restarts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _MOST = 50
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """at_us: when it was said last, wall time. times: how often in a row."""
+    """A message, with the wall time of its last occurrence and its number of consecutive repeats."""
 
     at_us: int
     text: str
@@ -25,7 +25,7 @@ class Incident:
 
 
 class Incidents:
-    """The latest messages of a job. Safe to use from several threads."""
+    """The latest messages of a job. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -33,7 +33,7 @@ class Incidents:
         self._kept: deque[Incident] = deque(maxlen=_MOST)
 
     def beside(self, say: Callable[[str], None]) -> Callable[[str], None]:
-        """Says what it is told, and keeps it."""
+        """Wrap a message callback so that its messages are also recorded here."""
 
         def note_and_say(message: str) -> None:
             self.note(message)
@@ -51,6 +51,5 @@ class Incidents:
                 self._kept.append(Incident(now_us, text))
 
     def latest(self) -> list[Incident]:
-        """Those kept, the newest first."""
         with self._changing:
             return list(reversed(self._kept))

@@ -1,4 +1,4 @@
-"""The figures of a job for Prometheus: every part of it, from one address."""
+"""Export the metrics of all of a job's processes to Prometheus from one endpoint."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot
     from trilith.ps.status import TableStatus
 
-# Labels and the value that has them.
+# A sample's label values and its value.
 _Sample = tuple[tuple[object, ...], float | None]
 
 _BOUNDS = (*(f"{bound:g}" for bound in LATENCY_BUCKETS_S), "+Inf")
@@ -36,13 +36,13 @@ _STATES = (
 
 
 class JobMetrics:
-    """A collector of prometheus_client. take: the job as it is now."""
+    """A prometheus_client collector. `take` returns the job's current snapshot."""
 
     def __init__(self, take: Callable[[], JobSnapshot]) -> None:
         self._take = take
 
     def describe(self) -> tuple[()]:
-        """Nothing is asked of the job at registration."""
+        """Return nothing, so that registration does not query the job."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
@@ -59,7 +59,7 @@ class JobMetrics:
 
 
 def _gauge(name: str, text: str, samples: Iterable[_Sample], labels: Sequence[str] = ()) -> Metric:
-    """Without what is not known."""
+    """Return a gauge family without the samples whose value is None."""
     family = GaugeMetricFamily(f"trilith_{name}", text, labels=labels)
     for values, value in samples:
         if value is not None:
@@ -85,38 +85,39 @@ def _job(job: JobSnapshot) -> Iterator[Metric]:
     status = job.status
     yield _gauge(
         "job_info",
-        "1, with what runs: the job's name, its model, the version of Trilith and the coordinator's host.",
+        "Always 1. The labels give the job name, the model, the Trilith version and the coordinator's "
+        "host.",
         [((status.job, status.model, status.version, status.host), 1)],
         ("name", "model", "version", "host"),
     )
     yield _gauge(
         "job_state",
-        "1 for what the job is at now.",
+        "1 for the job's current state, 0 for the other states.",
         [((state,), float(status.phase == state)) for state in _STATES],
         ("state",),
     )
     found = problems_of(job)
     yield _gauge(
         "job_problems",
-        "What is wrong now, as the status page tells it, by level.",
+        "Number of current problems on the status page, by level.",
         [((level,), sum(one.level == level for one in found)) for level in LEVELS],
         ("level",),
     )
     yield _gauge(
         "job_problem",
-        "1 for each kind of thing that is wrong now; cause: no, where it follows from another one.",
+        "1 for each kind of current problem. The label cause is no if another problem causes it.",
         [((kind, level, cause), 1) for kind, level, cause in _kinds(found)],
         ("kind", "level", "cause"),
     )
     yield _gauge(
         "job_process_up",
-        "0 for a process of the job that has ended or hangs.",
+        "1 if a process of the job is up, 0 if it has exited or hangs.",
         [((name,), float(name not in job.absent)) for name in _processes(job)],
         ("process",),
     )
     yield _gauge(
         "job_start_timestamp_seconds",
-        "When the coordinator started, since the Unix epoch.",
+        "Start time of the coordinator, in Unix seconds.",
         _one(status.started_us / 1e6),
     )
 
@@ -126,7 +127,6 @@ def _kinds(found: Sequence[Problem]) -> Iterable[tuple[str, str, str]]:
 
 
 def _processes(job: JobSnapshot) -> list[str]:
-    """Those that should be up."""
     wanted = job.wanted
     names = [
         f"shard-{s}.{seat}" for s in range(wanted.shards) for seat in range(1 + wanted.standbys)
@@ -138,15 +138,15 @@ def _processes(job: JobSnapshot) -> list[str]:
 
 def _training(job: JobSnapshot) -> Iterator[Metric]:
     status = job.status
-    yield _counter("training_examples", "Examples learned from.", _one(status.examples))
+    yield _counter("training_examples", "Examples trained on.", _one(status.examples))
     yield _gauge(
         "training_event_timestamp_seconds",
-        "Event time of the newest example read, since the Unix epoch.",
+        "Event time of the newest example read, in Unix seconds.",
         _one(status.event_ts_us / 1e6),
     )
     yield _gauge(
         "training_quality",
-        "Progressive validation: over all examples, and over the latest closed window of event time.",
+        "Progressive validation metrics, over all examples and over the latest closed event-time window.",
         [
             ((name.removeprefix("window_"), "window" if "window_" in name else "all"), value)
             for name, value in status.metrics.items()
@@ -155,21 +155,21 @@ def _training(job: JobSnapshot) -> Iterator[Metric]:
     )
     yield _counter(
         "training_quarantined",
-        "Records that could not be learned from, by reason.",
+        "Invalid records that were not trained on, by reason.",
         [((reason,), count) for reason, count in status.quarantined.items()],
         ("reason",),
     )
     yield _counter(
-        "training_late", "Examples that came later than source.lateness allows.", _one(job.late)
+        "training_late", "Examples that arrived later than source.lateness allows.", _one(job.late)
     )
     yield _counter(
         "training_repeated",
-        "Records left out, as their events had been learned from (source.unique).",
+        "Records skipped as duplicates of earlier events (source.unique).",
         _one(job.repeated),
     )
     yield _counter(
         "training_batches_dropped",
-        "Batches whose gradient was not finite.",
+        "Batches dropped because their gradient was not finite.",
         _one(job.batches_dropped),
     )
     skew = WorkerSkew.of(status.shards)
@@ -180,7 +180,7 @@ def _training(job: JobSnapshot) -> Iterator[Metric]:
     )
     yield _gauge(
         "training_event_time_spread_seconds",
-        "Recent mean of the event time between the slowest worker and the foremost one.",
+        "Recent mean of the event-time gap between the slowest and the fastest worker.",
         _one(skew.event_time_spread_s),
     )
     yield _counter(
@@ -190,13 +190,13 @@ def _training(job: JobSnapshot) -> Iterator[Metric]:
     )
     yield _gauge(
         "worker_stalled_seconds",
-        "For how long a worker has learned nothing though there is something to learn. A quiet stream counts as 0.",
+        "How long a worker has been stalled although records are waiting. 0 if the stream is idle.",
         [((one.worker,), one.stalled_s) for one in job.workers],
         ("worker",),
     )
     yield _counter(
         "worker_stage_seconds",
-        "Time that workers have spent, by what on.",
+        "Time that each worker has spent in each stage.",
         [
             ((worker.worker, stage), seconds)
             for worker in job.workers
@@ -210,13 +210,13 @@ def _shards(job: JobSnapshot) -> Iterator[Metric]:
     shards, by = job.status.shards, ("shard",)
     yield _gauge(
         "shard_epoch",
-        "The newest epoch, and so block, that a shard has sealed.",
+        "The newest model version (epoch) that a shard has sealed.",
         [((one.shard,), one.epoch) for one in shards],
         by,
     )
     yield _gauge(
         "shard_standby_lag_epochs",
-        "By how many epochs a shard's standby is behind.",
+        "Number of model versions by which a shard's standby lags its leader.",
         [
             ((one.shard,), max(0, one.epoch - one.standby_epoch))
             for one in shards
@@ -224,16 +224,18 @@ def _shards(job: JobSnapshot) -> Iterator[Metric]:
         ],
         by,
     )
-    yield _gauge("shard_rows", "Rows of a shard.", [((one.shard,), one.rows) for one in shards], by)
+    yield _gauge(
+        "shard_rows", "Embedding rows in a shard.", [((one.shard,), one.rows) for one in shards], by
+    )
     yield _gauge(
         "shard_memory_bytes",
-        "Memory of a shard's tables.",
+        "Memory allocated for a shard's tables.",
         [((one.shard,), one.allocated_bytes) for one in shards],
         by,
     )
     yield _counter(
         "shard_pushes",
-        "Gradients that a shard was sent: applied, and repeated, which it ignores.",
+        "Gradient pushes that a shard received: applied, or ignored as repeats.",
         [
             ((one.shard, outcome), count)
             for one in shards
@@ -253,12 +255,12 @@ def _tables(tables: Mapping[int, Sequence[TableStatus]]) -> Iterator[Metric]:
     def of(name: str) -> list[_Sample]:
         return [((shard, table.name), getattr(table, name)) for shard, table in found]
 
-    yield _gauge("table_rows", "Rows of a table.", of("rows"), by)
+    yield _gauge("table_rows", "Embedding rows in a table.", of("rows"), by)
     for name, text in (
-        ("rows_admitted", "Rows that were made for new ids."),
-        ("rows_expired", "Rows that went, since their id was not seen for its ttl."),
-        ("rows_evicted", "Rows that went, since the table was full."),
-        ("occurrences_refused", "Sights of ids that admission did not let in."),
+        ("rows_admitted", "Rows created for new IDs."),
+        ("rows_expired", "Rows removed because their ID was not seen within its TTL."),
+        ("rows_evicted", "Rows evicted because the table was full."),
+        ("occurrences_refused", "Occurrences of IDs that the admission filter rejected."),
     ):
         yield _counter(f"table_{name}", text, of(name), by)
 
@@ -269,17 +271,17 @@ def _serving(job: JobSnapshot) -> Iterator[Metric]:
     def of(name: str) -> list[_Sample]:
         return [((one.replica,), getattr(one.status, name)) for one in replicas]
 
-    yield _gauge("serving_ready", "1 once a replica has a whole model.", of("ready"), by)
-    yield _gauge("serving_rows", "Rows of a replica.", of("rows"), by)
+    yield _gauge("serving_ready", "1 if a replica has loaded a complete model.", of("ready"), by)
+    yield _gauge("serving_rows", "Embedding rows in a replica.", of("rows"), by)
     yield _gauge(
         "serving_age_seconds",
-        "Age of the weights that a replica has of the job's own model.",
+        "Age of a replica's weights for the job's own model.",
         of("age_s"),
         by,
     )
     yield _gauge(
         "serving_event_timestamp_seconds",
-        "Event time of the newest event that a replica's weights know of, since the Unix epoch.",
+        "Event time of the newest event that a replica's weights were trained on, in Unix seconds.",
         [
             ((one.replica,), None if event is None else event / 1e6)
             for one in replicas
@@ -289,7 +291,7 @@ def _serving(job: JobSnapshot) -> Iterator[Metric]:
     )
     yield _gauge(
         "serving_staleness_seconds",
-        "From reading an example to serving what it taught, of the newest block of each shard.",
+        "Time from reading an example to serving its update, for each shard's newest update.",
         [
             ((one.replica, shard), seconds)
             for one in replicas
@@ -299,13 +301,13 @@ def _serving(job: JobSnapshot) -> Iterator[Metric]:
     )
     yield _counter(
         "serving_blocks_applied",
-        "Blocks that a replica has taken in.",
+        "Update blocks that a replica has applied.",
         [((one.replica,), one.counts.blocks_applied) for one in replicas],
         by,
     )
     yield _counter(
         "serving_predictions",
-        "Calls to Predict, by gRPC status.",
+        "Predict requests, by gRPC status.",
         [
             ((one.replica, code), count)
             for one in replicas
@@ -320,7 +322,7 @@ def _serving(job: JobSnapshot) -> Iterator[Metric]:
         by,
     )
     latency = HistogramMetricFamily(
-        "trilith_serving_prediction_seconds", "How long calls to Predict took.", labels=by
+        "trilith_serving_prediction_seconds", "Latency of Predict requests.", labels=by
     )
     for one in replicas:
         total, buckets = 0, []
@@ -333,7 +335,6 @@ def _serving(job: JobSnapshot) -> Iterator[Metric]:
 
 
 def _models(models: Sequence[ServedModel]) -> Iterator[Metric]:
-    """What the servers answer with, and the jobs that learn it."""
     by = ("model",)
 
     def of(name: str) -> list[_Sample]:
@@ -341,28 +342,30 @@ def _models(models: Sequence[ServedModel]) -> Iterator[Metric]:
 
     yield _gauge(
         "model_live",
-        "1 for the model that answers what is no other's share.",
+        "1 for the live model, 0 for challengers.",
         [((one.name,), float(one.label == "live")) for one in models],
         by,
     )
-    yield _gauge("model_share", "Of the requests that name no model.", of("share"), by)
-    yield _gauge("model_ready", "On how many replicas it answers.", of("ready"), by)
+    yield _gauge(
+        "model_share", "A model's share of the requests that name no model.", of("share"), by
+    )
+    yield _gauge("model_ready", "Number of replicas that can serve a model.", of("ready"), by)
     yield _gauge(
         "model_age_seconds",
-        "Age of its weights, which grows while its stream is quiet.",
+        "Age of a model's weights. It grows while the model's stream is idle.",
         of("age_s"),
         by,
     )
     trainers = [(one.name, one.trainer) for one in models if one.trainer is not None]
     yield _gauge(
         "model_trainer_silent_seconds",
-        "How long ago the job that learns it last gave a sign of life.",
+        "Time since the job that trains a model last renewed its lease.",
         [((name,), trainer.silent_s) for name, trainer in trainers],
         by,
     )
     yield _gauge(
         "model_trainer_state",
-        "1 for how the job that learns it stands.",
+        "1 for the current state of the job that trains a model.",
         [
             ((name, state), float(trainer.state == state))
             for name, trainer in trainers
@@ -376,17 +379,23 @@ def _store(job: JobSnapshot) -> Iterator[Metric]:
     store = job.status.store
     if store is None:
         return
-    yield _gauge("store_ok", "0 while the store fails.", _one(store.state == "ok"))
+    yield _gauge(
+        "store_ok",
+        "1 if the checkpoint store works, 0 while it is failing.",
+        _one(store.state == "ok"),
+    )
     yield _gauge(
         "store_checkpoint_timestamp_seconds",
-        "When the newest checkpoint was made, since the Unix epoch.",
+        "Creation time of the newest checkpoint, in Unix seconds.",
         _one(None if store.committed_us is None else store.committed_us / 1e6),
     )
     yield _gauge(
-        "store_checkpoint_epoch", "The epoch of the newest checkpoint.", _one(store.committed_epoch)
+        "store_checkpoint_epoch",
+        "The model version (epoch) of the newest checkpoint.",
+        _one(store.committed_epoch),
     )
     yield _gauge("store_checkpoints", "Checkpoints in the store.", _one(store.checkpoints))
-    yield _gauge("store_bytes", "Bytes of the store.", _one(store.stored_bytes))
+    yield _gauge("store_bytes", "Size of the checkpoint store.", _one(store.stored_bytes))
 
 
 def _guard(job: JobSnapshot) -> Iterator[Metric]:
@@ -394,7 +403,7 @@ def _guard(job: JobSnapshot) -> Iterator[Metric]:
     if guard is not None:
         yield _gauge(
             "guard_state",
-            "1 for what the guard is at: it learns what is usual, watches, or holds publishing.",
+            "1 for the guard's current state: learning its baseline, watching, or holding back updates.",
             [((state,), float(guard.state == state)) for state in _GUARD_STATES],
             ("state",),
         )
@@ -408,17 +417,17 @@ def _joining(job: JobSnapshot) -> Iterator[Metric]:
         "join_impressions", "Impressions that the joiner has read.", _one(joined.impressions)
     )
     yield _gauge(
-        "join_waiting", "Impressions that wait for what becomes of them.", _one(joined.waiting)
+        "join_waiting", "Impressions that are waiting for their labels.", _one(joined.waiting)
     )
-    yield _counter("join_examples", "Examples that it has made.", _one(joined.examples))
+    yield _counter("join_examples", "Examples that the joiner has written.", _one(joined.examples))
     yield _counter(
         "join_corrections",
-        "Examples that it has made again, as labels came late.",
+        "Examples that the joiner wrote again because a label arrived late.",
         _one(joined.corrections),
     )
     yield _counter(
         "join_unused",
-        "Impressions and actions that came to nothing, by reason.",
+        "Impressions and actions that the joiner dropped, by reason.",
         [
             (("duplicate",), joined.duplicates),
             (("too late",), joined.too_late),
@@ -430,4 +439,4 @@ def _joining(job: JobSnapshot) -> Iterator[Metric]:
         ],
         ("reason",),
     )
-    yield _counter("join_actions", "Actions that it has read.", _one(joined.actions))
+    yield _counter("join_actions", "Actions that the joiner has read.", _one(joined.actions))

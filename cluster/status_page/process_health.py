@@ -1,4 +1,4 @@
-"""What is wrong with a job's processes: those that are away, shards without a leader or standby, replicas that do not answer."""
+"""Detect processes that are down, shards without a leader or standby, and unready or stale replicas."""
 
 from __future__ import annotations
 
@@ -14,39 +14,44 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
-# Weights are a fraction of a second old as a rule; so much is a stall, and no busy moment.
+# Weights are usually under a second old, so this age means a stall rather than load.
 _STALE_S = 10.0
 _LAGGING_EPOCHS = 20
-# While shards are cut anew, or go back, they have no leaders for a moment.
+# During resharding and rollback, shards briefly have no leader.
 _LED = ("training", "paused", "failing over", CATCHING_UP)
 _PUBLISHING = ("training", "paused", "failing over", "resharding", "finished")
 
 
 def of_processes(job: JobSnapshot) -> Iterator[Problem]:
-    """Those that have ended or hang."""
+    """Yield a problem for each process that has exited or hangs."""
     workers = [name for name in job.absent if name.startswith("worker-")]
     for name, why in job.absent.items():
         kind, _, place = name.partition("-")
         if kind == "events":
             yield Problem(
                 "bad",
-                f"Events are not taken: the process {name} is away, {why}",
-                "clients keep them, and send them again",
+                f"Events are not being accepted: the process {name} is down, {why}",
+                "clients buffer their events and resend them",
                 "events",
             )
         elif kind == "worker":
             alone = len(workers) >= job.wanted.workers
             yield Problem(
                 "bad" if alone else "warning",
-                f"Nothing is learned: {name} is away, {why}" if alone else f"{name} is away: {why}",
-                "nothing is lost meanwhile"
+                f"Training has stopped: {name} is down, {why}"
                 if alone
-                else "others read its partitions until it is back",
+                else f"{name} is down: {why}",
+                "no data is lost meanwhile"
+                if alone
+                else "other workers read its partitions until it is back",
                 "worker",
             )
         elif kind == "replica":
             yield Problem(
-                "warning", f"{name} is away: {why}", "the others answer until it is back", "replica"
+                "warning",
+                f"{name} is down: {why}",
+                "the other replicas serve until it is back",
+                "replica",
             )
         elif kind == "shard":
             yield _of_seat(job, name, int(place.partition(".")[0]), why)
@@ -55,14 +60,18 @@ def of_processes(job: JobSnapshot) -> Iterator[Problem]:
 def _of_seat(job: JobSnapshot, name: str, shard: int, why: str) -> Problem:
     leader = job.leaders.get(shard)
     if leader is not None and leader != name:
-        advice = "its shard goes on; it is a standby again once it is up"
-        return Problem("warning", f"{name} is away: {why}", advice, "standby")
-    advice = "its standby takes over" if job.wanted.standbys else "it is made anew from the store"
-    return Problem("bad", f"{name}, which leads shard {shard}, is away: {why}", advice, "shard")
+        advice = "its shard keeps running, and it rejoins as a standby"
+        return Problem("warning", f"{name} is down: {why}", advice, "standby")
+    advice = (
+        "its standby takes over"
+        if job.wanted.standbys
+        else "the shard is restored from the checkpoint store"
+    )
+    return Problem("bad", f"{name}, which leads shard {shard}, is down: {why}", advice, "shard")
 
 
 def of_shards(job: JobSnapshot) -> Iterator[Problem]:
-    """Shards that lack a leader, or the standby that they should have."""
+    """Yield problems for shards that lack a leader or an up-to-date standby."""
     status = job.status
     if status.phase not in _LED:
         return
@@ -71,7 +80,7 @@ def of_shards(job: JobSnapshot) -> Iterator[Problem]:
         yield Problem(
             "bad",
             f"{_count(gone, 'shard')} without a leader",
-            "one is made of a standby or the store",
+            "a standby is being promoted, or the shard is being restored from the store",
             "leader",
         )
     if not job.wanted.standbys:
@@ -85,7 +94,11 @@ def of_shards(job: JobSnapshot) -> Iterator[Problem]:
     if alone:
         text = f"Shard {listed(alone)} has no standby"
         why = next((job.standby_faults[one] for one in alone if one in job.standby_faults), None)
-        advice = "one is being started" if why is None else f"it cannot follow: {why}"
+        advice = (
+            "a standby is starting"
+            if why is None
+            else f"the standby cannot follow its leader: {why}"
+        )
         yield Problem("warning", text, advice, "standby")
     behind = [
         one.shard
@@ -97,7 +110,7 @@ def of_shards(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
-    """Replicas that are not ready, and what the others answer with."""
+    """Yield problems for replicas that are not ready or serve stale weights."""
     wanted = job.wanted.replicas
     if not wanted:
         return
@@ -108,12 +121,14 @@ def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
         for one in job.replicas
         if not one.status.ready and f"replica-{one.replica}" not in job.absent
     ]
-    why = next(filter(None, faults), "a model is read first, which takes as long as it is large")
+    why = next(
+        filter(None, faults), "the model is still loading, which takes longer for large models"
+    )
     if not ready:
-        yield Problem("bad", "No replica is ready: nobody is answered", why, "serving")
+        yield Problem("bad", "No replica is ready, so no requests are served", why, "serving")
     elif len(ready) + away < wanted:
         missing = _count(wanted - len(ready) - away, "replica")
-        advice = f"the others answer; {why}"
+        advice = f"the other replicas are serving; {why}"
         yield Problem("warning", f"{missing} of {wanted} not ready", advice, "serving")
     for one in ready:
         if one.status.last_error:
@@ -123,20 +138,20 @@ def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
     if stale_s is not None:
         yield Problem(
             "bad",
-            f"What users get is {stale_s:,.0f} s old",
-            "a replica is short of CPU, or nothing reaches it",
+            f"The served weights are {stale_s:,.0f} s old",
+            "a replica is short of CPU, or receives no updates",
             "weights",
         )
 
 
 def _stale_s(status: JobStatus, ready: Sequence[ReplicaHeartbeat]) -> float | None:
-    """How old the oldest weights are; None: as old as they may be."""
-    # Where another model is promoted, users get that one.
+    """Return the age of the oldest weights if they are stale, else None."""
+    # If another model is promoted, the job's own weights are not served.
     if status.phase not in _PUBLISHING or not answers_itself(status):
         return None
     stale = [one for one in ready if (one.status.age_s or 0.0) > _STALE_S]
     if status.phase == "finished":
-        # Old weights are no fault then, if they are the last.
+        # After training ends, old weights are fine if they are the final ones.
         stale = [one for one in stale if _lacks_epochs(one, status)]
     return max((one.status.age_s or 0.0 for one in stale), default=None)
 
@@ -151,5 +166,4 @@ def _count(number: int, noun: str) -> str:
 
 
 def listed(numbers: Sequence[int]) -> str:
-    """Numbers as people read them."""
     return ", ".join(map(str, numbers))

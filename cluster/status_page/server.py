@@ -1,4 +1,4 @@
-"""The server of a job's status page: looks at the job every other second, and answers browsers and Prometheus."""
+"""The status page's server, which samples the job every two seconds for browsers and Prometheus."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 
 class StatusPage:
-    """Listens once made, until close(). However many read it, the job is looked at as often."""
+    """A status page that listens from its creation until close(). Readers add no load on the job."""
 
     def __init__(
         self,
@@ -40,8 +40,8 @@ class StatusPage:
         incidents: Incidents,
         clock: Clock,
     ) -> None:
-        """take: looks at the job. Raises AdminStartError where the address cannot be had, SpecError for tokens and
-        certificates that cannot be used.
+        """`take` returns a job snapshot. Raises AdminStartError for a bad address, SpecError for tokens or
+        TLS.
         """
         self._take = take
         self._incidents = incidents
@@ -64,11 +64,10 @@ class StatusPage:
 
     @property
     def lately(self) -> RequestCounts:
-        """Calls to Predict of the last half minute."""
         return self._history.lately
 
     def close(self) -> None:
-        """Answer nobody any more. Idempotent."""
+        """Stop the server and the sampling. Idempotent."""
         self._closed.set()
         self._server.close()
         self._thread.join()
@@ -79,8 +78,8 @@ class StatusPage:
                 self._latest = self._take()
                 self._history.note(self._latest)
             except Exception:
-                # Whatever is wrong with the page, the job goes on.
-                logger.exception("the status page could not look at the job; trying again")
+                # A failure of the page must not affect the job.
+                logger.exception("the status page could not read the job's state; retrying")
 
-    def _document(self, after_s: float, coarse: bool) -> bytes:  # of a query
+    def _document(self, after_s: float, coarse: bool) -> bytes:  # the query's parameters
         return document(self._latest, self._history, self._incidents, after_s, coarse=coarse)

@@ -1,4 +1,4 @@
-"""All that the processes of a job said last, as its status page and its metrics tell it."""
+"""The snapshot of a job from which its status page and metrics are built."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """How many processes the job is to have. standbys: of each shard."""
+    """The desired numbers of a job's processes. `standbys` is per shard."""
 
     shards: int
     standbys: int = 0
@@ -31,12 +31,12 @@ class Wanted:
 
 @dataclass(frozen=True, slots=True)
 class JobSnapshot:
-    """A job at one moment. window_positives: of the latest closed window; 0: not known, since
-    its calibration is fine. tables: by shard. joined: None: the job joins nothing itself. underperformance, late, retimed, repeated,
-    batches_dropped: see cluster.progress.RunProgress. absent: see cluster.coordinator.fleet.Fleet. leaders: the processes
-    that lead, by shard. standby_faults: why standbys cannot follow just now, by shard. joining: how the joiner
-    stands, if the job has one. is_replaced: should the process that tells this end or hang, another takes its place, and the
-    job goes on meanwhile. lately: calls to Predict of about the last half minute.
+    """The latest reports of all of a job's processes. See cluster.progress.RunProgress for the counters.
+
+    window_positives: Positives in the latest closed window. Computed only if it looks miscalibrated, else 0.
+    tables, leaders, standby_faults: By shard. absent: See cluster.coordinator.fleet.Fleet.
+    joined, joining: The joiner's counts and status, if the job has one.
+    is_replaced: Whether the coordinator is restarted if it dies. lately: The last half minute's requests.
     """
 
     status: JobStatus

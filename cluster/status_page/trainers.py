@@ -1,4 +1,4 @@
-"""What is wrong with the jobs behind the models that answer: a promoted model learns only as long as its own job runs."""
+"""Detect problems with the other jobs that train served models. A model is updated only while its job runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def of_trainers(job: JobSnapshot) -> Iterator[Problem]:
-    """Of models that answer requests and that other jobs learn. One whose stream is quiet gives no reason to speak."""
+    """Yield problems for other jobs' models that receive traffic. An idle stream is not a problem."""
     for model in job.status.models:
         if model.name == job.status.job or (model.label != "live" and not model.share):
             continue
@@ -25,7 +25,7 @@ def of_trainers(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def answers_itself(status: JobStatus) -> bool:
-    """Whether the job's own model is the live one, so that what replicas say of it is what users get."""
+    """Return whether the job's own model is the live one."""
     return not status.models or status.models[0].name == status.job
 
 
@@ -34,13 +34,14 @@ def _of_answering(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
     if model.label == "live" and model.ready < others:
         yield Problem(
             "warning",
-            f"{status.job} answers in place of {model.name}, which is promoted, on {others - model.ready} of {others} replicas",
-            model.fault or f"they are still reading {model.name}",
+            f"{status.job} is serving instead of the promoted model {model.name} on "
+            f"{others - model.ready} of {others} replicas",
+            model.fault or f"they are still loading {model.name}",
             "trainer",
         )
     elif model.fault is not None:
         yield Problem(
-            "warning", f"{_named(model)} is not kept current: {model.fault}", kind="trainer"
+            "warning", f"{_named(model)} is not receiving updates: {model.fault}", kind="trainer"
         )
 
 
@@ -50,31 +51,40 @@ def _of_trainer(status: JobStatus, model: ServedModel, trainer: Trainer) -> Iter
     silent = "" if trainer.silent_s is None else f" for {figures.span(trainer.silent_s)}"
     start = f"start {trainer.job} again"
     if model.label == "live":
-        start += f", or go back: trilith promote {status.job}"
+        start += f", or switch back with: trilith promote {status.job}"
     match trainer.state:
         case "vanished":
             level: Level = "bad" if model.label == "live" else "warning"
             yield Problem(
-                level, f"{named} learns no more: {job} has died ({process})", start, "trainer"
+                level,
+                f"{named} is no longer training: {job} has died ({process})",
+                start,
+                "trainer",
             )
         case "ended":
             at = figures.instant(trainer.ended_us)
-            text = f"{named} learns no more: {job} ended at {at} UTC"
-            yield Problem("warning", text, f"its log says why; {start}", "trainer")
+            text = f"{named} is no longer training: {job} ended at {at} UTC"
+            yield Problem("warning", text, f"check its log; {start}", "trainer")
         case "silent":
-            text = f"{named} may learn no more: {job} has given no sign of life{silent}"
+            text = f"{named} may have stopped training: {job} has not renewed its lease{silent}"
             yield Problem(
-                "warning", text, f"it hangs, or its machine is gone: look at {process}", "trainer"
+                "warning",
+                text,
+                f"the job hangs, or its machine is gone; check {process}",
+                "trainer",
             )
         case "replacing":
-            text = f"{named} learns nothing just now: the coordinator of {job} has died"
-            yield Problem("warning", text, "its cluster is starting another one", "trainer")
+            text = f"{named} is not training right now: the coordinator of {job} has died"
+            yield Problem("warning", text, "its cluster is starting a new coordinator", "trainer")
         case "unknown":
-            text = f"Whether {named[0].lower()}{named[1:]} still learns is not known: store {trainer.store} cannot be read"
-            yield Problem("warning", text, "check that this machine reaches it", "trainer")
+            text = (
+                f"Cannot tell whether {named[0].lower()}{named[1:]} is still training: store "
+                f"{trainer.store} cannot be read"
+            )
+            yield Problem("warning", text, "check that this machine can reach the store", "trainer")
 
 
 def _named(model: ServedModel) -> str:
     if model.label == "live":
-        return f"The model that answers, {model.name},"
-    return f"The candidate {model.name}, which answers {100 * model.share:.3g} % of the requests,"
+        return f"The live model, {model.name},"
+    return f"The challenger {model.name}, which serves {100 * model.share:.3g} % of the requests,"

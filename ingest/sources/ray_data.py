@@ -1,7 +1,7 @@
-"""Parquet files decoded by cores of the whole cluster, through Ray Data, for one worker to learn from.
+"""Decode Parquet files across the cluster with Ray Data, for one worker to train on.
 
-The chunks are those of ingest.sources.columnar.ParquetReader, whatever decodes them: partitions are
-files, positions are row numbers, and pieces of a file come in its order.
+The chunks match those of ingest.sources.columnar.ParquetReader: partitions are files, positions are row
+numbers, and chunks arrive in file order.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.stored_columns import ColumnPath
 
-# A task costs some 10 ms beside its work, so small row groups are decoded several at a time.
+# A task has about 10 ms of overhead, so small row groups are decoded several at a time.
 _TASK_BYTES = 32 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """A row group: its number in the file, the ordinal of its first row, how many, bytes decoded."""
+    """A Parquet row group: its index, first row, row count and decoded size."""
 
     number: int
     first: int
@@ -48,10 +48,10 @@ class _Group:
 
 
 class RayDataParquetReader(ColumnarReader):
-    """Reads Parquet files that every node reaches; other processes decode row groups ahead, in order.
+    """A reader of Parquet files that every node can reach. Ray tasks decode row groups ahead, in order.
 
-    select: the columns to hand over; None means all. Raises SourceSpecError where Ray Data is not
-    installed; read raises SourceError where Ray is not connected.
+    `select` lists the columns to return (default: all). Raises SourceSpecError if Ray Data is not installed.
+    read() raises SourceError if Ray is not connected.
     """
 
     def __init__(
@@ -59,8 +59,8 @@ class RayDataParquetReader(ColumnarReader):
     ) -> None:
         if importlib.util.find_spec("pandas") is None:
             raise SourceSpecError(
-                "read_with: ray_data needs Ray Data on every machine: pip install 'trilith[data]'; "
-                "or leave read_with out"
+                "read_with: ray_data needs Ray Data on every machine; install trilith[data], or remove "
+                "read_with"
             )
         super().__init__(_DistributedTable, select, chunk_rows)
 
@@ -75,8 +75,7 @@ class _DistributedTable(ParquetTable):
             raise SourceError(
                 file.partition,
                 0,
-                "read_with: ray_data decodes on the nodes of a cluster, and this run is on none; "
-                "give --cluster, or leave read_with out",
+                "read_with: ray_data needs a Ray cluster; add --cluster, or remove read_with",
             )
         super().__init__(file, raw)
         self._data_file = file
@@ -101,12 +100,12 @@ class _DistributedTable(ParquetTable):
 def _tables(
     file: DataFile, select: list[str] | None, groups: list[_Group]
 ) -> Generator[pa.Table, None, None]:
-    """The rows of the groups, in order, in tables of whatever size Ray Data makes them."""
+    """Yield the rows of the groups in order, in tables whose size Ray Data chooses."""
     if not groups:
         return
     import ray.data
 
-    # The story of each execution is not for the log of a training run.
+    # Keep Ray Data's execution logs out of the training log.
     logging.getLogger("ray.data").setLevel(logging.ERROR)
     context = ray.data.DataContext.get_current().copy()
     context.execution_options.preserve_order = True
@@ -123,7 +122,7 @@ def _tables(
 
 
 def _shares(groups: list[_Group]) -> list[list[int]]:
-    """Numbers of groups for one task each, of _TASK_BYTES where the groups are small."""
+    """Split the row group numbers into tasks of up to _TASK_BYTES."""
     shares: list[list[int]] = [[]]
     size = 0
     for group in groups:
@@ -136,7 +135,7 @@ def _shares(groups: list[_Group]) -> list[list[int]]:
 
 
 def _decode(wanted: pa.Table, *, file: DataFile, select: list[str] | None) -> Iterator[pa.Table]:
-    """Runs in a task, on any node."""
+    """Decode the requested row groups. Runs in a Ray task on any node."""
     row_groups: Any = wanted.column("groups")[0].as_py()
     with file.open() as raw:
         stored = pq.ParquetFile(raw)
@@ -150,7 +149,7 @@ def _decode(wanted: pa.Table, *, file: DataFile, select: list[str] | None) -> It
 def _recut(
     tables: Iterator[pa.Table], groups: list[_Group]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """The same rows, cut where the plain reader cuts: at row groups, and at the batches of one."""
+    """Split the rows at the same row group and batch boundaries as the local reader."""
     held: list[pa.Table] = []
     n_held = 0
     for group in groups:
@@ -169,7 +168,7 @@ def _recut(
 
 
 def _as_source_error(file: DataFile, begin: int, error: Any) -> Exception:
-    """What a failed task means: a bad file, or a cluster that cannot read it."""
+    """Convert a task's failure to an OSError for a bad file, or else to a SourceError."""
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, READ_ERRORS):
@@ -178,6 +177,6 @@ def _as_source_error(file: DataFile, begin: int, error: Any) -> Exception:
     return SourceError(
         file.partition,
         begin,
-        f"the cluster could not decode {file}: {error}. Look at its nodes with `ray status`, or "
-        "leave read_with out",
+        f"the cluster could not decode {file}: {error}. Check its nodes with `ray status`, or remove "
+        "read_with",
     )

@@ -1,4 +1,4 @@
-"""Compiling all that a job can come to call, whatever its data and requests are."""
+"""Compile every kernel that a job can call, whatever its data and requests are."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
 
     from trilith.job.plan import Plan
 
-# The slowest to compile. The plan alone says whether they are called, and warm_up() then does.
+# These kernels compile slowest. warm_up() compiles them if the plan needs them.
 _BY_PLAN = ("ps.kernels.examples.", "ps.kernels.logistic.")
 
 
 def compile_ahead(plan: Plan | None, on_step: Callable[[str], None]) -> None:
-    """Compile for a plan; None: for any. on_step: told what comes next."""
+    """Compile the kernels for a plan, or for any plan if None. `on_step` receives progress messages."""
     names = list(kernels := all_kernels())
     if plan is not None:
         warm_up(plan, on_step)

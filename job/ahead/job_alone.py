@@ -1,4 +1,4 @@
-"""The plan of a job of which there is only the file, as where an image is built: no data, store, broker or secrets."""
+"""Build a plan from the job file alone, without data, store, broker or secrets, as in an image build."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ _STAND_IN = "not-set-while-kernels-are-compiled"
 
 
 class _Environment(dict[str, str]):
-    """That of the process; a variable that the text needs and that is not set has a stand-in."""
+    """The process environment, with a placeholder for each unset variable that the job file uses."""
 
     def __init__(self, file: Path) -> None:
         super().__init__(os.environ)
         self._file = file
 
     def get(self, name: str, default: Any = None) -> Any:
-        """Asked once the file has been read, and found to be of a reasonable size."""
+        """Look up a variable. The caller has already checked that the file's size is reasonable."""
         if not super().get(name) and f"${{{name}}}".encode() in self._file.read_bytes():
             self[name] = f"{_STAND_IN}-{name}"
         return super().get(name, default)
 
 
 def plan_alone(file: Path) -> Plan | None:
-    """The plan of a job file; None: it depends on the store of a base. Raises JobFileError."""
+    """Return a job file's plan, or None if the plan depends on a base model's store. Raises JobFileError."""
     environment = _Environment(file)
     job = _job_of(read_document(file, environment), environment)
     if job.settings.base is not None:
@@ -49,7 +49,7 @@ def plan_alone(file: Path) -> Plan | None:
 
 
 def _job_of(document: Document, environment: _Environment) -> Job:
-    """Without the keys that cannot have a stand-in, such as a port: they get their defaults."""
+    """Validate the job. Keys that cannot hold a placeholder, such as a port, get their defaults."""
     try:
         return checked_job(document, environment)
     except JobFileError as error:
@@ -64,7 +64,10 @@ def _job_of(document: Document, environment: _Environment) -> Job:
         return checked_job(less, environment)
     except JobFileError as error:
         needed = {document.dotted(path) for path in unset}
-        told = "is needed, and comes from an environment variable that is not set; set it, or leave the job out to compile all kernels"
+        told = (
+            "is required, but its environment variable is not set; set the variable, or omit the job "
+            "file to compile all kernels"
+        )
         raise JobFileError(
             [replace(one, message=told) if one.key in needed else one for one in error.problems]
         ) from error
@@ -76,7 +79,6 @@ def _without(document: Document, path: KeyPath) -> Document:
 
 
 def _with_stand_in(value: Any, path: KeyPath = ()) -> Iterator[KeyPath]:
-    """The keys whose texts have it."""
     if isinstance(value, dict):
         for key, each in value.items():
             if isinstance(each, str) and _STAND_IN in each:

@@ -1,4 +1,4 @@
-"""What one model's predictions came to, by block of the stream: what differences to other models are estimated from."""
+"""Per-block sums of one model's predictions, from which differences between models are estimated."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64, I64
 
-# A stream of any length has between half as many blocks and this many.
+# A stream of any length is cut into between BLOCKS / 2 and BLOCKS blocks.
 BLOCKS = 64
 _BINS = 1_024
 _EVEN = np.arange(0, BLOCKS, 2)
@@ -23,10 +23,11 @@ _EVEN = np.arange(0, BLOCKS, 2)
 
 @dataclass(frozen=True, slots=True)
 class Blocks:
-    """Sums by block, float64[n] each, by weight: blocks of the same records for every model that reads the stream.
+    """Weighted sums per block of the stream, float64[n] each. All models share the same block boundaries.
 
-    records: how many records of the stream a block covers; the last may be shorter. losses: log losses, or squared errors
-    of labels that are numbers. histograms: int64[n, 2, bins] by label and score; None: labels are numbers.
+    records: Records per block. The last block may be shorter.
+    losses: Log loss, or squared error for numeric labels.
+    histograms: int64[n, 2, bins] by label and score, or None for numeric labels.
     until_us: int64[n], the largest event time so far.
     """
 
@@ -53,7 +54,7 @@ class Blocks:
         )
 
     def doubled(self) -> Blocks:
-        """The same sums in blocks twice as long."""
+        """Return the same sums in blocks that are twice as long."""
 
         def joined(values: Any) -> Any:
             return np.add.reduceat(values, np.arange(0, len(values), 2)) if len(values) else values
@@ -70,7 +71,7 @@ class Blocks:
 
 
 def aligned(models: Sequence[Blocks]) -> list[Blocks]:
-    """The blocks that all models have seen whole, of equal length: they may have been stopped at different places."""
+    """Return the blocks that all models completed, at one block length. Models may have stopped early."""
     longest = max(blocks.records for blocks in models)
     found = []
     for blocks in models:
@@ -84,26 +85,25 @@ def aligned(models: Sequence[Blocks]) -> list[Blocks]:
 
 
 class BlockSums:
-    """Counts predictions in stream order; one thread's own.
+    """An accumulator of predictions in stream order. Not thread-safe.
 
-    Blocks double in length when there are more than BLOCKS of them, so that they depend on the records alone.
-    on_full: is given all blocks just before that, at BLOCKS times a power of two records: the same moments of the stream
-    for every model.
+    The block length doubles when more than BLOCKS blocks are needed, so it depends only on the record count.
+    `on_full` receives all blocks just before each doubling, at the same stream positions for every model.
     """
 
     def __init__(self, *, of_numbers: bool, on_full: Callable[[Blocks], None]) -> None:
         self._of_numbers = of_numbers
         self._on_full = on_full
         self._records = 1
-        # Of either kind.
         self._sums: Any = NumberSums(BLOCKS) if of_numbers else ScoreSums(BLOCKS, _BINS)
         self._until_us: I64 = np.zeros(BLOCKS, np.int64)
 
     def add(
         self, places: I64, predictions: F32, labels: F32, event_ts_us: I64, weights: F32 | None
     ) -> None:
-        """Count examples: [n] each. places: int64, of their records in the stream, ascending. weights: None: each
-        counts once. What is not finite, or no label, is counted nowhere.
+        """Add examples, skipping non-finite predictions and missing labels. All arrays have shape [n].
+
+        `places` holds the ascending stream positions of the examples' records.
         """
         while len(places):
             end = BLOCKS * self._records
@@ -118,7 +118,7 @@ class BlockSums:
                 self._double()
 
     def blocks(self) -> Blocks:
-        """The blocks so far that have examples, and those before them."""
+        """Return the blocks up to the last one that has examples."""
         n = int(np.flatnonzero(self._sums.examples)[-1]) + 1 if self._sums.examples.any() else 0
         settled = [self._sums.settled(row) for row in range(n)]
         if self._of_numbers:

@@ -1,11 +1,11 @@
-"""Several settings of a job learn side by side from one stream, each by the engine that runs a job alone.
+"""Train several configurations of a job (trials) side by side on one stream.
 
-1. The stream is read and made into batches once for all settings with the same examples, whether they learn in this process
-   (SharedBatches) or in several (LearnerProcesses).
-2. Each setting is a LocalRun of its own, so its model and its figures are those of `trilith train`, bit for bit.
-3. What was predicted is counted by block of the stream, the same for all (BlockSums).
-4. Whenever the stream has doubled, models that are hopeless are stopped (Race), unless all are to be kept. Whether one is
-   depends on the stream alone, not on which model was faster.
+1. Trials with the same examples share one reader, in this process (SharedBatches) or across processes
+(LearnerProcesses).
+2. Each trial is its own LocalRun, so its model and metrics match `trilith train` bit for bit.
+3. Predictions are summed per block of the stream (BlockSums).
+4. Each time the stream has doubled, losing trials are stopped early (Race), unless `keep_all` is set. The
+decision depends only on the stream, not on which trial ran faster.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One contender. name: what tells it from the others."""
+    """One named configuration to compare."""
 
     name: str
     plan: Plan
@@ -42,11 +42,11 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """What became of one setting.
+    """The result of one trial.
 
-    learning_s: of processor, to predict, learn and validate. reading_s: of processor, to read and prepare what it
-    learned from, which it shared. blocks: by block of the stream. stopped_with: the blocks of all that still learned when it
-    was stopped as hopeless, by number; None: it was not. error: why it learned no further, if something went wrong.
+    learning_s, reading_s: CPU seconds to predict, train and validate, and to read the shared stream.
+    stopped_with: If the trial was stopped early, the blocks of all trials running then, by number.
+    error: The error that ended the trial, if any.
     """
 
     name: str
@@ -62,7 +62,7 @@ class Contender:
 
 
 def alone(plan: Plan) -> Plan:
-    """The plan of a run that only learns: it keeps nothing, listens nowhere and compares itself with nothing."""
+    """Return a plan that only trains, without a store, services or freshness metrics."""
     train = replace(
         plan.train,
         workers=1,
@@ -85,11 +85,11 @@ def compare(
     on_look: Callable[[Sequence[Look]], None] | None = None,
     processes: LearnerProcesses | None = None,
 ) -> list[Contender]:
-    """Let all settings learn to the end of the stream, or until stop is set; in the order given.
+    """Train all configurations until the stream ends or `stop` is set, and return the results in order.
 
-    keep_all: stop none as hopeless. hashed: with a digest of each. on_look: told twice a second how they stand. processes: they
-    learn there; None: here, where their kernels are compiled. What one ends with is its own matter (Contender.error); raises what
-    a run raises that cannot begin, and RunError where a process has died.
+    keep_all: Disable early stopping. hashed: Compute each model's digest.
+    on_look: Receives the trials' progress twice a second. processes: Train there, not in this process.
+    A trial's own failure goes to Contender.error. Raises startup errors, and RunError if a process dies.
     """
     entrants: list[Entrant] = []
     streams: dict[int, StreamOfSeveral] = {}
@@ -124,7 +124,7 @@ def compare(
 
 
 def _same_examples(plans: Sequence[Plan]) -> list[list[tuple[int, Plan]]]:
-    """The plans with their numbers, those together that learn the same batches."""
+    """Group the numbered plans that train on the same batches."""
     found: list[list[tuple[int, Plan]]] = []
     for number, plan in enumerate(plans):
         for group in found:
@@ -151,5 +151,5 @@ def _stream_of(plan: Plan) -> tuple[object, ...]:
 
 
 def _looks_up(plan: Plan) -> bool:
-    """Whether its learner wants the lookups of whole batches; where this errs it only costs time."""
+    """Return whether the plan's learner uses whole-batch lookups. A wrong result only costs time."""
     return plan.train.grain == "batch" or isinstance(plan.make_model(), LayeredModel)

@@ -1,4 +1,4 @@
-"""Which settings are compared: job files, and values to put in place of theirs."""
+"""Build the configurations to compare from job files and --vary overrides."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# What a model learns, and how. The rest of a job says what it learns from, or what becomes of it.
+# The sections that define the model and its training. The others define the data or the deployment.
 _VARIED = ("model", "tables", "dense", "features", "computed", "statistics", "train")
 _OF_THE_STREAM = (
     *("source", "event_time", "label", "labels", "explode", "negatives", "weight"),
@@ -38,7 +38,7 @@ _PART = re.compile(r"([^.\[\]]+)|\[([^\[\]]+)\]")
 
 @dataclass(frozen=True, slots=True)
 class Contending:
-    """A job file with some values of its own. changes: by place in the file."""
+    """A job file with overrides, keyed by their path in the file."""
 
     file: Path
     name: str
@@ -47,7 +47,7 @@ class Contending:
 
 @dataclass(frozen=True, slots=True)
 class Variation:
-    """A key of a job file, and the values to try. key: as it was written."""
+    """A job-file key, as the user wrote it, and the values to try."""
 
     key: str
     path: KeyPath
@@ -55,38 +55,39 @@ class Variation:
 
 
 def variation(text: str) -> Variation:
-    """What KEY=VALUE,VALUE… asks for; a value is written as in a job file. Raises JobFileError."""
+    """Parse KEY=VALUE,VALUE… with values in job-file syntax. Raises JobFileError."""
     key, equals, values = text.partition("=")
     path = key_path(key)
     if not equals or not values.strip():
-        raise _refusal(key, "has no values; give some, as in model.dim=4,8")
+        raise _refusal(key, "has no values; list them as in model.dim=4,8")
     listed = parse_document(f"values: [{values}]", f"--vary {key}", Path.cwd(), os.environ)
     found = tuple(dict.fromkeys(map(_frozen, listed.root["values"])))
     return Variation(key, path, tuple(json.loads(each) for each in found))
 
 
 def key_path(key: str) -> KeyPath:
-    """The place of a key such as tables.default.optimizer or features[user].ttl.
+    """Parse a key such as tables.default.optimizer or features[user].ttl into a path.
 
-    Raises JobFileError for what is no key, and for one that makes no other model of the same stream.
+    Raises JobFileError if the key is malformed, changes the stream, or does not affect the model.
     """
     path = tuple(word or item for word, item in _PART.findall(key))
     if not path or _PART.sub("", key).strip("."):
-        raise _refusal(key, "is no key; write it as in model.dim or features[user].ttl")
+        raise _refusal(key, "is not a valid key; write it as in model.dim or features[user].ttl")
     if path[0] in _OF_THE_STREAM or path[:2] in _OF_THE_STREAM:
         raise _refusal(
             key,
-            "is of the stream, which all models share; leave it out, or compare runs of `trilith train`",
+            "changes the stream, which all compared models share; omit it, or compare separate runs of "
+            "`trilith train`",
         )
     if path[0] not in _VARIED or path[:2] == ("train", "metrics"):
         raise _refusal(
-            key, f"makes no other model; vary what is learned: {', '.join(_VARIED[:-1])} or train"
+            key, f"does not affect the model; vary a key under {', '.join(_VARIED[:-1])} or train"
         )
     return path
 
 
 def contending(files: Sequence[Path], variations: Sequence[Variation]) -> list[Contending]:
-    """Every file with every combination of values, named by what tells them apart."""
+    """Return every file with every combination of values, each named after what distinguishes it."""
     found = []
     for file in files:
         for values in itertools.product(*(variation.values for variation in variations)):
@@ -99,7 +100,7 @@ def contending(files: Sequence[Path], variations: Sequence[Variation]) -> list[C
 
 
 def name_of(changes: Mapping[KeyPath, Any]) -> str:
-    """Changes in short: dim=8 learning_rate=0.1."""
+    """Return a short name for a set of overrides: dim=8 learning_rate=0.1."""
     names = _short_names([*changes])
     return " ".join(
         f"{name}={_text(value)}" for name, value in zip(names, changes.values(), strict=True)
@@ -109,7 +110,7 @@ def name_of(changes: Mapping[KeyPath, Any]) -> str:
 def settings_of(
     contenders: Sequence[Contending], *, max_examples: int | None, keep_going: bool
 ) -> list[Setting]:
-    """The plans of all, over one source. Raises JobFileError, SourceError; for jobs of different streams, too."""
+    """Resolve all configurations over one source. Raises JobFileError (also if streams differ), SourceError."""
     found: list[Setting] = []
     first: Job | None = None
     for contender in contenders:
@@ -126,7 +127,7 @@ def settings_of(
 
 
 def _over_known_source(job: Job, known: Sequence[Plan]) -> Plan:
-    """The plan of a job; a source that was opened for the same examples is not opened again."""
+    """Resolve a job, reusing a source that is already open for the same examples."""
     if known:
         plan = resolve(job, source=NoSource())
         for other in known:
@@ -136,7 +137,6 @@ def _over_known_source(job: Job, known: Sequence[Plan]) -> Plan:
 
 
 def _loaded(contender: Contending) -> Job:
-    """The job with its own values. Raises JobFileError."""
     try:
         return load_job(contender.file, changes=contender.changes)
     except JobFileError as error:
@@ -144,21 +144,24 @@ def _loaded(contender: Contending) -> Job:
         if not kinds:
             raise
         section = ".".join(map(str, kinds[0]))
-        whole = f"vary the whole section where kinds have other keys: --vary '{section}={{kind: …}},{{kind: …}}'"
+        whole = (
+            "these kinds take different keys, so vary the whole section: --vary "
+            f"'{section}={{kind: …}},{{kind: …}}'"
+        )
         raise JobFileError(
             [*error.problems, Problem("--vary", None, f"{section}.kind", whole)]
         ) from error
 
 
 def _comparable(job: Job) -> tuple[Job, list[str]]:
-    """The job with what a model can learn that keeps nothing and waits for no events; and in words, what differs."""
+    """Return the job without its live stage and warm start, and a warning for each removal."""
     settings, told = job.settings, []
     if settings.stages is not None:
         settings = settings.model_copy(update={"source": settings.stages.history, "stages": None})
-        told.append("models are compared on the history of stages; the live stream is left out")
+        told.append("models are compared on stages.history only; the live stream is ignored")
     if settings.init_from is not None:
         settings = settings.model_copy(update={"init_from": None})
-        told.append("all models begin at nothing; init_from is left out")
+        told.append("all models train from scratch; init_from is ignored")
     return replace(job, settings=settings), told
 
 
@@ -167,8 +170,8 @@ def _check_same_stream(first: Job, other: Job) -> None:
         path: KeyPath = (key,) if isinstance(key, str) else (*key,)
         if _stream_part(first, path) != _stream_part(other, path):
             message = (
-                f"is another than in {first.document.file}; models are compared on the same examples: make them "
-                "the same"
+                f"differs from {first.document.file}; compared models must train on the same examples, "
+                "so use one value in all files"
             )
             raise JobFileError([other.document.problem(path, message)])
 
@@ -184,7 +187,7 @@ def _stream_part(job: Job, path: KeyPath) -> object:
 
 
 def _short_names(paths: Sequence[KeyPath]) -> list[str]:
-    """The last words of each path, as many as tell it from the others."""
+    """Return the shortest suffix of each path that distinguishes it from the others."""
     found = []
     for path in paths:
         length = 1
@@ -199,7 +202,7 @@ def _frozen(value: Any) -> str:
 
 
 def _text(value: Any) -> str:
-    """A value in short: adagrad(learning_rate=0.05) for a mapping of that kind."""
+    """Format a value briefly, such as adagrad(learning_rate=0.05) for a mapping with a `kind`."""
     if isinstance(value, dict):
         inner = ", ".join(f"{key}={_text(each)}" for key, each in value.items() if key != "kind")
         return f"{value.get('kind', '')}({inner})" if inner else str(value.get("kind", "{}"))

@@ -1,4 +1,4 @@
-"""A setting on its way: what is to learn, how it stands, and what it came to."""
+"""The description, progress and result of one trial in a comparison."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Entrant:
-    """A setting that is to learn. stream: the same number for all that learn the same batches."""
+    """A trial to run. Trials that train on the same batches have the same `stream` number."""
 
     number: int
     name: str
@@ -24,7 +24,7 @@ class Entrant:
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """How a setting stands while it learns. loss: progressive, of what was counted so far; None: nothing yet."""
+    """The progress of a running trial. `loss` is the progressive validation loss so far, if any."""
 
     name: str
     examples: int
@@ -34,7 +34,7 @@ class Look:
 
 @dataclass(frozen=True, slots=True)
 class LearnedSetting:
-    """What one setting came to. learning_s, reading_s, error: see tools.compare.comparison.Contender."""
+    """A trial's outcome in its training process. See tools.compare.comparison.Contender for the fields."""
 
     progress: RunProgress
     metrics: ProgressiveMetrics

@@ -1,4 +1,4 @@
-"""What a comparison comes to: who is best, who cannot be told from it, and what each costs."""
+"""The conclusions of a comparison: the best trial, the trials that tie with it, and their costs."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ if TYPE_CHECKING:
     from trilith.tools.compare.comparison import Contender
     from trilith.tools.compare.paired import Difference
 
-# Intervals hold for all comparisons with the best together (Bonferroni).
+# The confidence level holds jointly for all comparisons with the best trial (Bonferroni).
 LEVEL = 0.95
 _PERIODS = 4
-# What costs so much less is worth a word, once enough was learned to know.
+# Mention a trial that costs less than this fraction of the best one, given enough examples.
 _CHEAPER = 0.8
 _LEAST_EXAMPLES = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """A part of the stream. end_us: its largest event time. loss: of one contender; above: than the best over all has."""
+    """A trial's loss over one part of the stream, and how far that is above the overall best trial's."""
 
     end_us: int
     loss: float
@@ -43,10 +43,12 @@ class Period:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One contender. against_best: how much more than the best one has, over the records that both learned from.
+    """One trial's metrics.
 
-    loss: log loss, or mean squared error where labels are numbers. processor_s: to predict, learn and validate an example.
-    examples: those that the figures are of. stopped: as hopeless, after these.
+    against_best: Differences from the best trial, over the records that both trained on.
+    loss: Log loss, or mean squared error for numeric labels.
+    processor_s: CPU seconds per example to predict, train and validate.
+    stopped: Whether the trial was stopped early, after `examples` examples.
     """
 
     name: str
@@ -70,10 +72,10 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """All contenders, the best first, those that were stopped last. of_numbers: labels are numbers.
+    """The metrics of all trials, with the best first and early-stopped trials last.
 
-    verdict: what to choose, in a sentence or two. reading_s: of processor, to read and prepare an example, which all share.
-    level: of confidence, for all intervals of a column together.
+    verdict: A short recommendation. of_numbers: Whether the labels are numeric.
+    reading_s: CPU seconds per example to read the shared stream. level: Joint confidence per column.
     """
 
     contenders: tuple[Finding, ...]
@@ -84,12 +86,12 @@ class Findings:
 
     @property
     def best(self) -> Finding:
-        """The one that all are compared with."""
+        """The best trial, with which all others are compared."""
         return self.contenders[0]
 
 
 def findings(contenders: Sequence[Contender]) -> Findings | None:
-    """What a comparison found; None: nothing was learned."""
+    """Rank the trials and compare each with the best. Return None if no trial trained on anything."""
     whole = [
         number
         for number, one in enumerate(contenders)
@@ -131,7 +133,7 @@ def _finding(number: int, one: Contender, pair: tuple[Blocks, Blocks], level: fl
         number=number,
         examples=int(mine.weights.sum()) if stopped else totals.examples,
         loss=loss,
-        # The whole run's are known to more digits.
+        # The totals of a complete run are more precise than its blocks.
         auc=auc_of(mine) if stopped else totals.auc,
         calibration=calibration_of(mine) if stopped else totals.calibration,
         against_best=differences(mine, best, level=level),
@@ -146,7 +148,7 @@ def _finding(number: int, one: Contender, pair: tuple[Blocks, Blocks], level: fl
 
 
 def _periods(mine: Blocks, best: Blocks, level: float) -> tuple[Period, ...]:
-    """Parts of the stream of about the same length."""
+    """Return the loss in each of up to four roughly equal parts of the stream."""
     n = min(_PERIODS, len(mine))
     cuts = [len(mine) * number // n for number in range(n + 1)] if n else []
     return tuple(
@@ -160,13 +162,13 @@ def _periods(mine: Blocks, best: Blocks, level: float) -> tuple[Period, ...]:
 
 
 def _verdict(found: Sequence[Finding], *, of_numbers: bool) -> str:
-    """What to choose. found: the best first."""
+    """Recommend a trial. `found` has the best trial first."""
     best, *others = found
     loss = "squared error" if of_numbers else "log loss"
     if not others:
-        return f"Only {best.name} has learned anything."
+        return f"Only {best.name} has trained on any examples."
     if all(one.against_best.loss is None or one.against_best.loss.margin is None for one in others):
-        return f"{best.name} has the lowest {loss}, but the stream is too short to say whether that is luck."
+        return f"{best.name} has the lowest {loss}, but the stream is too short to test for significance."
     close = [
         one
         for one in others
@@ -175,11 +177,9 @@ def _verdict(found: Sequence[Finding], *, of_numbers: bool) -> str:
         and not one.against_best.loss.is_clear
     ]
     if not close:
-        text = (
-            f"{best.name} is the best: all others have a higher {loss}, beyond what luck explains."
-        )
+        text = f"{best.name} is the best: all others have a significantly higher {loss}."
     else:
-        text = f"{best.name} has the lowest {loss}. Not to be told from it: {_listed(close)}"
+        text = f"{best.name} has the lowest {loss}. Not significantly worse: {_listed(close)}"
         cheapest = min(
             [best, *close], key=lambda one: one.processor_s * max(one.allocated_bytes, 1)
         )
@@ -193,8 +193,8 @@ def _verdict(found: Sequence[Finding], *, of_numbers: bool) -> str:
     if ahead:
         first = min(ahead, key=lambda one: one.latest.value if one.latest is not None else 0.0)
         text += (
-            f" Over the latest half of the stream {first.name} is better than {best.name}: choose it for a model that "
-            "goes on learning."
+            f" Over the latest half of the stream {first.name} is better than {best.name}: choose it if "
+            "the model will keep training."
         )
     return text
 
@@ -207,13 +207,14 @@ def _listed(found: Sequence[Finding]) -> str:
 
 
 def _saving(cheapest: Finding, best: Finding) -> str:
-    """What the cheapest of the good ones saves, where that is worth a word."""
+    """Describe what the cheapest of the tied trials saves, or return "" if it saves little."""
     saved: list[str] = []
     if best.examples < _LEAST_EXAMPLES:
         return ""
     if cheapest.processor_s < _CHEAPER * best.processor_s:
         saved.append(
-            f"{1e6 * cheapest.processor_s:.1f} instead of {1e6 * best.processor_s:.1f} µs to learn an example"
+            f"{1e6 * cheapest.processor_s:.1f} instead of {1e6 * best.processor_s:.1f} µs per training "
+            "example"
         )
     if cheapest.allocated_bytes < _CHEAPER * best.allocated_bytes:
         sizes = figures.size(cheapest.allocated_bytes), figures.size(best.allocated_bytes)

@@ -1,14 +1,14 @@
-"""Which models need not learn on: those that fall behind the best, and would not catch up.
+"""The early-stopping rule: stop trials that fall behind the best and are not catching up.
 
-Models are looked at whenever the stream has doubled in length, so each look judges examples that no look before it has seen: the
-latest half. A model is hopeless if
+Trials are checked each time the stream has doubled, on its latest half, so checks never share examples. A
+trial is stopped if both conditions hold:
 
-1. at two looks in a row its loss was above that of the best model there, by more than a confidence interval. The intervals
-   hold for all models and both looks together in 99.9 of 100 cases;
-2. it does not catch up: at the pace from one look to the other it would take the stream eight times as long as it is.
+1. At two consecutive checks, its loss exceeded the best trial's by more than the confidence interval. The
+intervals hold jointly at 99.9 % for all trials and both checks.
+2. At its rate of improvement between the checks, it would need an eight times longer stream to catch up.
 
-So a model that begins slowly and gains on the others stays. One that would overtake late, after it has long stood still,
-does not; whoever expects that keeps all.
+A slow starter that is gaining therefore continues. A trial that would overtake only after a long plateau is
+stopped; use --keep-all if you expect that.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ if TYPE_CHECKING:
 
     from trilith.tools.compare.blocks import Blocks
 
-# Of a wrong judgement at one look, shared by all models.
+# The probability of a wrong decision at one check, shared by all trials.
 _RISK = 0.001
-# A look at fewer records sees models that have hardly begun.
+# With fewer records, the models have hardly started to train.
 _FIRST_LOOK_RECORDS = 8_192
-# How often the stream may double until a model has caught up.
+# How many doublings of the stream a trial gets to catch up.
 _DOUBLINGS = 3
 
 
 class Hopeless:
-    """Judges models look by look; one thread's own."""
+    """The state of the early-stopping rule between checks. Not thread-safe."""
 
     def __init__(self) -> None:
         self._gaps: dict[int, float] = {}
 
     def look(self, models: Mapping[int, Blocks]) -> list[int]:
-        """The models that need not learn on. models: by number, all blocks of those that are still learning."""
+        """Return the numbers of the trials to stop, given the blocks of all running trials."""
         records = BLOCKS * next(iter(models.values())).records
         if records < _FIRST_LOOK_RECORDS or len(models) < 2:
             return []

@@ -1,4 +1,4 @@
-"""A job file with other values, written as its author wrote it: comments, order and quotes stay."""
+"""Change values in a job file while preserving its comments, order and quoting."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
     from trilith.job.document import KeyPath
 
-# A list whose dashes stand under the first letter of its key.
+# Matches a list whose dashes are not indented relative to its key.
 _FLUSH_LIST = re.compile(r"^- ", re.MULTILINE)
 
 
 def text_with(text: str, changes: Mapping[KeyPath, Any], heading: str) -> str:
-    """The text of a job file with values in place of its own, or beside them. heading: a comment for its first line.
+    """Return a job file's text with the changes applied and `heading` as a first-line comment.
 
-    Paths are as in Document.changed, which has checked them.
+    The paths must have been validated by Document.changed.
     """
     yaml: Any = YAML()
     yaml.preserve_quotes = True
@@ -46,7 +46,7 @@ def _below(here: Any, key: str | int) -> Any:
 
 
 def _place(here: Any, key: str | int) -> str | int:
-    """The key; of a list the number of the item of that name, or number."""
+    """Return a mapping's key unchanged, or the index of the list item with this name or number."""
     if not isinstance(here, list):
         return key
     names = [item.get("name") if isinstance(item, dict) else item for item in here]

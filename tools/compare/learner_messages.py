@@ -1,12 +1,12 @@
-"""What `trilith compare` and the processes in which settings learn tell each other.
+"""Messages between `trilith compare` and its training processes.
 
-1. Compile: to the process that forks the others; it answers None, or an error. Then an open file for each process to
-   fork, the end of a channel to it; it answers with the number of the process.
-2. Learn: these settings, to a new process. Each setting's worker comes for its stream.
-3. Opened: the first one has. What the stream holds is read and prepared once for all processes, and sent as Batches; each is
-   answered by Taken, so that no process has many that it does not need yet. The end comes as StreamEnd.
-4. Noted, Settled: how far a setting has come (tools.compare.race); Halt: it need not learn on.
-5. Finished: what became of all, or Failed. The process ends with the channel.
+1. Compile goes to the fork server, which returns None or an error. For each channel descriptor that follows,
+the server forks a process and returns its PID.
+2. Learn gives a new process its trials. The process sends Opened when a trial first opens a stream.
+3. The command reads each stream once and sends Batches. Taken acknowledges each, which bounds the backlog.
+StreamEnd follows the last.
+4. Noted and Settled report a trial's progress (tools.compare.race). Halt stops a trial.
+5. Finished or Failed carries the outcome. The process exits when its channel closes.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ if TYPE_CHECKING:
 
 
 class Compile(NamedTuple):
-    """All that these plans call to learn."""
+    """A request to compile the training kernels of these plans."""
 
     plans: Sequence[Plan]
 
 
 class Learn(NamedTuple):
-    """hashed: with a digest of each."""
+    """A request to run these trials and, if `hashed`, to compute their digests."""
 
     entrants: Sequence[Entrant]
     hashed: bool
 
 
 class Opened(NamedTuple):
-    """See trilith.tools.compare.shared_batches.Read."""
+    """A request to start reading a stream. See trilith.tools.compare.shared_batches.Read."""
 
     stream: int
     partitions: Sequence[str]
@@ -49,65 +49,65 @@ class Opened(NamedTuple):
 
 
 class Batches(NamedTuple):
-    """Consecutive ones of a stream. None: the end of a pass."""
+    """Consecutive batches of a stream. None marks the end of a pass."""
 
     stream: int
     packed: Sequence[PackedBatch | None]
 
 
 class StreamEnd(NamedTuple):
-    """error: why reading has ended there; None: all was read."""
+    """The end of a stream, with the read error if there was one."""
 
     stream: int
     error: Exception | None
 
 
 class Taken(NamedTuple):
-    """Batches of this stream are in use."""
+    """An acknowledgment that training has started on one Batches message."""
 
     stream: int
 
 
 class Noted(NamedTuple):
-    """See Judge.note."""
+    """A forwarded call of Judge.note."""
 
     number: int
     blocks: Blocks
 
 
 class Settled(NamedTuple):
-    """See Judge.end."""
+    """A forwarded call of Judge.end."""
 
     number: int
     at_end: bool
 
 
 class Looks(NamedTuple):
-    """By number."""
+    """The progress of each trial, by number."""
 
     looks: Mapping[int, Look]
 
 
 class Halt(NamedTuple):
-    """number: of a setting; None: all."""
+    """A request to stop one trial, or all trials if `number` is None."""
 
     number: int | None
 
 
 class Finished(NamedTuple):
-    """By number."""
+    """The result of each trial, by number."""
 
     learned: Mapping[int, LearnedSetting]
 
 
 class Failed(NamedTuple):
-    """Nothing was learned."""
+    """The error that prevented all trials of a process from training."""
 
     error: Exception
 
 
 def portable(error: Exception) -> Exception:
-    """The error as another process can have it, with the way it took here as a note."""
+    """Return a picklable form of the error, with its traceback as a note."""
     error.add_note("".join(traceback.format_exception(error)))
     try:
         pickle.loads(pickle.dumps(error))  # noqa: S301  # just written

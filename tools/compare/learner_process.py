@@ -1,10 +1,10 @@
-"""The process from which those are forked in which settings learn: with everything imported and compiled, and nothing running.
+"""The fork server for training processes, which has everything imported and compiled.
 
-Each learner has an interpreter of its own, then, and begins within milliseconds. Forking is safe: until then there is one thread,
-and no gRPC. Started by tools.compare.learner_processes: python -m trilith.tools.compare.learner_process FD.
+A forked process starts within milliseconds. Forking is safe because the server has one thread and no gRPC.
+Run as: python -m trilith.tools.compare.learner_process FD.
 
-A learner's process reads no source: what it learns from comes from the command, prepared (tools.compare.learner_messages). All
-end with that command, however that ends.
+Training processes read no source; the command sends them prepared batches (tools.compare.learner_messages).
+They all exit when the command does.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Threads that survive a fork: their library starts them again.
+# Threads that are safe to fork with, because their library restarts them.
 _SAFE = {"jemalloc_bg_thd"}
-# How often one who waits for batches looks whether anybody still wants them.
+# How often a reader that waits for batches checks whether they are still needed.
 _LOOK_S = 0.05
 
 
@@ -65,7 +65,7 @@ def main() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     serve_forks(_compiled, _learn)
     with suppress(ChildProcessError):
-        while True:  # each ends with its own channel
+        while True:  # each child exits when its own channel closes
             os.wait()
 
 
@@ -82,7 +82,8 @@ def _compiled(message: Compile | Exception) -> Exception | None:
     threads = set(names.values()) - _SAFE - {names.get(os.getpid(), "")}
     if threads or threading.active_count() > 1:
         return RunError(
-            f"these models start threads ({', '.join(threads)}), so no process can be forked for them; add --processes 1"
+            "cannot fork training processes, because these models start threads "
+            f"({', '.join(threads)}); add --processes 1"
         )
     return None
 
@@ -97,7 +98,7 @@ def _learn(channel: ProcessChannel) -> None:
 
 
 class _Learners:
-    """The settings that learn in this process; their Judge is at the other end."""
+    """The trials of this process. Calls of Judge are forwarded to the command."""
 
     def __init__(self, channel: ProcessChannel, task: Learn) -> None:
         self._channel = channel
@@ -107,11 +108,9 @@ class _Learners:
         self._received = {one.stream: _ReceivedStream(channel, one.stream) for one in task.entrants}
 
     def start(self) -> None:
-        """Learn, in a thread of its own."""
         threading.Thread(target=self._learn, name="learn", daemon=True).start()
 
     def take(self, message: object) -> None:
-        """What has come from the other end."""
         match message:
             case Batches(stream, _) | StreamEnd(stream, _):
                 self._received[stream].put(message)
@@ -132,7 +131,7 @@ class _Learners:
             answer = Parcel(Finished(self._learned()))
         except Exception as error:  # noqa: BLE001  raised by the command
             answer = Parcel(Failed(portable(error)))
-        with suppress(OSError):  # nobody is there to hear it
+        with suppress(OSError):  # the command is gone
             self._channel.send(answer)
 
     def _learned(self) -> dict[int, LearnedSetting]:
@@ -160,8 +159,6 @@ class _Learners:
 
 
 class _ReceivedStream:
-    """The batches of a stream as they come from the other end."""
-
     def __init__(self, channel: ProcessChannel, number: int) -> None:
         self._channel = channel
         self._number = number
@@ -169,7 +166,6 @@ class _ReceivedStream:
         self._changed = threading.Condition()
 
     def put(self, message: Batches | StreamEnd) -> None:
-        """What comes next."""
         with self._changed:
             self._waiting.append(message)
             self._changed.notify()

@@ -1,4 +1,4 @@
-"""Settings that learn in processes of their own, as the command has them."""
+"""Run trials in separate processes. This is the command's side of the protocol."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ if TYPE_CHECKING:
     from trilith.tools.compare.race import Judge, Race
     from trilith.tools.compare.shared_batches import StreamOfSeveral
 
-# So many messages with batches a process may have that it has not begun with.
+# The maximum number of unacknowledged Batches messages per process.
 _MOST_WAITING = 16
 _LOOK_S = 0.05
 _TOLD_EVERY_S = 0.5
 
 
 class LearnerProcesses:
-    """Lets settings learn in processes that are forked by the server. One comparison at a time."""
+    """A pool that runs trials in processes forked by the server, one comparison at a time."""
 
     def __init__(self, server: LearnerServer) -> None:
         self._server = server
@@ -52,11 +52,10 @@ class LearnerProcesses:
 
     @property
     def pids(self) -> list[int]:
-        """Of the processes in which settings learn now."""
         return [part.pid for part in self._parts]
 
     def compile(self, plans: Sequence[Plan]) -> None:
-        """Have all at hand that these plans call. Raises what LearnerServer.compile() raises."""
+        """Compile the kernels of these plans. Raises the errors of LearnerServer.compile()."""
         self._server.compile(Compile([_to_send(plan) for plan in plans]))
 
     def learn(
@@ -70,7 +69,7 @@ class LearnerProcesses:
         hashed: bool,
         on_look: Callable[[Mapping[int, Look]], None] | None,
     ) -> dict[int, LearnedSetting]:
-        """After compile(). Raises RunError where a process has died."""
+        """Run the trials. Call compile() first. Raises RunError if a process dies."""
         race.on_stop = self._halt
         changed = threading.Condition()
         sent = self._deal(entrants, streams, race, clock, changed)
@@ -108,9 +107,9 @@ class LearnerProcesses:
         clock: Clock,
         changed: threading.Condition,
     ) -> dict[int, SentStream]:
-        """To each process its settings; the streams that they share.
+        """Assign the trials to processes, and return the shared streams.
 
-        Values that are tried often ascend, and what they cost with them: so they are dealt there and back.
+        Tried values often ascend in cost, so trials are assigned in snake order.
         """
         dealt: list[list[Entrant]] = [[] for _ in range(min(self._count, len(entrants)))]
         there_and_back = [*dealt, *reversed(dealt)]
@@ -129,17 +128,13 @@ class LearnerProcesses:
         return sent
 
     def _halt(self, number: int | None) -> None:
-        """Have a setting learn no further; None: all."""
         for part in self._parts:
             if number is None or number in part.looks:
                 part.send(Halt(number))
 
 
 class _Part:
-    """Settings that learn in one process, from its start to its end.
-
-    looks: the latest, by number. learned: what became of them, once all have ended.
-    """
+    """One training process, with its trials' latest progress (`looks`) and final results (`learned`)."""
 
     def __init__(
         self,
@@ -149,7 +144,7 @@ class _Part:
         judge: Judge,
         changed: threading.Condition,
     ) -> None:
-        """streams: by number, with this process's number among those that follow it."""
+        """`streams` maps each stream number to the stream and this process's follower index in it."""
         self.looks = {one.number: Look(one.name, 0, True, None) for one in entrants}
         self.learned: Mapping[int, LearnedSetting] = {}
         self.has_ended = False
@@ -159,7 +154,7 @@ class _Part:
         self._judge = judge
         self._changed = changed
         self._error: Exception | None = None
-        # By number, the stream of each that learns. Never changed, but replaced: other threads look at it.
+        # The stream of each running trial. Replaced rather than mutated, because other threads read it.
         self._learning = {one.number: one.stream for one in entrants}
         self._room = {number: threading.Semaphore(_MOST_WAITING) for number in streams}
         self._threads: list[threading.Thread] = []
@@ -169,19 +164,17 @@ class _Part:
         self._begin(self._hear)
 
     def send(self, message: object) -> bool:
-        """Whether the process is there to get it."""
+        """Send a message, and return False if the process is gone."""
         try:
             return self._channel.send(message)
         except OSError:
             return False
 
     def check(self) -> None:
-        """Raise what they could not learn for."""
         if self._error is not None:
             raise self._error
 
     def close(self) -> None:
-        """End the process, whatever it does, and all that was begun for it."""
         self._learning = {}
         self._channel.end()
         for stream, follower in self._streams.values():
@@ -195,14 +188,15 @@ class _Part:
         thread.start()
 
     def _hear(self) -> None:
-        """Until they have ended, or the process has."""
+        """Handle the process's messages until its trials end or it dies."""
         try:
             while not self.has_ended:
                 self._take(self._channel.receive()[0])
         except EOFError:
             names = ", ".join(one.name for one in self._entrants)
             self._error = RunError(
-                f"the process in which {names} learned was killed. Where the memory was used up, compare fewer at a time"
+                f"the process that was training {names} was killed. If memory ran out, compare fewer "
+                "trials at a time"
             )
         except Exception as error:  # noqa: BLE001  raised by learn()
             self._error = error
@@ -230,7 +224,7 @@ class _Part:
                 self._error, self.has_ended = error, True
 
     def _feed(self, opened: Opened) -> None:
-        """Send a stream, as fast as it is learned."""
+        """Send a stream to the process as fast as it trains."""
         number, room = opened.stream, self._room[opened.stream]
         stream, follower = self._streams[number]
 
@@ -253,7 +247,7 @@ class _Part:
 
 
 def _to_send(plan: Plan) -> Plan:
-    """The plan for a process that reads nothing, and keeps to the shards and features that it has."""
+    """Return a picklable plan for a process that reads no source and never reshards or refits."""
     source = SourceElsewhere(tuple(plan.source.partitions()))
     return replace(
         plan,

@@ -1,6 +1,6 @@
-"""The command's end of the process from which learners' processes are forked (tools.compare.learner_process).
+"""The command's client of the fork server (tools.compare.learner_process).
 
-It is started before anything else is imported here: both import at the same time.
+The server starts before the command's heavy imports, so both processes import in parallel.
 """
 
 from __future__ import annotations
@@ -13,15 +13,17 @@ from trilith.base.forking import start_fork_server
 from trilith.base.process_channel import Parcel, ProcessChannel
 from trilith.cluster.errors import RunError
 
-# Processes whose channel has ended have nothing to finish.
+# How long to wait for the processes to exit after their channels close.
 _END_S = 10.0
-_HAS_DIED = "the process that starts those in which settings learn has died; try again, or with --processes 1"
+_HAS_DIED = (
+    "the process that forks the training processes has died; try again, or add --processes 1"
+)
 
 
 class LearnerServer:
-    """One process, from here to the end of the context. For one thread.
+    """A context manager that runs the fork server. Not thread-safe.
 
-    processes: in how many settings are to learn at most; None: as many as there are processors.
+    `processes` is the maximum number of training processes (default: one per CPU).
     """
 
     def __init__(self, processes: int | None = None) -> None:
@@ -36,31 +38,32 @@ class LearnerServer:
     def __exit__(self, *_: object) -> None:
         self._channel.end()
         if not self._has_forked:
-            self._process.kill()  # it may be importing, for nobody
+            self._process.kill()  # it may still be importing
         try:
-            # Then all that it has forked are gone, too.
+            # The server exits only after all its children have.
             self._process.wait(_END_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
 
     def compile(self, plans: object) -> None:
-        """Have it compile what these plans call to learn, which every process has then.
+        """Compile the kernels that every forked process inherits.
 
-        plans: learner_messages.Compile. Raises RunError, and what a plan raises that cannot learn.
+        `plans` is a learner_messages.Compile. Raises RunError, or the error of a plan that cannot train.
         """
         try:
             parcel = Parcel(plans)
         except Exception as error:
             raise RunError(
-                f"these settings cannot be sent to other processes ({error}); --processes 1 takes them as they are"
+                f"cannot send these trials to other processes ({error}); add --processes 1 to train "
+                "them in this process"
             ) from error
         failure = self._ask(parcel)
         if failure is not None:
             raise failure
 
     def fork(self) -> tuple[int, ProcessChannel]:
-        """Start a process: its number, and the channel to it. Raises RunError."""
+        """Fork a process, and return its PID and its channel. Raises RunError."""
         channel, theirs = ProcessChannel.pair()
         self._has_forked = True
         with theirs:

@@ -1,4 +1,4 @@
-"""The settings that learn side by side in one process, each by the engine that runs a job alone."""
+"""Run several trials side by side in one process, each as its own LocalRun."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from trilith.tools.compare.shared_batches import StreamOfSeveral
     from trilith.worker.stream.micro_batch import MicroBatch
 
-# Predictions of small batches are counted so many at a time.
+# Predictions of small batches are buffered and summed in groups of this size.
 _COUNTED_TOGETHER = 4_096
 _TOLD_EVERY_S = 0.5
-# How often a stop is looked for; the end of a learner is noticed at once.
+# How often to check for a stop request. The end of a trial is noticed at once.
 _POLL_S = 0.05
 
 
@@ -46,7 +46,7 @@ def learn_here(
     hashed: bool,
     on_look: Callable[[Mapping[int, Look]], None] | None,
 ) -> dict[int, LearnedSetting]:
-    """Let all learn in this process, which reads their streams; see learn_together()."""
+    """Run all trials in this process, which also reads their streams. See learn_together()."""
     stops = {one.number: threading.Event() for one in entrants}
     race.on_stop = lambda number: stops[number].set()
     shared = {
@@ -75,10 +75,11 @@ def learn_together(
     hashed: bool,
     on_look: Callable[[Mapping[int, Look]], None] | None,
 ) -> dict[int, LearnedSetting]:
-    """Let all learn to the end of their streams, or until they are stopped; by their numbers.
+    """Run the trials until their streams end or they are stopped, and return the results by number.
 
-    streams: by Entrant.stream, each for as many followers as entrants have it. stops: by number of the entrant; stop: of all.
-    on_look: told twice a second how they stand. Raises what a run raises that cannot begin.
+    streams: By Entrant.stream, each with one follower per trial.
+    stops, stop: Stop one trial (by number), or all of them.
+    on_look: Receives the progress twice a second. Raises a run's startup errors.
     """
     followers = dict.fromkeys(streams, 0)
     with ExitStack() as stack:
@@ -103,8 +104,6 @@ def learn_together(
 
 
 class _Learner:
-    """One setting while it learns."""
-
     def __init__(
         self,
         entrant: Entrant,
@@ -157,7 +156,6 @@ class _Learner:
         return Look(self._entrant.name, self._examples, self.is_learning, loss)
 
     def result(self, *, hashed: bool) -> LearnedSetting:
-        """Once it learns no more. hashed: with a digest."""
         return LearnedSetting(
             progress=self._progress or self._run.progress(),
             metrics=self._run.metrics,
@@ -181,7 +179,7 @@ class _Learner:
             self._judge.end(self._entrant.number, at_end=at_end)
 
     def _count(self, records: MicroBatch, batch: Batch, predictions: F32) -> None:
-        """In the worker's thread, after each batch."""
+        """Record a batch's predictions. Runs in the worker's thread."""
         self._examples += batch.size
         self._learning_s = thread_processor_s()
         if batch.labels is None or not batch.size or pass_of(records.partitions[0]):

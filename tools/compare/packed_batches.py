@@ -1,6 +1,6 @@
-"""Prepared batches as few plain arrays, to be sent to other processes: what a message costs goes by their number.
+"""Pack prepared batches into a few arrays, because the cost of a message grows with its array count.
 
-A batch of 39 features has more than a hundred arrays, most of them parts of one another. Packed it has about ten.
+A batch of 39 features has over a hundred arrays, most of them views. A packed batch has about ten.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class PackedLookup(NamedTuple):
-    """See model.batch.Lookup. inverse: of its features, one after another."""
+    """A packed model.batch.Lookup. `inverse` concatenates the inverse indexes of its features."""
 
     fids: U64
     counts: U32
@@ -32,9 +32,10 @@ class PackedLookup(NamedTuple):
 
 
 class PackedBatch(NamedTuple):
-    """prepared: without its ids, records and lookups. fids: of all features, one after another. offsets: of those that have any.
+    """A prepared batch with its feature IDs, records and lookups packed separately.
 
-    records: an Arrow IPC stream of the columns that metrics are by; None: there are none.
+    fids: The IDs of all features, concatenated. offsets: For the features that have offsets.
+    records: An Arrow IPC stream of the columns that the metrics need, if any.
     """
 
     prepared: Prepared
@@ -49,8 +50,9 @@ _NO_RECORDS: pa.RecordBatch = pa.RecordBatch.from_pylist([], schema=pa.schema([]
 
 
 def pack(prepared: Prepared, columns: Sequence[str], optional: Sequence[str] = ()) -> PackedBatch:
-    """A batch to be pickled. columns: of its records, that are wanted; all are kept where one of them is missing. optional:
-    wanted where they are there.
+    """Pack a batch for pickling.
+
+    Keeps the record `columns` (all columns if one is missing), and those of `optional` that exist.
     """
     records, batch, lookups = prepared.records, prepared.batch, prepared.lookups
     fids = [column.fids for column in batch.columns.values()]
@@ -75,9 +77,9 @@ def pack(prepared: Prepared, columns: Sequence[str], optional: Sequence[str] = (
 
 
 def unpack(packed: PackedBatch) -> Prepared:
-    """The batch as it was, its arrays views of the packed ones.
+    """Restore a batch as views of the packed arrays.
 
-    Of its records it has the columns that were wanted, or where they stand in the stream.
+    Its records have the kept columns or, if none were kept, their stream positions.
     """
     prepared = packed.prepared
     batch, records, lookups = prepared.batch, prepared.records, packed.lookups

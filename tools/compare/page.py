@@ -1,4 +1,4 @@
-"""The report of a comparison: how far each setting is behind the best, over all and over time."""
+"""The HTML report of a comparison: how far each trial is behind the best, overall and over time."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from trilith.tools.compare.findings import Findings
     from trilith.tools.compare.paired import Difference
 
-# Of the palette of reports, one for each line.
+# The number of colors in the report palette, one per line.
 _LINES = 4
-# Points of a line: each of so many blocks of the stream.
+# Blocks of the stream per plotted point.
 _BLOCKS_A_POINT = 4
 
 
 def comparison_page(title: str, contenders: Sequence[Contender], found: Findings) -> Page:
-    """The page. title: what was compared, on how much."""
+    """Build the report page. `title` describes the trials and the data."""
     best, loss = found.best, loss_name(found)
     return Page(
         title="Comparison",
@@ -47,15 +47,13 @@ def comparison_page(title: str, contenders: Sequence[Contender], found: Findings
 
 
 def loss_name(found: Findings) -> str:
-    """What the models are compared by."""
     return "squared error" if found.of_numbers else "log loss"
 
 
 def comparison_table(found: Findings) -> DataTable:
-    """A row for each setting."""
     headings = ["setting", loss_name(found)]
     headings += [] if found.of_numbers else ["AUC"]
-    headings += ["calibration", "µs to learn", "memory"]
+    headings += ["calibration", "µs to train", "memory"]
     rows = []
     for one in found.contenders:
         apart = one.against_best
@@ -80,19 +78,20 @@ def comparison_table(found: Findings) -> DataTable:
     share = f"{100 * found.level:.0f}"
     return DataTable(
         "Settings",
-        f"+ and -: against the first row, on the same examples; ±: with {share} % confidence for a whole column. µs to "
-        f"learn: of processor, an example; {1e6 * found.reading_s:.1f} more to read and prepare it, once for all.",
+        f"+ and -: difference from the first row on the same examples. ±: {share} % confidence "
+        "interval, joint for a column. µs to train: CPU time per example, plus "
+        f"{1e6 * found.reading_s:.1f} µs of reading shared by all trials.",
         tuple(headings),
         tuple(rows),
     )
 
 
 def period_table(contenders: Sequence[Contender], found: Findings) -> DataTable:
-    """How far each setting is above the best, by part of the stream."""
+    """Return a table of each trial's loss above the best, by part of the stream."""
     clock = contenders[found.best.number].plan.examples.event_time
     timed = not isinstance(clock, OffsetClock)
     until = [figures.instant(period.end_us) for period in found.best.periods]
-    # As much of it as tells them apart.
+    # Show only as much of the timestamps as distinguishes them.
     days, minutes = ({each[:end] for each in until} for end in (10, 16))
     shown = slice(11, None) if len(days) == 1 else slice(16 if len(minutes) == len(until) else None)
     headings = tuple(
@@ -112,14 +111,13 @@ def period_table(contenders: Sequence[Contender], found: Findings) -> DataTable:
     )
     return DataTable(
         f"{loss_name(found).capitalize()} over time",
-        "The best setting's own, and how far the others are above it.",
+        "The best trial's loss, and how far the other trials are above it.",
         ("setting", *headings),
         rows,
     )
 
 
 def signed(difference: Difference | None, digits: int = 4) -> str:
-    """A difference with its margin."""
     if difference is None:
         return figures.UNKNOWN
     if difference.margin is None:
@@ -140,17 +138,18 @@ def _interval_plot(found: Findings) -> Plot:
     ]
     loss = loss_name(found)
     left_out = len(rows) - MOST_INTERVALS
-    more = f" The {left_out} worst are in the table alone." if left_out > 0 else ""
+    more = f" The {left_out} worst trials appear only in the table." if left_out > 0 else ""
     return Plot(
         f"{loss.capitalize()} above the best",
-        f"Against {found.best.name}. An interval that reaches the dashed line cannot be told from it.{more}",
+        f"Compared with {found.best.name}. A difference is not significant if its interval reaches the "
+        f"dashed line.{more}",
         interval_chart(rows, f"{loss} above the best", f"{loss} above the best"),
-        (("higher", 0), ("cannot be told from the best", 2), ("stopped early", 1)),
+        (("higher", 0), ("not significantly worse", 2), ("stopped early", 1)),
     )
 
 
 def _course_plot(contenders: Sequence[Contender], found: Findings) -> list[Plot]:
-    """The settings next to the best over time; nothing for a short stream."""
+    """Plot the runners-up against the best trial over time, unless the stream is too short."""
     shown = [one for one in found.contenders if not one.stopped][: _LINES + 1]
     blocks = aligned([contenders[one.number].blocks for one in shown])
     n = len(blocks[0]) // _BLOCKS_A_POINT * _BLOCKS_A_POINT
@@ -161,7 +160,7 @@ def _course_plot(contenders: Sequence[Contender], found: Findings) -> list[Plot]
         / np.maximum(one.weights[:n].reshape(-1, _BLOCKS_A_POINT).sum(axis=1), 1e-300)
         for one in blocks
     ]
-    # By records, not by time: a stream may have most of them in its first weeks.
+    # Plot by records rather than time, because a stream may have most records in its first weeks.
     xs = np.arange(1, n // _BLOCKS_A_POINT + 1) * float(_BLOCKS_A_POINT * blocks[0].records)
     series = tuple(
         Series(one.name, xs.tolist(), (own - losses[0]).tolist(), color)
@@ -179,8 +178,8 @@ def _course_plot(contenders: Sequence[Contender], found: Findings) -> list[Plot]
     )
     return [
         Plot(
-            "The next best over time",
-            "Below the dotted line a setting was better than the one that is best over all.",
+            "Runners-up over time",
+            "Below the dotted line, a trial was better than the overall best trial.",
             line_chart(chart),
             tuple((one.name, one.color) for one in series),
         )

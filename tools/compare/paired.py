@@ -1,11 +1,10 @@
-"""Differences between two models that saw the same examples, with confidence intervals.
+"""Paired differences between two models on the same examples, with confidence intervals.
 
-The stream is cut into 33 to 64 blocks of equal length. A figure of both models is taken without one block, for each block in
-turn (worker.metrics.jackknife), which says what each block adds to their difference. What both models find hard cancels out,
-so far smaller differences show than the figures alone would allow.
+The stream is cut into 33 to 64 equal blocks, and a leave-one-block-out jackknife (worker.metrics.jackknife)
+estimates the variance. Examples that are hard for both models cancel out, so small differences show.
 
-The intervals are of this stretch of the stream; they do not know what another month brings. Examples within a block may hang
-together as they like. Nothing is drawn at random.
+The intervals are deterministic and allow any correlation within a block. They describe only this stretch of
+the stream.
 """
 
 from __future__ import annotations
@@ -22,28 +21,28 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64
     from trilith.tools.compare.blocks import Blocks
 
-# With fewer blocks the spread is not known well enough to say anything.
+# With fewer blocks, the variance estimate is too unreliable.
 _LEAST_BLOCKS = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """How much more one model's figure is than another's. margin: on both sides; None: too little was seen to say."""
+    """One model's metric minus another's, with a two-sided margin (None if there is too little data)."""
 
     value: float
     margin: float | None
 
     @property
     def is_clear(self) -> bool:
-        """Whether the interval leaves out 0."""
+        """Whether the confidence interval excludes 0."""
         return self.margin is not None and abs(self.value) > self.margin
 
 
 @dataclass(frozen=True, slots=True)
 class Differences:
-    """One model against another. None: undefined, as AUC is where labels are numbers.
+    """One model's metrics minus another's. An undefined metric, such as AUC for numeric labels, is None.
 
-    loss: log loss, or mean squared error where labels are numbers.
+    `loss` is log loss, or mean squared error for numeric labels.
     """
 
     loss: Difference | None
@@ -52,33 +51,33 @@ class Differences:
 
 
 def differences(one: Blocks, other: Blocks, *, level: float) -> Differences:
-    """How much more one model has than the other, over the same blocks; level: of confidence, such as 0.95."""
+    """Return `one`'s metrics minus `other`'s over the same blocks, at a confidence level such as 0.95."""
     figures = zip(_without_each(one), _without_each(other), strict=True)
     return Differences(*(_difference(mine, its, level) for mine, its in figures))
 
 
 def loss_difference(one: Blocks, other: Blocks, *, level: float) -> Difference | None:
-    """The first of differences() alone."""
+    """Return only the loss difference of differences()."""
     return _difference(_losses(one), _losses(other), level)
 
 
 def mean_loss(blocks: Blocks) -> float:
-    """Of all examples; 0 if there are none."""
+    """Return the mean loss of all examples, or 0 if there are none."""
     return float(blocks.losses.sum() / max(blocks.weights.sum(), 1e-300))
 
 
 def auc_of(blocks: Blocks) -> float | None:
-    """Of all examples; None: undefined."""
+    """Return the AUC of all examples, or None if it is undefined."""
     return _finite(_aucs(blocks)[0])
 
 
 def calibration_of(blocks: Blocks) -> float | None:
-    """Sum of predictions over that of labels; None: undefined."""
+    """Return the sum of predictions divided by the sum of labels, or None if it is undefined."""
     return _finite(_calibrations(blocks)[0])
 
 
 def _difference(one: F64, other: F64, level: float) -> Difference | None:
-    """one, other: float64[1 + n], a figure of all blocks, then without each of them; NaN: undefined."""
+    """Compare two float64[1 + n] arrays: a metric of all blocks, then without each block (NaN if undefined)."""
     apart = one - other
     if math.isnan(apart[0]):
         return None
@@ -101,7 +100,7 @@ def _calibrations(blocks: Blocks) -> F64:
 
 
 def _ratio(above: F64, below: F64) -> F64:
-    """Of the sums over all blocks, then over all but each: float64[1 + n]."""
+    """Return float64[1 + n]: the ratio of the sums over all blocks, then without each block."""
     with np.errstate(divide="ignore", invalid="ignore"):
         found: F64 = sums_without_each(above) / sums_without_each(below)
     found[~np.isfinite(found)] = np.nan

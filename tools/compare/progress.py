@@ -1,4 +1,4 @@
-"""How a comparison goes, in a line; and a word in time where its models outgrow the machine."""
+"""The progress line of a comparison, and a warning when memory runs low."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.tools.compare.entrants import Look
 
-# With less free, the system may end the process.
+# With less free memory, the system may kill the process.
 _LEAST_FREE = 0.08
 
 
 class ComparisonProgress:
-    """Tells of looks, every_s apart."""
+    """A reporter that shows the trials' progress every `every_s` seconds."""
 
     def __init__(
         self,
@@ -33,13 +33,14 @@ class ComparisonProgress:
         self._has_warned = False
 
     def note(self, looks: Sequence[Look]) -> None:
-        """Take in how the contenders stand."""
+        """Show the progress if it is due, and warn once if memory is low."""
         now_s = self._clock.monotonic_s()
         if not self._has_warned and free_memory_share() < _LEAST_FREE:
             self._has_warned = True
             self._say(
-                f"less than {100 * _LEAST_FREE:.0f} % of the memory is free, and {len(looks)} models grow in it: Ctrl-C "
-                "keeps what is known so far; compare fewer at a time"
+                f"less than {100 * _LEAST_FREE:.0f} % of the memory is free, and {len(looks)} models "
+                "are still growing; press Ctrl-C to stop and keep the results so far, then compare "
+                "fewer trials at a time"
             )
         if now_s - self._told_s >= self._every_s:
             self._told_s = now_s
@@ -47,13 +48,12 @@ class ComparisonProgress:
 
 
 def progress_line(looks: Sequence[Look], elapsed_s: float) -> str:
-    """All contenders on one line."""
     learning = [look for look in looks if look.is_learning]
     examples = min((look.examples for look in learning), default=0)
     parts = [
         f"{elapsed_s:.1f} s",
         f"{examples:,} examples",
-        f"{len(learning)} of {len(looks)} settings learn",
+        f"{len(learning)} of {len(looks)} trials running",
     ]
     known = [(look.loss, look.name) for look in learning if look.loss is not None]
     if known:

@@ -1,4 +1,4 @@
-"""Who is still in the running: the settings that learn, looked at together where all have come, the hopeless ones stopped."""
+"""Check all running trials at the same stream positions, and stop the losing ones early."""
 
 from __future__ import annotations
 
@@ -14,21 +14,22 @@ if TYPE_CHECKING:
 
 
 class Judge(Protocol):
-    """Is told by every setting how far it has come; from any thread."""
+    """A receiver of progress reports from all trials. Thread-safe."""
 
     def note(self, number: int, blocks: Blocks) -> None:
-        """A setting has come to where all are looked at. blocks: all of its blocks there."""
+        """Report that a trial has reached a check, with all its blocks so far."""
         ...
 
     def end(self, number: int, *, at_end: bool) -> None:
-        """A setting learns no more. at_end: since the stream has ended; then it has come to every look there is."""
+        """Report that a trial has ended. With `at_end`, it finished the stream and so reached every check."""
         ...
 
 
 class Race:
-    """See Judge. Stops the hopeless, unless all are kept.
+    """A Judge that stops losing trials early, unless `keep_all` is set.
 
-    on_stop: is told the number of one that need not learn on; set before any learns. stopped: by the number of each that was stopped, the blocks of all that still learned then.
+    on_stop: Called with the number of a trial to stop. Set it before training starts.
+    stopped: For each stopped trial, the blocks of all trials that were running then.
     """
 
     def __init__(self, settings: int, *, keep_all: bool) -> None:
@@ -40,7 +41,7 @@ class Race:
         self._judging = threading.Lock()
 
     def note(self, number: int, blocks: Blocks) -> None:
-        """The last one to come has all judged."""
+        """Record a trial's blocks. The last trial to reach a check triggers the decision."""
         if self._hopeless is None:
             return
         with self._judging:

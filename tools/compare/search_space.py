@@ -1,4 +1,4 @@
-"""What `trilith tune` searches: keys of a job file, each with a range or a choice of values."""
+"""The search space of `trilith tune`: job-file keys, each with a range or a list of values."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ if TYPE_CHECKING:
 
 _NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
 _RANGE = re.compile(rf"({_NUMBER})\.\.({_NUMBER})")
-# A range whose ends are this far apart is searched by ratio: 0.01 to 0.1 is as wide as 0.1 to 1.
+# A range whose ends differ by this factor is searched on a log scale.
 _BY_RATIO = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Dimension:
-    """A key and where its value may lie. choices: the values; empty: any from low to high, both included.
+    """A key to search, with a list of `choices` or else the inclusive range from `low` to `high`.
 
-    is_whole: values are whole numbers. by_ratio: equal ratios are as likely, not equal distances.
+    is_whole: The values are integers. by_ratio: Sample on a log scale.
     """
 
     key: str
@@ -35,7 +35,7 @@ class Dimension:
 
 
 def dimension(text: str) -> Dimension:
-    """What KEY=LOW..HIGH or KEY=VALUE,VALUE… asks for. Raises JobFileError."""
+    """Parse KEY=LOW..HIGH or KEY=VALUE,VALUE… into a dimension. Raises JobFileError."""
     key, _, values = text.partition("=")
     found = _RANGE.fullmatch(values.strip())
     if found is None:
@@ -47,7 +47,7 @@ def dimension(text: str) -> Dimension:
     is_whole = all(end.lstrip("+-").isdecimal() for end in found.groups())
     low, high = (float(end) for end in found.groups())
     if not low < high:
-        raise _refusal(key, f"found {values}; a range runs upwards, as in model.dim=4..32")
+        raise _refusal(key, f"found {values}; a range must ascend, as in model.dim=4..32")
     by_ratio = low > 0 and high / low >= _BY_RATIO
     return Dimension(key, key_path(key), (), low, high, is_whole, by_ratio)
 

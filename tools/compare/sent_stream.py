@@ -1,4 +1,4 @@
-"""One reading of a stream for several processes: its batches are packed once, into memory that each of them maps."""
+"""Read a stream once for several processes, packing its batches into shared memory."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ T = TypeVar("T")
 
 
 def can_be_sent(source: Source) -> bool:
-    """Whether one process can read the source for others: no partitions are added, and no records kept for who reads."""
+    """Return whether one process can read the source for others. Live and retained sources do not allow that."""
     return live(source) is None and retained(source) is None
 
 
 class SentStream:
-    """The messages with its batches (learner_messages.Batches). number: of the stream. followers: processes."""
+    """A stream as learner_messages.Batches messages, shared by `followers` processes."""
 
     def __init__(
         self, number: int, stream: StreamOfSeveral, clock: Clock, *, followers: int
@@ -50,22 +50,22 @@ class SentStream:
 
     @property
     def spent_s(self) -> float:
-        """Seconds of processor that reading, preparing and packing have taken."""
+        """CPU seconds spent on reading, preparing and packing."""
         return self._shared.spent_s
 
     def follow(
         self, follower: int, opened: Opened, is_left: Callable[[], bool]
     ) -> Iterator[Parcel]:
-        """All messages, for one process. is_left: asked while it waits, whether it wants no more.
+        """Yield all messages for one process, and then raise the read error if there was one.
 
-        Raises what reading has raised, after all that came before.
+        `is_left` is polled while waiting, and returns True if the process needs no more messages.
         """
         with self._opening:
             self._opened = self._opened or opened
         return self._shared.follow(follower, is_left)
 
     def leave(self, follower: int) -> None:
-        """This process wants no more; the others do not wait for it."""
+        """Unregister a process, so that the others do not wait for it."""
         self._shared.leave(follower)
 
     def _parcels(self) -> Iterator[Parcel]:
@@ -82,7 +82,7 @@ class SentStream:
 
 
 def grouped(items: Iterator[T], most: int) -> Iterator[list[T]]:
-    """The items in lists of so many. Where one cannot be made, those before it come first, then the error."""
+    """Yield the items in lists of up to `most`. If the iterator raises, yield the earlier items first."""
     error: Exception | None = None
     has_ended = False
     while not has_ended:

@@ -1,4 +1,4 @@
-"""The examples of a plan's stream, read and prepared once for several models that learn the same ones."""
+"""Read and prepare a plan's stream once for several models that train on the same examples."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ if TYPE_CHECKING:
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.preparation import Prepared
 
-    # The batches of all passes over these partitions, from where the shards stand; None: the end of a pass. The last is asked
-    # whether nobody wants more.
+    # Yields the batches of all passes over the partitions, from the shards' positions, with None after each
+    # pass. The last argument returns True when no more batches are needed.
     Read = Callable[
         [Sequence[str], Sequence[Positions], Callable[[], bool]], Iterator[Prepared | None]
     ]
 
-# By so many examples one model may be ahead of another: those between wait in memory.
+# How many examples one model may be ahead of another. The examples in between stay in memory.
 MOST_AHEAD = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
 class StreamOfSeveral:
-    """What several settings learn from. plan: of one of them. with_lookups: whether some look up the rows of whole batches."""
+    """A stream shared by several trials. `with_lookups` is set if any of them uses whole-batch lookups."""
 
     plan: Plan
     with_lookups: bool
@@ -62,7 +62,7 @@ class StreamOfSeveral:
 
 
 class SourceElsewhere:
-    """The source of a plan whose stream another process reads: it knows the partitions, and nothing else."""
+    """A placeholder for a source that another process reads. It only lists the partitions."""
 
     def __init__(self, partitions: Sequence[str]) -> None:
         self._partitions = partitions
@@ -71,25 +71,25 @@ class SourceElsewhere:
         return self._partitions
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """Raises SourceError: it is not read here."""
+        """Always raise SourceError."""
         raise SourceError(
             partition,
             begin,
-            "another process reads it, once; --processes 1 reads it as often as is needed",
+            "another process reads this source, and only once; add --processes 1 to allow reading it "
+            "again",
         )
 
 
 class SharedBatches:
-    """What several workers learn from, each in its own time. plan: whose stream it is.
+    """The batches of one stream, which several workers consume at their own pace.
 
-    Only the way from the beginning to the end is shared. Whoever comes for anything else, as after a failure of its shard,
-    reads by itself.
+    Only one read from start to end is shared. A worker that rewinds, as after a shard failure, reads alone.
     """
 
     def __init__(
         self, plan: Plan, clock: Clock, read: Read, *, followers: int, at_work: int | None
     ) -> None:
-        """at_work: how many learn at a time; None: all."""
+        """`at_work` limits how many workers train at once. None means no limit."""
         self._plan = plan
         self._clock = clock
         self._read = read
@@ -97,7 +97,7 @@ class SharedBatches:
         self._partitions: Sequence[str] | None = None
         self._standings: Sequence[Positions] = ()
         at_once = batches_at_once(plan.train.batch_size)
-        # None: the end of a pass.
+        # None marks the end of a pass.
         self._shared: SharedStream[Prepared | None] = SharedStream(
             self._prepared(),
             followers=followers,
@@ -109,15 +109,15 @@ class SharedBatches:
 
     @property
     def spent_s(self) -> float:
-        """Seconds of processor that reading and preparing have taken, for all models together."""
+        """CPU seconds spent on reading and preparing, for all models together."""
         return self._shared.spent_s
 
     def stream_for(self, follower: int) -> OpenStream:
-        """What one of the workers learns from."""
+        """Return the function with which one worker opens the stream."""
         return partial(self._open, follower)
 
     def leave(self, follower: int) -> None:
-        """This worker wants no more; the others do not wait for it."""
+        """Unregister a worker, so that the others do not wait for it."""
         self._shared.leave(follower)
 
     def _open(
@@ -148,7 +148,7 @@ class SharedBatches:
             yield number, _until_end_of_pass(batches)
 
     def _prepared(self) -> Iterator[Prepared | None]:
-        """All passes, one after another; begun by the first worker that comes."""
+        """Yield all passes in order. The first worker to read starts this generator."""
         yield from self._read(self._partitions or (), self._standings, lambda: self._shared.is_over)
 
 

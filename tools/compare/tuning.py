@@ -1,11 +1,11 @@
-"""The search for the best settings of a job: rounds of comparisons, each suggested by those before.
+"""Hyperparameter search in rounds of side-by-side comparisons.
 
-1. Optuna suggests as many settings as learn well side by side; the first round has the job as it is among them.
-2. They learn from one reading of the stream (tools.compare.comparison).
-3. Optuna is told the loss of each. The stream is the same every time, so losses of all rounds compare. Of one that was
-   stopped early it is that of the best of its round, and how far it was behind.
+1. Optuna suggests a round of trials. The first round includes the unchanged job.
+2. The trials train on one read of the stream (tools.compare.comparison).
+3. Optuna receives each loss. All rounds use the same stream, so their losses are comparable. A trial that was
+stopped early gets its round's best loss plus its gap to that trial.
 
-Ends with the trials or the time: no round begins that would not end in time, by how long the last one took.
+The search ends when the trials are used up, or when another round would exceed the time limit.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ if TYPE_CHECKING:
     from trilith.tools.compare.search_space import Dimension
 
     Changes = Mapping[KeyPath, Any]
-    # Lets settings learn side by side; None: it was told to stop before they had ended.
+    # Trains trials side by side. Returns None if it was interrupted.
     Compare = Callable[[Sequence[Changes]], Sequence[Contender] | None]
 
-# Distances of numbers that a person would write.
+# Suggested values are rounded to this many significant digits.
 _DIGITS = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """How long to search. trials: settings to try, beside the job as it is. time_s: None: any."""
+    """The limits of a search. `trials` does not count the unchanged job, and `time_s` is optional."""
 
     trials: int
     time_s: float | None = None
@@ -45,7 +45,7 @@ class Budget:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """Settings that were tried. changes: none: the job as it is. loss: of the whole stream, if it was stopped as estimated."""
+    """One tried set of overrides, with its loss on the whole stream (estimated if it was stopped early)."""
 
     changes: Changes
     loss: float
@@ -61,10 +61,10 @@ def tune(
     seed: int,
     on_round: Callable[[Sequence[Trial]], None],
 ) -> list[Trial]:
-    """All that was tried, the best first. on_round: told all trials so far after each round."""
+    """Run the search and return all trials, best first. `on_round` receives them after each round."""
     optuna.logging.set_verbosity(optuna.logging.WARNING)
     with warnings.catch_warnings():
-        # Of what is new in Optuna, which it says of its sampler of several at once.
+        # Optuna warns that these sampler options are experimental.
         warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
         sampler = optuna.samplers.TPESampler(seed=seed, multivariate=True, constant_liar=True)
     study = optuna.create_study(sampler=sampler)
@@ -107,7 +107,7 @@ def _suggested(trial: Any, dimensions: Sequence[Dimension]) -> Changes:
 
 def _value(trial: Any, one: Dimension) -> Any:
     if one.choices:
-        # By number: Optuna takes no lists or mappings.
+        # Choose by index, because Optuna does not accept lists or mappings.
         return one.choices[trial.suggest_categorical(one.key, [*range(len(one.choices))])]
     if one.is_whole:
         return trial.suggest_int(one.key, int(one.low), int(one.high), log=one.by_ratio)
@@ -116,7 +116,7 @@ def _value(trial: Any, one: Dimension) -> Any:
 
 
 def _losses(contenders: Sequence[Contender]) -> list[float | None]:
-    """Of each, in order; None: it failed, or learned nothing."""
+    """Return each trial's loss, or None if it failed or trained on nothing."""
     found = findings(contenders)
     losses: list[float | None] = [None] * len(contenders)
     for one in found.contenders if found is not None else ():

@@ -1,4 +1,4 @@
-"""The model against the oracle: both judged on the same examples, second by second."""
+"""Compare the demo's model with the oracle on the same examples, second by second."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SPEC = MetricsSpec(window_s=None, frozen_s=None)
 
 @dataclass(frozen=True, slots=True)
 class Second:
-    """The examples learned from within one second of the run. at_s: its end."""
+    """The metrics of one second of the run, which ends at `at_s`."""
 
     at_s: float
     model: ProgressiveMetrics
@@ -37,9 +37,9 @@ class Second:
 
 
 class Comparison:
-    """Watches the batches of a run whose visitors' taste is known.
+    """A batch observer that scores both the model and the simulated visitors' true click probabilities.
 
-    The thread that trains calls observe; seconds and totals are for when it has finished.
+    The training thread calls observe(). Read the results after it has finished.
     """
 
     def __init__(self, clock: Clock, taste: Taste) -> None:
@@ -49,11 +49,10 @@ class Comparison:
         self.start()
 
     def start(self) -> None:
-        """Count seconds from now on."""
         self._started_s = self._clock.monotonic_s()
 
     def observe(self, records: MicroBatch, batch: Batch, probabilities: F32) -> None:
-        """Take in a batch: row i of records and batch is the same example."""
+        """Score a batch. Row i of `records` and of `batch` is the same example."""
         if batch.labels is None:
             return
         number = int(self._clock.monotonic_s() - self._started_s)
@@ -71,11 +70,10 @@ class Comparison:
         now.oracle.update(truth, batch.labels, batch.event_ts_us)
 
     def totals(self) -> Second:
-        """All examples together."""
         return merged(self.seconds)
 
     def last_quarter(self) -> Second:
-        """The latest seconds that hold at least a quarter of all examples."""
+        """Return the metrics of the latest seconds that hold at least a quarter of all examples."""
         wanted = sum(second.examples for second in self.seconds) / 4
         first = len(self.seconds)
         found = 0
@@ -86,7 +84,6 @@ class Comparison:
 
 
 def merged(seconds: Sequence[Second]) -> Second:
-    """The examples of several seconds together."""
     together = Second(
         seconds[-1].at_s if seconds else 0.0, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC)
     )

@@ -1,4 +1,4 @@
-"""The demo's job file, and the plan it comes to."""
+"""The demo's job file and its plan."""
 
 from __future__ import annotations
 
@@ -52,5 +52,4 @@ train:
 
 
 def demo_plan(folder: Path) -> Plan:
-    """The plan. folder: where its events are kept."""
     return resolve(parse_job(JOB_TEXT, file="the demo's job file", folder=folder), follow=True)

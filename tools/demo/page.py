@@ -1,4 +1,4 @@
-"""The demo's report: what was seen of a run, as plots and figures."""
+"""The demo's HTML report."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ if TYPE_CHECKING:
     from trilith.tools.demo.summary import Number
     from trilith.tools.report import Page
 
-# What the demo is to reach on a machine of two cores.
+# The largest AUC gap to the oracle that the demo should show on two cores.
 AUC_GAP_BAR = 0.01
 
 
 def demo_page(seen: Seen, summary: Mapping[str, Number], machine: str) -> Page:
-    """The report of a run. machine: what it ran on, in a few words."""
+    """Build the report of a demo run. `machine` briefly describes the hardware."""
     run = Run("demo", seen.metrics, seen.final, seen.history, JOB_TEXT)
     return run_page(
         run,
         summary,
         title="Trilith demo",
         subtitle=(
-            "A site asks two replicas what its visitors may like, shows the best, and says what they clicked. A "
-            "factorisation machine learns from these events while it answers. Two minutes of the site's "
-            f"time are one second here. {machine}."
+            "A simulated site requests predictions from two replicas, shows the top items, and reports "
+            "the clicks. A factorization machine trains on these events while it serves. Two minutes "
+            f"of site time pass in one second. {machine}."
         ),
         tiles=(*_tiles(summary), *freshness_tile(run)),
         plots=demo_plots(seen, run),
@@ -41,11 +41,11 @@ def _tiles(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
     errors = summary["predict_errors"] or 0
     return (
         Tile(
-            "Impressions learned from",
+            "Impressions trained on",
             shown("examples", summary["examples"]),
             f"{summary['clicks']:,} clicks",
         ),
-        Tile("Examples a second", shown("examples_per_s", summary["examples_per_s"])),
+        Tile("Examples per second", shown("examples_per_s", summary["examples_per_s"])),
         Tile(
             "AUC, last quarter",
             shown("auc", summary["last_quarter_auc"]),

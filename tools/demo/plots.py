@@ -1,4 +1,4 @@
-"""The demo's plots: the model against the oracle, rows, staleness, latency, speed."""
+"""The demo's plots: model against oracle, embedding count, staleness, latency and throughput."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     from trilith.tools.demo.site import Answer
     from trilith.worker.metrics.summary import MetricSummary
 
-# What the demo is to reach on a machine of two cores.
+# The p99 staleness that the demo should achieve on two cores.
 STALENESS_BAR_S = 2.0
-# A second of which less than this share was learned from, compared with the busiest, is no figure.
+# Seconds with less than this fraction of the busiest second's examples are not plotted.
 _THIN = 0.2
 
 
 def demo_plots(seen: Seen, run: Run) -> tuple[Plot, ...]:
-    """The plots of a run, in the order in which to look at them. run: the same, as the report of any run has it."""
+    """Return the plots in display order. `run` is the same run in the generic report's form."""
     return (
         *freshness_plot(run),
         _auc_plot(seen),
@@ -56,8 +56,8 @@ def _auc_plot(seen: Seen) -> Plot:
     model, oracle = _by_second(seen, lambda metrics: metrics.auc)
     return Plot(
         "Progressive AUC against the oracle's",
-        "Each second's examples, predicted before they were learned from. The oracle knows the true "
-        "probability; nothing can do better for long.",
+        "AUC of each second's examples, predicted before training on them. The oracle knows the true "
+        "click probability, so no model can beat it for long.",
         line_chart(
             LineChart(
                 "AUC by second, of the model and the oracle",
@@ -97,11 +97,11 @@ def _staleness_plot(seen: Seen) -> Plot:
     p50 = Series("p50", times, [progress.staleness_p50_s for progress in known], 0)
     p99 = Series("p99", times, [progress.staleness_p99_s for progress in known], 1)
     seconds, oldest = _by_whole_second(seen.answers, lambda some: max(a.staleness_s for a in some))
-    answered = Series("oldest weights that answered", seconds, oldest, 2, dashed=True)
+    answered = Series("oldest weights served", seconds, oldest, 2, dashed=True)
     return Plot(
         "Staleness",
-        "From reading an example to serving what it taught (p50 and p99 over recent blocks of both "
-        "replicas), and the age of the oldest weights that answered a request in each second.",
+        "Time from reading an example to serving its update (p50 and p99 over both replicas' recent "
+        "updates), and the age of the oldest weights served in each second.",
         line_chart(
             LineChart(
                 "Staleness over time",
@@ -113,7 +113,7 @@ def _staleness_plot(seen: Seen) -> Plot:
                 levels=(Level(STALENESS_BAR_S, f"at most {STALENESS_BAR_S:g} s at p99"),),
             )
         ),
-        (("p50", 0), ("p99", 1), ("oldest weights that answered", 2)),
+        (("p50", 0), ("p99", 1), ("oldest weights served", 2)),
     )
 
 
@@ -123,8 +123,7 @@ def _latency_plot(answers: Sequence[Answer]) -> Plot:
     slowest = f" Slowest: {latencies.max():.1f} ms." if len(latencies) else ""
     return Plot(
         "Predict latency",
-        "Of the site's requests, over gRPC, while the model learns; "
-        f"without the slowest half percent.{slowest}",
+        f"Latency of the site's gRPC requests during training, without the slowest 0.5 %.{slowest}",
         latency_chart(
             latencies, [(f"{name} {at:.2f} ms", at) for name, at in figures if at is not None]
         ),
@@ -159,7 +158,7 @@ def _calibration_plot(seen: Seen) -> Plot:
     model, oracle = _by_second(seen, lambda metrics: metrics.calibration)
     return Plot(
         "Calibration",
-        "Sum of predictions over clicks in each second; 1 is perfect, and luck moves the oracle too.",
+        "Sum of predictions divided by clicks in each second. 1 is perfect; noise affects the oracle too.",
         line_chart(
             LineChart(
                 "Calibration by second",
@@ -175,7 +174,6 @@ def _calibration_plot(seen: Seen) -> Plot:
 
 
 def _by_second(seen: Seen, of: Callable[[MetricSummary], float | None]) -> tuple[Series, Series]:
-    """A metric of the model and of the oracle, second by second."""
     seconds = _full(seen.comparison.seconds)
     times = [second.at_s for second in seconds]
     return (
@@ -185,13 +183,13 @@ def _by_second(seen: Seen, of: Callable[[MetricSummary], float | None]) -> tuple
 
 
 def _full(seconds: Sequence[Second]) -> list[Second]:
-    """Without seconds in which too little happened to measure anything."""
+    """Drop the seconds with too few examples to measure."""
     most = max((second.examples for second in seconds), default=0)
     return [second for second in seconds if second.examples >= _THIN * most]
 
 
 def _last_quarter(seen: Seen) -> tuple[Band, ...]:
-    """The stretch of time that summary's last_quarter_auc is about."""
+    """Return the time range that the summary's last_quarter_auc covers."""
     seconds = seen.comparison.seconds
     if not seconds:
         return ()
@@ -207,7 +205,7 @@ def _last_quarter(seen: Seen) -> tuple[Band, ...]:
 def _by_whole_second(
     answers: Sequence[Answer], of: Callable[[Sequence[Answer]], float]
 ) -> tuple[list[float], list[float]]:
-    """The ends of the seconds in which there were answers, and a figure of each."""
+    """Group responses by second, and return each second's end and `of` its responses."""
     gathered: dict[int, list[Answer]] = defaultdict(list)
     for answer in answers:
         gathered[int(answer.at_s)].append(answer)

@@ -1,4 +1,4 @@
-"""The demo's run: a site and the model that learns from it, for a given time, and what was seen of them."""
+"""Run the demo: a simulated site and a model that trains on its events."""
 
 from __future__ import annotations
 
@@ -19,16 +19,15 @@ if TYPE_CHECKING:
     from trilith.tools.demo.site import Answer
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
-# Two minutes of event time in a second: an hour is over in 30 s, and what it is worth can be seen.
+# Two minutes of event time pass per second, so the value of an hour's freshness shows after 30 s.
 SPEED = 120.0
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What a run of the demo left: the last progress and those before, metrics, answers, errors.
+    """The measurements of a demo run.
 
-    metrics: by event time, as those of any run; comparison: by second of the run, beside the oracle's.
-    shown, clicks: as the site counts them.
+    `metrics` is by event time and `comparison` by wall-clock second. The site counts `shown` and `clicks`.
     """
 
     metrics: ProgressiveMetrics
@@ -52,9 +51,9 @@ def run_demo(
     on_progress: Callable[[RunProgress], None],
     say: Callable[[str], None] | None = None,
 ) -> Seen:
-    """Have visitors for so many seconds, or until stop is set, while the model learns from them.
+    """Simulate visitors and train on them for `seconds`, or until `stop` is set.
 
-    on_start: told once all is up. say: see LocalRun. Raises what Loop raises.
+    `on_start` is called when everything is up. See LocalRun for `say`. Raises the errors of Loop.
     """
     taste = Taste()
     comparison = Comparison(clock, taste)

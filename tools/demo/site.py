@@ -1,6 +1,6 @@
-"""A made-up site: visitors see what the model thinks best, and click on what they like, a little later.
+"""A simulated site whose visitors see the model's top items and click some of them a little later.
 
-What they like is known, so the best possible prediction is known too. Tastes drift, and items come and go.
+The true click probabilities are known, which gives an oracle. Popularity drifts, and items are replaced.
 """
 
 from __future__ import annotations
@@ -23,15 +23,16 @@ if TYPE_CHECKING:
 
 # Splitmix64's step, 2^64 over the golden ratio.
 _GOLDEN = 0x9E3779B97F4A7C15
-# Ids of items: the place they take, and how many took it before.
+# An item ID is its catalog position plus this times the number of earlier items in that position.
 _GENERATION = 1_000
 _USERS, _PLACES, _SEGMENTS, _CATEGORIES, _DEVICES = 500, 60, 4, 8, 3
 
 
 @dataclass(frozen=True, slots=True)
 class Taste:
-    """What decides whether something is clicked. life_s: how long an item is there; drift_s: how long its
-    popularity takes to rise and fall again, both in event time.
+    """The ground truth of clicks.
+
+    `life_s` is an item's lifetime and `drift_s` the period of its popularity, both in event time.
     """
 
     seed: int = 7
@@ -39,25 +40,22 @@ class Taste:
     drift_s: float = 4 * 3_600.0
 
     def item_at(self, places: I64, now_us: int) -> I64:
-        """The items that are in these places now, int64[n]. They are not replaced all at once."""
+        """Return the IDs of the items now at these catalog positions, int64[n]. Replacements are staggered."""
         age = now_us / 1e6 / self.life_s + self._draw(places, 1)
         return places + _GENERATION * (np.floor(age).astype(np.int64) % 1_000_000)
 
     def segment(self, users: I64) -> I64:
-        """Of users, int64[n]."""
         return (self._draw(users, 2) ** 2 * _SEGMENTS).astype(np.int64)
 
     def category(self, items: I64) -> I64:
-        """Of items, int64[n]."""
         return (self._draw(items, 3) * _CATEGORIES).astype(np.int64)
 
     def price(self, items: I64) -> F64:
-        """Of items, float64[n]."""
         price: F64 = np.exp(2.0 + self._bell(items, 4)).round(2)
         return price
 
     def probability(self, users: I64, items: I64, at_us: I64) -> F64:
-        """That users click on items at a time; all int64[n]."""
+        """Return the true click probabilities. All arguments are int64[n]."""
         pair = self.segment(users) * _CATEGORIES + self.category(items)
         phase = at_us / 1e6 / self.drift_s + self._draw(items, 5)
         logit = (
@@ -71,7 +69,7 @@ class Taste:
         return 1.0 / (1.0 + np.exp(-logit))
 
     def _draw(self, ids: I64, salt: int) -> F64:
-        """Uniform in [0, 1), a function of (seed, id, salt) alone: splitmix64 (Steele et al. 2014)."""
+        """Hash (seed, ID, salt) to a uniform value in [0, 1) with splitmix64 (Steele et al. 2014)."""
         bits = ids.astype(np.uint64) + np.uint64((self.seed << 8 | salt) * _GOLDEN % 2**64)
         bits = (bits ^ (bits >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
         bits = (bits ^ (bits >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
@@ -79,14 +77,14 @@ class Taste:
         return top / 2.0**53
 
     def _bell(self, ids: I64, salt: int) -> F64:
-        """About normal, of mean 0 and deviation 1."""
+        """Hash IDs to approximately standard normal values."""
         drawn: F64 = np.sum([self._draw(ids, 100 * salt + i) for i in range(3)], axis=0)
         return (drawn - 1.5) * 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One request that was answered. at_s: since the start; staleness_s: of the weights."""
+    """The timing of one successful request. `at_s` counts from the start of the run."""
 
     at_s: float
     latency_ms: float
@@ -94,10 +92,10 @@ class Answer:
 
 
 class Site:
-    """Visitors one after another, in a thread of its own from start() to stop().
+    """A background thread that simulates one visitor after another.
 
-    Event time runs `speed` times as fast as the clock, and reaches the present after `seconds`. answers,
-    errors, shown and clicks may be read once it has stopped.
+    Event time runs `speed` times faster than the clock, and reaches the present after `seconds`. Read the
+    counters and `answers` after stop().
     """
 
     def __init__(
@@ -113,8 +111,9 @@ class Site:
         shown: int = 25,
         delay_s: float = 20.0,
     ) -> None:
-        """per_s: visits a second at most. candidates: of which `shown` are shown. delay_s: of event time, from
-        seeing to clicking, on the average.
+        """Each of up to `per_s` visits a second scores `candidates` items and shows the best `shown`.
+
+        `delay_s` is the mean event time from an impression to its click.
         """
         self.answers: list[Answer] = []
         self.errors: Counter[str] = Counter()
@@ -130,18 +129,17 @@ class Site:
         self._rng = np.random.default_rng(taste.seed)
         self._began_us = clock.now_us() - round(seconds * speed * 1e6)
         self._began_s = clock.monotonic_s()
-        # Clicks to come: when, on what of which request.
+        # A heap of future clicks: (time, request ID, item).
         self._coming: list[tuple[int, str, int]] = []
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="site", daemon=True)
 
     def start(self) -> None:
-        """Open the doors."""
         self._began_s = self._clock.monotonic_s()
         self._thread.start()
 
     def stop(self) -> None:
-        """Let nobody in any more; returns once the last one has gone."""
+        """Stop sending visitors, and wait for the last visit to end."""
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -149,7 +147,7 @@ class Site:
     def _run(self) -> None:
         due_s = self._clock.monotonic_s()
         while not self._stop.wait(max(0.0, due_s - self._clock.monotonic_s())):
-            # A slow answer delays the next visitor; missed turns are not made up for.
+            # A slow response delays the next visitor, and missed visits are dropped.
             due_s = max(due_s + self._interval_s, self._clock.monotonic_s())
             now_us = self._began_us + round(
                 (self._clock.monotonic_s() - self._began_s) * self._speed * 1e6
@@ -190,7 +188,6 @@ class Site:
             heapq.heappush(self._coming, (now_us + delay_us, answer.request_id, item))
 
     def _click(self, now_us: int) -> None:
-        """Send the clicks whose time has come."""
         while self._coming and self._coming[0][0] <= now_us:
             at_us, request_id, item = heapq.heappop(self._coming)
             self.clicks += 1

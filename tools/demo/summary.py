@@ -1,4 +1,4 @@
-"""What the demo came to, as one flat object of numbers."""
+"""Summarize a demo run as a flat dict of numbers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Number = int | float | None
 
 
 def summarise(seen: Seen) -> dict[str, Number]:
-    """The figures of a run; None where there was nothing to measure."""
+    """Return the metrics of a run. A value is None if there was nothing to measure."""
     final = seen.final
     totals = seen.comparison.totals()
     model, oracle = totals.model.totals(), totals.oracle.totals()
@@ -53,7 +53,6 @@ def summarise(seen: Seen) -> dict[str, Number]:
 
 
 def percentile(values: np.typing.NDArray[np.float64], percent: float) -> float | None:
-    """A percentile; None of no values."""
     return float(np.percentile(values, percent)) if len(values) else None
 
 

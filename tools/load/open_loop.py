@@ -1,7 +1,7 @@
-"""The open loop: each request is sent when it is due, whether or not those before it were answered.
+"""An open-loop load generator, which sends each request on schedule without waiting for earlier responses.
 
-A closed loop waits for answers, so a server that stands still for a second delays one request and is not asked the others.
-Users do not wait for each other. Here a request is late from the moment at which it was due, and none is left out.
+A closed loop would hide server stalls by sending nothing during them. Here latency counts from the time a
+request was due, and no request is omitted.
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ if TYPE_CHECKING:
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.client import PredictClient
 
-    # Sends the request of a number, from 0, and returns its answer. Raises PredictError.
+    # Sends the request with this index and timeout, and returns its response. Raises PredictError.
     Ask = Callable[[int, float], pb.PredictResponse]
 
 Arrivals = Literal["poisson", "even"]
 
 OK = "OK"
-# No caller was free before its deadline had passed.
+# No calling thread was free before the request's deadline.
 UNSENT = "UNSENT"
-# Between the start of the threads and the first request.
+# The delay between starting the threads and the first request.
 _LEAD_S = 0.05
 _PROGRESS_S = 0.25
 
 
 @dataclass(slots=True)
 class Recording:
-    """What became of n requests, in the order in which they were due. Times are seconds since the start.
+    """The outcomes of n requests, in schedule order. Arrays have shape [n], and times count from the start.
 
-    due_s, begun_s, ended_s: float64[n]; NaN: not begun, not over. statuses: n names, OK, UNSENT or that of a gRPC status; "":
-    not over. had_caller: bool[n], a caller was waiting for it when it was due. staleness_s: float64[n]; newest_event_ts_us,
-    sent_us: int64[n], by the clocks of server and client. epochs: int64[n], of the shard that is furthest behind. models:
-    answers by name of the model. unknown_ids: ids without a row, of all answers. faults: the first error of each status.
-    cpu_s: processor time of this process; ended_at_s: when the last request was over.
+    begun_s, ended_s: NaN until then. statuses: OK, UNSENT, a gRPC status name, or "" while pending.
+    had_caller: Whether a thread was free when the request was due.
+    newest_event_ts_us, sent_us: On the server's and the client's clock. epochs: Of the most lagging shard.
+    models: Responses by model. unknown_ids: IDs without an embedding. faults: The first error per status.
+    cpu_s: This process's CPU time. ended_at_s: When the last request completed.
     """
 
     due_s: F64
@@ -76,8 +76,10 @@ class Recording:
 
 @dataclass(frozen=True, slots=True)
 class LoadSettings:
-    """rate_per_s: of requests, for duration_s. deadline_s: of a request, from the moment at which it is due. callers: the
-    most requests under way. arrivals: poisson, as independent users come, or even. seed: of what is drawn.
+    """The settings of a load test.
+
+    deadline_s: Counts from when a request is due. callers: The maximum number of requests in flight.
+    arrivals: "poisson" (like independent users) or "even".
     """
 
     rate_per_s: float
@@ -97,10 +99,7 @@ def load_servers(
     stop: threading.Event | None = None,
     on_progress: Callable[[float, Recording], object] = lambda *_: None,
 ) -> Recording:
-    """Send requests through the client, one after another and again from the first; see OpenLoop.run.
-
-    requests: at least one, built beforehand (serving.requests). stop: ends it early.
-    """
+    """Run a load test that cycles through the prebuilt `requests` (at least one). See OpenLoop.run."""
 
     def ask(number: int, timeout_s: float) -> pb.PredictResponse:
         return client.send(requests[number % len(requests)], timeout_s=timeout_s)
@@ -113,7 +112,7 @@ def load_servers(
 
 
 def due_times(settings: LoadSettings, rng: np.random.Generator) -> F64:
-    """When requests are due: float64[n], n > 0, ascending seconds from 0 to duration_s, about rate_per_s of them in each."""
+    """Return the requests' due times: at least one, ascending, from 0 to duration_s."""
     expected = settings.rate_per_s * settings.duration_s
     if settings.arrivals == "even":
         return np.arange(max(1, round(expected))) / settings.rate_per_s
@@ -122,12 +121,12 @@ def due_times(settings: LoadSettings, rng: np.random.Generator) -> F64:
 
 
 class OpenLoop:
-    """Sends each request when it is due. A thread waits for one answer at a time."""
+    """A pool of threads that sends each request when it is due. Each thread has one request in flight."""
 
     def __init__(
         self, ask: Ask, due_s: F64, *, callers: int, deadline_s: float, clock: Clock
     ) -> None:
-        """due_s: float64[n], ascending. See LoadSettings."""
+        """`due_s` is float64[n], ascending. See LoadSettings for the other arguments."""
         self.recording = Recording(due_s)
         self._ask = ask
         self._due_s = due_s.tolist()
@@ -143,9 +142,9 @@ class OpenLoop:
         stop: threading.Event,
         on_progress: Callable[[float, Recording], object] = lambda *_: None,
     ) -> Recording:
-        """Send them all, or those that are due before stop is set; returns once none is under way.
+        """Send the requests until `stop` is set, and return when none is in flight.
 
-        on_progress: called several times a second with the seconds since the start, and what is recorded so far.
+        `on_progress` receives the elapsed seconds and the recording several times a second.
         """
         self._began_s = self._clock.monotonic_s() + _LEAD_S
         cpu_s = _cpu_s()
@@ -189,13 +188,12 @@ class OpenLoop:
                     recording.faults.setdefault(error.status, str(error))
             else:
                 recording.ended_s[number] = ended_s = self._now_s()
-                # gRPC ends calls a little late.
+                # gRPC enforces deadlines slightly late.
                 in_time = ended_s <= due_s + self._deadline_s
                 recording.statuses[number] = OK if in_time else PredictTimeoutError.status
                 self._note(number, answer)
 
     def _note(self, number: int, answer: pb.PredictResponse) -> None:
-        """What an answer says of the weights that it comes from."""
         recording = self.recording
         recording.staleness_s[number] = answer.staleness_s
         recording.newest_event_ts_us[number] = answer.newest_event_ts_us

@@ -1,4 +1,4 @@
-"""The report of a load: latency, failures and freshness over time."""
+"""The HTML report of a load test: latency, failures and staleness over time."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from trilith.tools.load.open_loop import Recording
     from trilith.tools.load.summary import LoadSummary
 
-# As many as a chart of this width shows apart.
+# A chart of this width cannot resolve more points.
 _MOST_POINTS = 120
 
 
 def load_page(recording: Recording, load: LoadSummary, title: str) -> Page:
-    """The page of one load. title: what was asked, and how."""
+    """Build the report of one load test. `title` describes the requests."""
     timeline = _Timeline(recording)
     failed = sum(load.failed.values())
     return Page(
@@ -41,9 +41,9 @@ def load_page(recording: Recording, load: LoadSummary, title: str) -> Page:
         verdict=Verdict(None, load.warning) if load.warning else None,
         tiles=(
             Tile(
-                "Answers a second",
+                "Responses per second",
                 figures.rate(load.answered_per_s),
-                f"asked {figures.rate(load.asked_per_s)}",
+                f"target {figures.rate(load.asked_per_s)}",
             ),
             Tile("Latency, p99", milliseconds(load.latency_ms.get("p99"))),
             Tile("Latency, p50", milliseconds(load.latency_ms.get("p50"))),
@@ -60,18 +60,16 @@ def load_page(recording: Recording, load: LoadSummary, title: str) -> Page:
 
 
 def milliseconds(value: float | None) -> str:
-    """A latency, to three digits."""
+    """Format a latency to three significant digits."""
     return figures.UNKNOWN if value is None else f"{value:,.3g} ms"
 
 
 class _Timeline:
-    """The recording in intervals of equal length."""
-
     def __init__(self, recording: Recording) -> None:
         self.recording = recording
         self.is_answered: Bool = np.array(recording.statuses) == OK
         self.is_over: Bool = np.array(recording.statuses) != ""
-        # One request may be due at 0.
+        # A single request may be due at time 0.
         length_s = float(recording.due_s[-1]) or 1.0
         edges = np.linspace(0.0, length_s, min(_MOST_POINTS, max(2, int(length_s))) + 1)
         self.step_s = float(edges[1])
@@ -82,7 +80,7 @@ class _Timeline:
     def of(
         self, values: F64, which: Bool, figure: Callable[[F64], Any], color: int, name: str
     ) -> Series:
-        """A figure of the values in each interval; a gap where there are none."""
+        """Return a series that aggregates the selected values per interval, with gaps for empty intervals."""
         found = []
         for begin, end in zip(self._cuts[:-1], self._cuts[1:], strict=True):
             some = values[begin:end][which[begin:end]]
@@ -102,7 +100,7 @@ def _latency(timeline: _Timeline) -> Plot:
     )
     return Plot(
         "Latency",
-        "Of answers, from the moment at which the request was due.",
+        "Latency of successful requests, measured from the time each was due.",
         line_chart(
             LineChart(
                 "Latency over time",
@@ -122,8 +120,8 @@ def _rates(timeline: _Timeline) -> Plot:
     asked = timeline.of(ones, timeline.is_over, np.sum, 0, "asked")
     failed = timeline.of(ones, timeline.is_over & ~timeline.is_answered, np.sum, 1, "failed")
     return Plot(
-        "Requests a second",
-        "By the time at which they were due.",
+        "Requests per second",
+        "Requests are counted at the time they were due.",
         line_chart(
             LineChart(
                 "Requests over time", SINCE_START, "requests/s", (asked, failed), from_zero=True
@@ -136,8 +134,8 @@ def _rates(timeline: _Timeline) -> Plot:
 def _distribution(recording: Recording) -> Plot:
     latency_ms = (recording.ended_s - recording.due_s)[np.array(recording.statuses) == OK] * 1e3
     return Plot(
-        "How long answers took",
-        "Without the slowest half percent.",
+        "Latency distribution",
+        "The slowest 0.5 % of requests are omitted.",
         latency_chart(latency_ms),
         (("requests", 0),),
     )
@@ -147,7 +145,7 @@ def _staleness(timeline: _Timeline) -> Plot:
     line = timeline.of(timeline.recording.staleness_s, timeline.is_answered, np.max, 0, "oldest")
     return Plot(
         "Age of the weights",
-        "Of the oldest that answered in each moment.",
+        "The age of the oldest weights that served a request in each interval.",
         line_chart(
             LineChart(
                 "Age of the weights over time",

@@ -1,4 +1,4 @@
-"""The ramp: the highest rate at which servers answer in time, found by loads of different rates."""
+"""Search for the highest request rate at which the servers still meet their deadlines."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ if TYPE_CHECKING:
 
     from trilith.tools.load.open_loop import Recording
 
-# The highest rate that holds and the lowest that does not are at most this far apart in the end. Two loads at the same
-# rate differ by as much.
+# The search ends when the passing and the failing rate are within this factor, which is about the noise
+# between two runs.
 _CLOSE = 1.05
-# From one request a second to a million and back.
+# Enough steps to go from one request per second to a million and back.
 _MOST_STEPS = 30
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A load at one rate. holds: whether enough of its requests were answered within their deadline."""
+    """A load test at one rate. `holds` is whether enough requests met their deadline."""
 
     rate_per_s: float
     holds: bool
@@ -36,10 +36,10 @@ def ramp(
     wanted: float,
     stop: threading.Event,
 ) -> list[Step]:
-    """Loads at rising rates until one does not hold, then between those two. In the order in which they were measured.
+    """Double the rate until a load test fails, then bisect. Return the steps in the order measured.
 
-    measure: loads the servers at a rate. wanted: the share of all requests that must be answered within their deadline.
-    stop: ends it; the load that it cut short is left out.
+    `measure` runs one load test. `wanted` is the fraction of requests that must meet their deadline. A step
+    that `stop` interrupts is omitted.
     """
     steps: list[Step] = []
     low = high = 0.0
@@ -55,11 +55,10 @@ def ramp(
 
 
 def step_of(rate_per_s: float, recording: Recording, wanted: float) -> Step:
-    """A load that was measured. wanted: see ramp."""
     load = summarise(recording)
     return Step(rate_per_s, load.answered >= wanted * load.requests, recording, load)
 
 
 def best(steps: list[Step]) -> Step | None:
-    """The highest rate that held; None: none did."""
+    """Return the passing step with the highest rate, or None."""
     return max((one for one in steps if one.holds), key=lambda one: one.rate_per_s, default=None)

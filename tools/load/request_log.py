@@ -1,7 +1,7 @@
-"""Recorded requests: those of a file or a stream, as they were asked before.
+"""Replay recorded requests from a file or an event stream.
 
-Three kinds of records are understood: impressions as a server writes them (serve.impressions), any other table with the
-columns of the model, and JSON objects with a context and candidates, as trilith predict --json prints them.
+Three formats work: impressions that a server logged (serve.impressions), any table with the model's columns,
+    and JSON objects with a context and candidates, as `trilith predict --json` prints them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     Row = Mapping[str, Any]
 
-# Of a file of JSON objects, which is read at once.
+# A JSON file is read at once, up to this many characters.
 _MOST_TEXT = 256 << 20
 _SPACE = re.compile(r"\s*")
 
@@ -33,10 +33,11 @@ _SPACE = re.compile(r"\s*")
 def read_requests(
     path: str, features: Sequence[pb.Feature], candidates: int
 ) -> Iterator[pb.PredictRequest]:
-    """The requests of a file, its URL, or the folder of a stream, in their order, packed.
+    """Yield the packed requests of a file, URL or stream folder in order. Raises SourceSpecError,
+    SourceError.
 
-    Rows with the same request_id, one after another, are the candidates of one request; without that column, every
-    `candidates` rows are. Columns that the model does not read are left out. Raises SourceSpecError, SourceError.
+    Consecutive rows with the same request_id form one request. Without that column, every `candidates` rows
+    do. Columns that the model does not read are dropped.
     """
     several = {one.name for one in features if one.multi_valued}
     objects = _objects(path)
@@ -49,7 +50,7 @@ def read_requests(
 
 
 def _request(context: Row, rows: Sequence[Row], several: set[str]) -> pb.PredictRequest:
-    """What all rows have in common is sent once."""
+    """Pack a request, moving columns that are equal in all rows into the context."""
     columns = {
         name: [_value(row.get(name), name in several) for row in rows]
         for name in dict.fromkeys(name for row in rows for name in row)
@@ -67,7 +68,7 @@ def _request(context: Row, rows: Sequence[Row], several: set[str]) -> pb.Predict
 
 
 def _value(value: Any, is_several: bool) -> Any:
-    """Texts of tables have the values of a multi-valued feature between bars."""
+    """Split a multi-valued feature's string at `|`."""
     if is_several and isinstance(value, str):
         return value.split("|") if value else None
     return value
@@ -76,7 +77,6 @@ def _value(value: Any, is_several: bool) -> Any:
 def _grouped(
     batches: Iterable[pa.RecordBatch], names: set[str], size: int, path: str
 ) -> Iterator[list[Row]]:
-    """The rows of each request."""
     rows: list[Row] = []
     last: Any = None
     for batch in batches:
@@ -116,7 +116,7 @@ def _batches(path: str) -> Iterator[pa.RecordBatch]:
 
 
 def _objects(path: str) -> Iterator[tuple[Row, list[Row]]] | None:
-    """The context and the candidates of each object of a JSON file; None: it holds something else."""
+    """Return the context and candidates of each object in a JSON file, or None for other files."""
     file = Path(path)
     if file.suffix not in {".json", ".jsonl", ".ndjson"} or not file.is_file():
         return None
@@ -134,13 +134,13 @@ def _asked(file: Path, documents: Iterable[Any]) -> Iterator[tuple[Row, list[Row
         rows = one.get("candidates") if isinstance(one, dict) else None
         if not rows or not all(isinstance(row, dict) for row in rows):
             raise SourceError(
-                file.name, number, "is no request: an object with a context and candidates is"
+                file.name, number, "not a request; expected an object with a context and candidates"
             )
         yield one.get("context") or {}, rows
 
 
 def _documents(file: Path, text: str) -> Iterator[Any]:
-    """JSON values one after another, on a line each or on several. The last may be cut off by _MOST_TEXT."""
+    """Yield consecutive JSON values, which may span lines. A last value cut off by _MOST_TEXT is dropped."""
     decoder = json.JSONDecoder()
     at = _space_after(text, 0)
     for number in count():

@@ -1,4 +1,4 @@
-"""The figures of a load: latency, failures, freshness, and whether it was the load that was asked for."""
+"""The metrics of a load test: latency, failures, staleness, and whether the target rate was reached."""
 
 from __future__ import annotations
 
@@ -18,23 +18,25 @@ if TYPE_CHECKING:
 
 PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99_9": 99.9, "max": 100.0}
 
-# A share of the requests that may begin late before it is said: a hundredth moves p99.
+# Warn if more than this fraction of requests is sent late, because that moves p99.
 _FEW = 0.01
-# Requests that begin this late were not sent when they were due.
+# A request counts as late if it is sent this long after it was due.
 _LATE_S = 0.005
-# A Python process computes on one core at a time; from here on it is busy.
+# Python computes on one core, so the load generator is saturated above this CPU use.
 _BUSY = 0.85
 
 
 @dataclass(frozen=True, slots=True)
 class LoadSummary:
-    """requests: that were due. asked_per_s: at which they were; sent_per_s: at which they were sent, answered_per_s: at
-    which they were answered within their deadline. latency_ms: percentiles by name, of answers, from the moment at which a
-    request was due. failed: by gRPC status, or UNSENT; faults: an error of each. staleness_s: the age of the weights,
-    event_age_s: of the newest event that they had learned from, when an answer was asked for. newest_event_ts_us: of the last.
-    epochs: the first and the last. unknown_ids: ids without a row in an answer, on the average. late: the share of requests
-    that were sent late, driver_late: that of those for which a caller was waiting. driver_cpu: cores that this
-    process used.
+    """The metrics of one load test.
+
+    asked_per_s, sent_per_s, answered_per_s: The rates of due, sent and timely successful requests.
+    latency_ms: Percentiles for successful requests, measured from when they were due.
+    failed, faults: The count and one error message per gRPC status (or UNSENT).
+    staleness_s, event_age_s: The age of the weights, and of the newest event that they were trained on.
+    epochs: The first and last model version. unknown_ids: Mean IDs without an embedding per response.
+    late, driver_late: The fraction of requests sent late, and sent late although a thread was free.
+    driver_cpu: The cores that this process used.
     """
 
     requests: int
@@ -61,18 +63,18 @@ class LoadSummary:
 
     @property
     def warning(self) -> str:
-        """Why the servers did not get the load that was asked for; empty if they did."""
+        """Why the servers did not receive the target load, or "" if they did."""
         if self.late <= _FEW:
             return ""
         if self.driver_late >= self.late / 2 or self.driver_cpu > _BUSY:
             return (
-                f"this driver is the limit: {self.late:.0%} of the requests were sent late, while it had "
-                f"{self.driver_cpu:.2f} cores; ask for less, or start drivers on other machines, each with its share of "
-                "the rate"
+                f"the load generator is the bottleneck: {self.late:.0%} of the requests were sent late "
+                f"while it used {self.driver_cpu:.2f} cores; lower the rate, or split it across load "
+                "generators on several machines"
             )
         return (
-            f"{self.late:.0%} of the requests were sent late, since all callers were waiting for answers: the servers are at "
-            "their limit, or --callers is too low"
+            f"{self.late:.0%} of the requests were sent late because all callers were waiting for "
+            "responses; the servers are at their limit, or --callers is too low"
         )
 
     def as_json(self) -> dict[str, Any]:
@@ -80,7 +82,7 @@ class LoadSummary:
 
 
 def summarise(recording: Recording) -> LoadSummary:
-    """The figures of all requests that were due before the end."""
+    """Compute the metrics of all requests that were due before the test ended."""
     statuses = np.array(recording.statuses)
     due = statuses != ""
     answered = statuses == OK
@@ -118,7 +120,7 @@ def summarise(recording: Recording) -> LoadSummary:
 
 
 def percentiles(values: F64) -> dict[str, float]:
-    """By name; none of no values."""
+    """Return the percentiles by name, or nothing if there are no values."""
     if not len(values):
         return {}
     found = np.percentile(values, list(PERCENTILES.values()))

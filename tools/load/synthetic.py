@@ -1,4 +1,4 @@
-"""Synthetic requests: random values for each feature that a server says its model has."""
+"""Generate requests with random values for each feature of a server's model."""
 
 from __future__ import annotations
 
@@ -17,16 +17,18 @@ if TYPE_CHECKING:
 
 # An example has 1 to this many values of a multi-valued feature.
 _MOST_VALUES = 5
-# Ids are drawn by popularity: with u uniform, the pool's size times u to this power.
+# IDs have a skewed popularity: the pool size times a uniform number to this power.
 _SKEW = 2.0
-# Different texts: few, as a server that has run for a while has met nearly all.
+# Use few distinct texts, because a warm server has already encoded nearly all texts.
 _TEXTS = 100
 
 
 @dataclass(frozen=True, slots=True)
 class SyntheticRequests:
-    """candidates: of each request. shared: the share of the features that all candidates have in common, which are
-    the model's first ones. ids: how many different ones a feature has, from 0.
+    """A generator of synthetic requests with `candidates` candidates each.
+
+    shared: The fraction of the features (the model's first) that form the context. ids: Distinct IDs per
+        feature.
     """
 
     candidates: int = 100
@@ -36,8 +38,8 @@ class SyntheticRequests:
     def requests(
         self, features: Sequence[pb.Feature], rng: np.random.Generator
     ) -> Iterator[pb.PredictRequest]:
-        """Packed requests without end. features: as GetModel has them."""
-        # Candidates without a feature could not be counted.
+        """Yield packed requests forever. `features` comes from GetModel."""
+        # Candidates need at least one feature, or they could not be counted.
         shared = min(round(self.shared * len(features)), len(features) - 1)
         while True:
             yield packed_request(
@@ -46,7 +48,6 @@ class SyntheticRequests:
             )
 
     def _values(self, feature: pb.Feature, n: int, rng: np.random.Generator) -> list[Any]:
-        """Of n examples."""
         if feature.size:
             return [*rng.normal(size=(n, feature.size)).round(3)]
         if "text" in feature.kind:

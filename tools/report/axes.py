@@ -1,4 +1,4 @@
-"""Axes with round ticks, and the SVG around a chart."""
+"""Chart axes with round ticks, and SVG helpers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _ROUND_STEPS = (1.0, 2.0, 2.5, 5.0, 10.0)
 
 @dataclass(frozen=True, slots=True)
 class Axis:
-    """Maps values low..high to coordinates begin..end (which may run backwards), with ticks."""
+    """A linear map from the values low..high to the coordinates begin..end, which may be reversed."""
 
     low: float
     high: float
@@ -31,7 +31,7 @@ class Axis:
         return self.begin + (value - self.low) / (self.high - self.low) * (self.end - self.begin)
 
     def label(self, tick: float) -> str:
-        """A tick's text; large numbers in thousands and millions."""
+        """Format a tick, using k and M for large numbers."""
         step = self.ticks[1] - self.ticks[0] if len(self.ticks) > 1 else self.high - self.low
         for size, unit in ((1e6, " M"), (1e3, " k")):
             if max(abs(self.low), abs(self.high)) >= 10 * size and step >= size / 20:
@@ -41,7 +41,7 @@ class Axis:
 
 
 def axis(low: float, high: float, begin: float, end: float, *, about: int = 5) -> Axis:
-    """An axis that covers low to high in about so many round steps, from tick to tick."""
+    """Return an axis that covers low..high in roughly `about` round steps, starting and ending on a tick."""
     if not high > low:
         margin = abs(low) * 0.05 or 0.5
         low, high = low - margin, high + margin
@@ -52,7 +52,7 @@ def axis(low: float, high: float, begin: float, end: float, *, about: int = 5) -
 
 
 def element(name: str, content: str = "", **attributes: object) -> str:
-    """An element. In attribute names an underscore means a dash; one at the end is dropped."""
+    """Return an SVG element. Underscores in attribute names become dashes, and a trailing one is dropped."""
     written = "".join(
         f' {key.rstrip("_").replace("_", "-")}="{escape(_number(value))}"'
         for key, value in attributes.items()
@@ -66,7 +66,7 @@ def text(content: str, x: float, y: float, **attributes: object) -> str:
 
 
 def frame(label: str, parts: Iterable[str]) -> str:
-    """A whole chart. label: its text for screen readers."""
+    """Wrap parts in an SVG element. `label` is for screen readers."""
     return element(
         "svg",
         "".join(parts),
@@ -82,7 +82,6 @@ def _round_step(step: float) -> float:
 
 
 def _decimals(step: float) -> int:
-    """How many decimals ticks need to differ in print."""
     for decimals in range(10):
         if math.isclose(round(step, decimals), step, rel_tol=1e-6):
             return decimals
@@ -90,5 +89,5 @@ def _decimals(step: float) -> int:
 
 
 def _number(value: object) -> str:
-    """Coordinates to a hundredth of a unit: as fine as the eye sees, in half the bytes."""
+    """Round coordinates to two decimals, which looks the same in half the bytes."""
     return f"{value:.2f}".rstrip("0").rstrip(".") if isinstance(value, float) else str(value)

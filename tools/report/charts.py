@@ -1,4 +1,4 @@
-"""Line charts and histograms: what uPlot draws in the browser (assets/charts.js)."""
+"""Line charts and histograms, which uPlot draws in the browser (assets/charts.js)."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64
 
 _FORMAT = re.compile(r"\{:(\+?),?\.(\d)f\}(.*)")
-# A pixel of a chart is a four-hundredth of its range.
+# Significant digits to keep. One pixel is 1/400 of a chart's range.
 _DIGITS = 6
-# Bars of a histogram: as many as its width shows apart.
+# A histogram of this width cannot resolve more bars.
 _BARS = 48
 
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """A line. color: its number in the palette of the page. ys: None leaves a gap."""
+    """One line of a chart. `color` indexes the page's palette, and None in `ys` leaves a gap."""
 
     name: str
     xs: Sequence[float]
@@ -44,7 +44,7 @@ class Band:
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """A horizontal line to compare with: a limit, a mean."""
+    """A horizontal reference line, such as a limit or a mean."""
 
     y: float
     label: str
@@ -52,9 +52,9 @@ class Level:
 
 @dataclass(frozen=True, slots=True)
 class LineChart:
-    """Lines over one axis, with bands and levels. value_format: of values under the pointer ("{:.4f}").
+    """A chart of lines over one x axis. `value_format` formats the values under the pointer, as in "{:.4f}".
 
-    x_is_time: xs are seconds since 1970; else x_unit stands behind the one under the pointer.
+    If `x_is_time`, x values are Unix seconds. Otherwise they are shown with `x_unit`.
     """
 
     label: str
@@ -83,12 +83,12 @@ class BarChart:
 
 
 def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) -> str:
-    """How many requests took how long, without the slowest half percent. latencies_ms: float64[n]."""
+    """Return a histogram of latencies as HTML, without the slowest 0.5 %."""
     high = float(np.percentile(latencies_ms, 99.5)) if len(latencies_ms) else 1.0
     counts, edges = np.histogram(latencies_ms, bins=_BARS, range=(0.0, high or 1.0))
     return bar_chart(
         BarChart(
-            "How many requests took how long",
+            "Latency distribution",
             "milliseconds",
             "requests",
             edges.tolist(),
@@ -100,7 +100,7 @@ def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) ->
 
 
 def line_chart(chart: LineChart) -> str:
-    """The chart as HTML, without a legend; the page draws that."""
+    """Return the chart as HTML. The page draws the legend."""
     known = any(y is not None for series in chart.series for y in series.ys)
     return _chart(
         chart.label,
@@ -146,7 +146,7 @@ def bar_chart(chart: BarChart) -> str:
 
 
 def _chart(label: str, spec: dict[str, Any] | None) -> str:
-    """label: for screen readers. spec: None: there is nothing to draw."""
+    """Return the HTML placeholder of a chart, or a note if `spec` is None. `label` is for screen readers."""
     if spec is None:
         return '<p class="nothing">nothing was measured</p>'
     told = escape(json.dumps(spec, separators=(",", ":")))
@@ -154,15 +154,15 @@ def _chart(label: str, spec: dict[str, Any] | None) -> str:
 
 
 def _format(value_format: str) -> dict[str, Any]:
-    """Whether a format has a sign always, how many decimals, and what stands behind them."""
+    """Parse a format string into its forced sign, decimals and unit."""
     found = _FORMAT.fullmatch(value_format)
     if found is None:
-        raise ValueError(f"{value_format} is not of the kind {{:.2f}} s")
+        raise ValueError(f"{value_format} is not a format like {{:.2f}} s")
     return {"signed": bool(found[1]), "decimals": int(found[2]), "unit": found[3]}
 
 
 def _short(values: Sequence[float | None]) -> list[float | None]:
-    """As exact as can be seen; what is no number is a gap."""
+    """Round values to display precision, and replace NaN with None."""
     return [
         None
         if value is None or value != value

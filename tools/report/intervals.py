@@ -1,4 +1,4 @@
-"""A chart of values with their intervals, one below the other, around a line to compare them with."""
+"""An SVG chart of values with confidence intervals, one per row, around a zero line."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from trilith.tools.report.axes import BOTTOM, HEIGHT, RIGHT, TOP, axis, element,
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# Room for the names, and how many letters fit in it.
+# The width reserved for names, and how many characters fit in it.
 _LEFT = 218
 _NAME_LETTERS = 31
-# As many rows as can be told apart.
+# More rows would be unreadable.
 MOST_INTERVALS = 14
 
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """A value and its margin on both sides; None: it is not known. color: its number in the palette of the page."""
+    """A value with its two-sided margin, if known. `color` indexes the page's palette."""
 
     name: str
     value: float
@@ -28,7 +28,7 @@ class Interval:
 
 
 def interval_chart(intervals: Sequence[Interval], label: str, x_label: str) -> str:
-    """The first MOST_INTERVALS as SVG, with a line at 0. label: for screen readers."""
+    """Return the first MOST_INTERVALS intervals as SVG. `label` is for screen readers."""
     shown = intervals[:MOST_INTERVALS]
     if not shown:
         return frame(label, [text("nothing was measured", _LEFT, (TOP + BOTTOM) / 2)])

@@ -1,4 +1,4 @@
-"""The page of a report: verdict, tiles with the main figures, plots, tables, light and dark."""
+"""Render a report as one HTML page with a verdict, headline metrics, plots and tables."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Legend = tuple[tuple[str, int], ...]
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """One figure. note: what to compare it with. good: whether it passes; None: there is no limit."""
+    """One headline metric. `note` gives a reference value, and `good` is None if there is no threshold."""
 
     name: str
     value: str
@@ -33,8 +33,6 @@ class Tile:
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """A chart with its title, a sentence about it, and its legend."""
-
     title: str
     caption: str
     drawing: str
@@ -43,7 +41,7 @@ class Plot:
 
 @dataclass(frozen=True, slots=True)
 class DataTable:
-    """A table with a sentence about it. The first column names the rows. bad: rows to point out."""
+    """A table with a caption. The first column names the rows, and the rows in `bad` are highlighted."""
 
     title: str
     caption: str
@@ -54,7 +52,7 @@ class DataTable:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A report. figures: (name, value) of every figure. sources: (title, text) of folded texts."""
+    """A report. `figures` lists all metrics as (name, value), and `sources` collapsed texts as (title, text)."""
 
     title: str
     subtitle: str
@@ -67,7 +65,7 @@ class Page:
 
 
 def render_page(page: Page) -> str:
-    """The page as HTML that loads nothing."""
+    """Return the page as self-contained HTML."""
     tiles = "".join(map(_tile, page.tiles))
     plots = "".join(map(_plot, page.plots))
     tables = "".join(map(_table, page.tables))
@@ -104,12 +102,11 @@ def render_page(page: Page) -> str:
 
 
 def _across(tiles: int) -> int:
-    """How many tiles stand side by side where there is room: rows are as even as can be."""
+    """Return the number of tiles per row that makes the rows most even."""
     return max(1, math.ceil(tiles / math.ceil(tiles / _MOST_ACROSS))) if tiles else 1
 
 
 def _scripts(plots: Sequence[Plot]) -> str:
-    """What draws the charts, if there are any."""
     if not any("data-chart" in plot.drawing for plot in plots):
         return ""
     return "".join(f"<script>{_asset(name)}</script>\n" for name in _SCRIPTS)
@@ -121,7 +118,7 @@ def _asset(name: str) -> str:
 
 
 def _state(good: bool | None) -> tuple[str, str]:
-    """The class and the sign of what passes, does not, or has no limit."""
+    """Return the CSS class and the symbol for a passed, failed or unrated value."""
     return {None: ("", ""), True: (" good", "✓ "), False: (" bad", "✗ ")}[good]
 
 

@@ -1,4 +1,4 @@
-"""What a report tells of a run: what was measured, and its course in points that say something."""
+"""The data behind a run's report: its metrics, and their course over time."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 
-# As many as a chart of this width shows apart.
+# A chart of this width cannot resolve more points.
 _MOST_POINTS = 120
-# With fewer examples a point is luck.
+# A point with fewer examples is mostly noise.
 _LEAST_EXAMPLES = 30
-# So many looks at a run are kept, whatever it takes; then every second one.
+# When more samples than this are kept, every second one is dropped.
 _MOST_LOOKS = 600
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run that has ended. history: how it stood from time to time. job_text: its job file, as may be
-    shown to anybody. record_us: where event time is the order of records, what one adds to it; None: events
-    have times of their own.
+    """A finished run, with samples of its progress and its job file without secrets.
+
+    If the stream has no event times, `record_us` is the event time that each record adds.
     """
 
     name: str
@@ -37,7 +37,7 @@ class Run:
 
     @property
     def verdict(self) -> Verdict:
-        """Whether its predictions are worth more than plain rules."""
+        """Whether the model beats the baselines, with the likely cause if it does not."""
         verdict, found = verdict_on(self.metrics), self.final.underperformance
         if found is None:
             return verdict
@@ -46,7 +46,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """The examples of one or several windows. at_s: the middle of their event time, since 1970."""
+    """The metrics of one or more windows, centered at the Unix time `at_s`."""
 
     at_s: float
     metrics: MetricSummary
@@ -55,10 +55,7 @@ class Point:
 def course(
     windows: list[WindowSummary], *, most: int = _MOST_POINTS, least: int = _LEAST_EXAMPLES
 ) -> list[Point]:
-    """Windows in time order, those next to each other put together until a point holds enough examples.
-
-    most: points, about. least: examples of a point.
-    """
+    """Merge adjacent windows into about `most` points of at least `least` examples each."""
     examples = sum(window.metrics.examples for window in windows)
     wanted = max(least, examples / most)
     groups: list[list[WindowSummary]] = [[]]
@@ -78,7 +75,7 @@ def _point(windows: list[WindowSummary]) -> Point:
 
 
 class RunHistory:
-    """How a run stood from time to time: a bounded number of looks, evenly apart."""
+    """A bounded, evenly spaced sample of a run's progress."""
 
     def __init__(self) -> None:
         self._looks: list[RunProgress] = []
@@ -86,7 +83,6 @@ class RunHistory:
         self._seen = 0
 
     def note(self, progress: RunProgress) -> None:
-        """Take in a look at the run."""
         if self._seen % self._every == 0:
             self._looks.append(progress)
         self._seen += 1
@@ -96,5 +92,4 @@ class RunHistory:
 
     @property
     def looks(self) -> tuple[RunProgress, ...]:
-        """Those kept, in the order of time."""
         return tuple(self._looks)

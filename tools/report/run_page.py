@@ -1,4 +1,4 @@
-"""The report of a run: one page for every command that trains."""
+"""The HTML report that every training command writes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.tools.report.run import Run
     from trilith.worker.metrics.summary import MetricSummary, NumberErrors
 
-# A model whose predictions add up to this much more or less than the positives misleads an auction.
+# A larger calibration error would mislead an ad auction.
 _CALIBRATED_WITHIN = 0.1
 _GROUP_HEADINGS = (
     *("examples", "rate", "log loss", "guessing", "norm. entropy", "AUC", "calibration"),
@@ -38,10 +38,7 @@ def run_page(
     tiles: tuple[Tile, ...] | None = None,
     plots: tuple[Plot, ...] | None = None,
 ) -> Page:
-    """The report. found: figures by name, of which the numbers are shown. title: None: the job's name.
-
-    tiles, plots: instead of those that any run has.
-    """
+    """Build a run's report, listing the numeric values in `found`. The other arguments override the defaults."""
     return Page(
         title=title or run.name,
         subtitle=subtitle or _subtitle(run),
@@ -59,7 +56,6 @@ def run_page(
 
 
 def run_tiles(run: Run) -> tuple[Tile, ...]:
-    """The main figures of any run."""
     total, final = run.metrics.totals(), run.final
     rejected = sum(final.quarantined.values())
     learned = final.examples - final.examples_before
@@ -72,7 +68,7 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
             f"{final.rows:,}",
             f"{final.rows_admitted:,} admitted, {final.rows_expired:,} expired",
         ),
-        Tile("Quarantined", f"{rejected:,}", "records of no use"),
+        Tile("Quarantined", f"{rejected:,}", "invalid records"),
         *(Tile(name.capitalize(), value, "") for name, value in final.skew.shown()),
     )
 
@@ -82,13 +78,13 @@ def _rate_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
         Tile(
             "Log loss",
             figures.metric(total.log_loss),
-            f"guessing the rate: {figures.metric(total.base_rate_log_loss)}",
+            f"base-rate baseline: {figures.metric(total.base_rate_log_loss)}",
             None if total.normalized_entropy is None else total.normalized_entropy < 1,
         ),
         Tile(
             "Normalized entropy",
             figures.metric(total.normalized_entropy),
-            "log loss over that of guessing",
+            "log loss / baseline log loss",
         ),
         *freshness_tile(run),
         *_order_tiles(run, total),
@@ -102,13 +98,12 @@ def _rate_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
 
 
 def _number_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile, ...]:
-    """Of labels that are numbers."""
     mean, share = total.click_rate or 0.0, total.share_of_guessing
     return (
         Tile(
             "Root mean squared error",
             figures.amount(errors.rmse),
-            f"guessing the mean: {figures.amount(errors.of_guessing(mean))}",
+            f"mean baseline: {figures.amount(errors.of_guessing(mean))}",
             None if share is None else share < 1,
         ),
         Tile("Mean absolute error", figures.amount(errors.mean_absolute), "in units of the label"),
@@ -121,14 +116,14 @@ def _number_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile, ...
 
 
 def freshness_tile(run: Run) -> list[Tile]:
-    """By how much the live model is better than itself frozen a while ago; nothing where that is not known."""
+    """Return a tile with the live model's gain over a frozen copy, if that was measured."""
     freshness = run.metrics.freshness()
     if freshness is None or worth_of_freshness(freshness) is None:
         return []
     age = format_duration(freshness.frozen_s)
     return [
         Tile(
-            f"Worth of {age} freshness",
+            f"Gain from {age} freshness",
             figures.metric(freshness.gain),
             f"log loss; frozen {age}: {figures.metric(freshness.frozen.log_loss)}",
         )
@@ -136,10 +131,10 @@ def freshness_tile(run: Run) -> list[Tile]:
 
 
 def _order_tiles(run: Run, total: MetricSummary) -> list[Tile]:
-    """How well positives are told from negatives, in all and within impressions, beside what a plain order does."""
+    """Return tiles for AUC and the ranking metrics, with the recent-clicks baseline if it was measured."""
     ranking, plain = run.metrics.ranking(), run.metrics.plain_order()
     if plain is None:
-        tiles = [Tile("AUC", figures.metric(total.auc), "guessing: 0.5")]
+        tiles = [Tile("AUC", figures.metric(total.auc), "random: 0.5")]
     else:
         tiles = [_beside("AUC", total.auc, plain.rule, plain.auc)]
     if ranking is None:
@@ -163,15 +158,14 @@ def _beside(name: str, own: float | None, rule: str, other: float | None) -> Til
 
 
 def _subtitle(run: Run) -> str:
-    """What the stream was: how much of it, from when to when."""
     windows = run.metrics.windows()
     total = run.metrics.totals()
-    text = f"{figures.count(run.final.examples, 'example')} learned from"
+    text = f"Trained on {figures.count(run.final.examples, 'example')}"
     if total.errors is None and total.click_rate is not None:
         text += f", {100 * total.click_rate:.3g} % of them positive"
     if windows and run.record_us is None:
         text += f"; events from {_day(windows[0].begin_us)} to {_day(run.final.event_ts_us)}"
-    return f"{text}. Each was predicted before it was learned from."
+    return f"{text}. Each example was predicted before it was trained on."
 
 
 def _day(ts_us: int) -> str:
@@ -200,7 +194,11 @@ def _group_tables(run: Run) -> list[DataTable]:
         )
         guess = "rate" if run.metrics.totals().errors is None else "mean"
         headings = _GROUP_HEADINGS if guess == "rate" else _NUMBER_HEADINGS
-        caption = f"Where guessing the {guess} of the group does better is in red." if worse else ""
+        caption = (
+            f"Groups in red are no better than always predicting the group's {guess}."
+            if worse
+            else ""
+        )
         tables.append(
             DataTable(
                 f"By {column}",
@@ -238,12 +236,12 @@ def _quarantine_table(run: Run) -> list[DataTable]:
     if not reasons:
         return []
     rows = tuple((reason, f"{count:,}") for reason, count in reasons)
-    caption = "Records that could not be learned from; train.quarantine: FILE keeps each of them."
+    caption = "Invalid records that were not trained on. Set train.quarantine: FILE to keep them."
     return [DataTable("Quarantined", caption, ("reason", "records"), rows)]
 
 
 def shown(name: str, value: object) -> str:
-    """A figure as its name asks for."""
+    """Format a value according to the unit suffix of its name."""
     if value is None:
         return figures.UNKNOWN
     if isinstance(value, int):

@@ -1,4 +1,4 @@
-"""The plots of any run: the model against the base rate, its order, its calibration, rows and speed."""
+"""The plots of a run: loss against the baseline, AUC, calibration, embedding count and throughput."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.summary import MetricSummary
 
 SINCE_START = "seconds since the start"
-# With fewer points there is no line to see.
+# Fewer points do not make a useful line.
 _LEAST_POINTS = 3
-# There are two looks a second: a run that is shorter has no course of rows and speed.
+# Progress is sampled twice a second. Shorter runs get no plots of rows and speed.
 _LEAST_LOOKS = 8
-# The frozen model sees a sample: fewer points, that hold more than luck.
+# The frozen model sees only a sample, so use fewer and larger points.
 _MOST_COMPARED = 24
 _LEAST_COMPARED = 200
-# Examples are counted as workers report them, now and then.
+# Workers report their counts intermittently, so shorter steps would be noisy.
 _MOST_STEPS = 60
 
 
 def run_plots(run: Run) -> tuple[Plot, ...]:
-    """The plots of a run, the most telling first; those with too little to show are left out."""
+    """Return a run's plots, most important first, omitting those with too little data."""
     points = course(run.metrics.windows())
     plots: list[Plot] = []
     if len(points) >= _LEAST_POINTS and points[0].metrics.errors is not None:
@@ -49,36 +49,34 @@ def run_plots(run: Run) -> tuple[Plot, ...]:
 
 def _log_loss_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _series("model", run, points, lambda metrics: metrics.log_loss, 0)
-    rate = _series("guessing the rate", run, points, lambda metrics: metrics.base_rate_log_loss, 1)
+    rate = _series("base-rate baseline", run, points, lambda metrics: metrics.base_rate_log_loss, 1)
     return Plot(
-        "Log loss against guessing the rate",
-        "Each example predicted before it was learned from; lower is better. The dashed line is what it "
-        "costs to predict the share of positives at each point, known only in hindsight.",
+        "Log loss against the base-rate baseline",
+        "Each example is predicted before it is trained on; lower is better. The dashed line is the "
+        "loss of predicting each point's positive rate, which is known only in hindsight.",
         line_chart(_over_time(run, "Log loss by event time", "log loss", (rate, model))),
         _legend(model, rate),
     )
 
 
 def _error_plot(run: Run, points: Sequence[Point]) -> Plot:
-    """Of labels that are numbers."""
     model = _series("model", run, points, _rmse, 0)
-    mean = _series("guessing the mean", run, points, _rmse_of_guessing, 1)
+    mean = _series("mean baseline", run, points, _rmse_of_guessing, 1)
     return Plot(
-        "Error against guessing the mean",
-        "Root mean squared error; each example predicted before it was learned from. The dashed line is what it "
-        "costs to predict the mean label at each point, known only in hindsight.",
+        "Error against the mean baseline",
+        "Root mean squared error; each example is predicted before it is trained on. The dashed line "
+        "is the error of predicting each point's mean label, which is known only in hindsight.",
         line_chart(_over_time(run, "Error by event time", "RMSE", (mean, model))),
         _legend(model, mean),
     )
 
 
 def _mean_plot(run: Run, points: Sequence[Point]) -> Plot:
-    """Of labels that are numbers."""
     model = _series("mean prediction", run, points, lambda metrics: metrics.mean_prediction, 0)
     labels = _series("mean label", run, points, lambda metrics: metrics.click_rate, 1)
     return Plot(
         "Mean prediction and mean label",
-        "Where they part, the model promises too much or too little.",
+        "A gap between the lines means that the model predicts too high or too low.",
         line_chart(_over_time(run, "Means by event time", "label", (labels, model))),
         _legend(model, labels),
     )
@@ -95,7 +93,7 @@ def _rmse_of_guessing(metrics: MetricSummary) -> float | None:
 
 
 def freshness_plot(run: Run) -> list[Plot]:
-    """The model against itself frozen a while ago; nothing where they were hardly compared."""
+    """Plot the live model against a frozen copy, unless too few examples were compared."""
     freshness = run.metrics.freshness()
     if freshness is None:
         return []
@@ -112,9 +110,9 @@ def freshness_plot(run: Run) -> list[Plot]:
     frozen = _series(f"frozen {age} before", run, both[1], lambda metrics: metrics.log_loss, 3)
     return [
         Plot(
-            f"What {age} of freshness is worth",
-            f"The same {freshness.live.examples:,} examples, predicted by the model as it was {age} of event "
-            "time before, and by the one that went on learning. The gap is what a stale model costs.",
+            f"Gain from {age} of freshness",
+            f"The same {freshness.live.examples:,} examples, predicted by the live model and by a copy "
+            f"frozen {age} of event time earlier. The gap is the cost of a stale model.",
             line_chart(_over_time(run, "Log loss, live and frozen", "log loss", (frozen, live))),
             _legend(live, frozen),
         )
@@ -125,7 +123,7 @@ def _auc_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _series("model", run, points, lambda metrics: metrics.auc, 0)
     return Plot(
         "AUC",
-        "How often a positive scores above a negative. Guessing has 0.5.",
+        "The probability that a positive example scores above a negative one. Random scores give 0.5.",
         line_chart(_over_time(run, "AUC by event time", "AUC", (model,))),
         _legend(model),
     )
@@ -135,10 +133,11 @@ def _calibration_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _series("model", run, points, lambda metrics: metrics.calibration, 0)
     return Plot(
         "Calibration",
-        "Sum of predictions over positives: above 1 the model promises too much, below 1 too little.",
+        "Sum of predictions divided by positives. Above 1 the model overpredicts, and below 1 it "
+        "underpredicts.",
         line_chart(
             _over_time(
-                run, "Calibration by event time", "predicted / found", (model,), Level(1.0, "")
+                run, "Calibration by event time", "predicted / observed", (model,), Level(1.0, "")
             )
         ),
         _legend(model),
@@ -146,7 +145,6 @@ def _calibration_plot(run: Run, points: Sequence[Point]) -> Plot:
 
 
 def rows_plot(history: Sequence[RunProgress]) -> Plot:
-    """How many rows there are, and how many came and went."""
     times = [progress.elapsed_s for progress in history]
     lines = [Series("live", times, [progress.rows for progress in history], 0)]
     if any(progress.rows_expired for progress in history):
@@ -155,7 +153,7 @@ def rows_plot(history: Sequence[RunProgress]) -> Plot:
         lines.append(Series("expired so far", times, expired, 1))
     return Plot(
         "Rows",
-        "An id has a row from when it is admitted until it expires.",
+        "Each ID has an embedding row from its admission until it expires.",
         line_chart(
             LineChart(
                 "Rows live, admitted so far and expired so far",
@@ -170,11 +168,10 @@ def rows_plot(history: Sequence[RunProgress]) -> Plot:
 
 
 def speed_plot(history: Sequence[RunProgress]) -> Plot:
-    """Examples a second, between looks at the run that are far enough apart to say something."""
-    # The last look counts at once what had not been reported yet.
+    # Skip the final sample, which adds all unreported examples at once.
     steps = list(pairwise(_apart([look for look in history if not look.finished])))
     speed = Series(
-        "examples a second",
+        "examples per second",
         [other.elapsed_s for _, other in steps],
         [
             max(0, other.examples - one.examples) / (other.elapsed_s - one.elapsed_s)
@@ -184,10 +181,10 @@ def speed_plot(history: Sequence[RunProgress]) -> Plot:
     )
     return Plot(
         "Speed",
-        "Examples read, predicted and learned from in each second.",
+        "Examples read, predicted and trained on per second.",
         line_chart(
             LineChart(
-                "Examples a second", SINCE_START, "examples a second", (speed,), from_zero=True
+                "Examples per second", SINCE_START, "examples per second", (speed,), from_zero=True
             )
         ),
         _legend(speed),
@@ -195,7 +192,7 @@ def speed_plot(history: Sequence[RunProgress]) -> Plot:
 
 
 def _apart(history: Sequence[RunProgress]) -> list[RunProgress]:
-    """Looks with at least a share of the run's time between any two."""
+    """Thin the samples so that they are at least 1/_MOST_STEPS of the run apart."""
     least_s = history[-1].elapsed_s / _MOST_STEPS if history else 0.0
     found: list[RunProgress] = []
     for look in history:
@@ -219,7 +216,7 @@ def _series(
 def _over_time(
     run: Run, label: str, y_label: str, series: tuple[Series, ...], *levels: Level
 ) -> LineChart:
-    """A chart over event time, or over the records where there is none."""
+    """Return a chart over event time, or over the record count if the stream has no event times."""
     timed = run.record_us is None
     return LineChart(
         label,

@@ -1,4 +1,4 @@
-"""By how much windows differ more than if every example came by itself: visitors send several, which are alike."""
+"""Estimate overdispersion: windows vary more than independent examples would, as visitors send several."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ import numpy as np
 if TYPE_CHECKING:
     from trilith.base.arrays import F64
 
-# A visitor may stay for so many windows.
+# The longest assumed visit, in windows.
 _STAY = 6
-# What a season does to counts in that time, as a share of them, that a straight line does not.
+# The nonlinear seasonal change in counts over that time, as a fraction of the count.
 _SEASON = 0.05
 _WEIGHT, _STEP = 0.01, 0.03
-# What goes further than so many times the median is a jump of the rate, and no visitor.
+# A deviation beyond this many times the median is a change of rate rather than one visitor.
 _MOST = 10.0
-# The median of the square of what is normally distributed.
+# The median of a squared standard normal variable.
 _MEDIAN_SQUARE = 0.455
-# Of fewer examples, counts of neighbours say nothing.
+# With fewer examples, the counts of neighboring windows are uninformative.
 _LEAST_EXAMPLES = 10.0
 
 
 class Clumps:
-    """size: examples of a visitor, 1 or more: the variance of counts over their mean.
+    """A running estimate of examples per visitor (`size`, at least 1): the variance of counts over their
+    mean.
 
-    Counts of neighbouring windows differ by chance alone, whatever the season; the median of that knows no jumps, but not
-    visitors who stay for long or send far more than others either. The mean over half an hour does, and may be at most _MOST
-    times as much.
+    The median difference between neighboring windows ignores seasons and jumps, but misses long or heavy
+    visits. A mean over half an hour captures those, and is capped at _MOST times the median.
     """
 
     def __init__(self) -> None:
-        # The median; of how many windows; then the means of squares, and of what these would be by chance.
+        # The median, its window count, the mean squared deviation, and that mean's expected value.
         self.state: F64 = np.array([1.0, 0.0, 0.0, 0.0])
 
     @property
@@ -40,7 +40,7 @@ class Clumps:
         return float(max(1.0, median, squares / by_chance if by_chance else 1.0))
 
     def count(self, examples: float, before: F64) -> None:
-        """A good window had so many examples. before: float64[12], those before it, the newest first; NaN: none."""
+        """Add a good window's example count. `before` is float64[12]: earlier counts, newest first, or NaN."""
         median, windows, *means = self.state.tolist()
         both = examples + before[0]
         if both >= _LEAST_EXAMPLES:
@@ -60,9 +60,10 @@ class Clumps:
 
 
 def moved_median(median: F64, squares: F64, windows: float) -> F64:
-    """The running median of squared differences that are 1 on average by chance, 1 at least; NaN changes nothing.
+    """Update the running median (at least 1) of squared differences whose expected value is 1. NaN is
+    ignored.
 
-    windows: how many there were, this one included: the first ones count more.
+    `windows` counts the updates including this one. Early updates take larger steps.
     """
     step = max(_STEP, 0.5 / float(np.sqrt(windows)))
     further = np.nan_to_num(np.sign(squares / _MEDIAN_SQUARE - median))

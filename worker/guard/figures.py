@@ -1,4 +1,4 @@
-"""Figures of a window, from what was observed of it: each with how far chance alone moves it."""
+"""The metrics that the guard computes for a window, each with its sampling noise."""
 
 from __future__ import annotations
 
@@ -13,26 +13,25 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, Bool
     from trilith.worker.guard.observation import Observation
 
-# Of the whole stream; then come those of each column.
+# The metrics of the whole stream. The per-column metrics follow them.
 STREAM = ("label", "entropy", "calibration", "ranking", "association", "gradient", "rejected")
 LABEL, ENTROPY, CALIBRATION, RANKING, ASSOCIATION, GRADIENT, REJECTED = range(len(STREAM))
 OF_IDS = ("missing", "heaviest", "distribution", "unseen")
 OF_NUMBERS = ("missing", "heaviest", "distribution", "mean")
 
-# A column whose values are nearly all the same within a window (the hour, a campaign) says where the window
-# stands, not whether its data are good.
+# A column that is nearly constant within a window (the hour, a campaign) says nothing about data quality.
 _VARIED = 0.9
 _TINY = 1e-12
 _LEAST_RATE = 1e-6
-# A window with fewer labels of a kind says little of the losses.
+# With fewer labels of either class, a window's loss is too noisy.
 _LEAST_LABELS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """float64[n] each. values: as they are compared; NaN: not known. noise: their standard deviation by chance.
+    """A window's metric values (NaN if unknown) and their standard errors, float64[n] each.
 
-    Shares are 2 asin(sqrt(share)), whose noise is the same everywhere.
+    Fractions are stored as 2 asin(sqrt(fraction)), which makes their noise constant.
     """
 
     values: F64
@@ -40,11 +39,11 @@ class Figures:
 
 
 class FigureSet:
-    """Which figures there are of some columns, in order, and what change of each matters.
+    """The ordered list of metrics for some columns, named like "missing of price", and their thresholds.
 
-    names: such as "missing of price". least: float64[n], changes below this are never an alarm; clumps: what is
-    added to it, divided by the root of the number of visitors. falls, rises:
-    bool[n], whether a fall, a rise is one.
+    least: float64[n], the smallest change that can raise an alarm.
+    clumps: float64[n], divided by the square root of the visitor count and added to `least`.
+    falls, rises: bool[n], whether a decrease or an increase can raise an alarm.
     """
 
     def __init__(self, columns: ObservedColumns) -> None:
@@ -62,10 +61,11 @@ class FigureSet:
         self.clumps: F64 = np.array([_CLUMPS.get(kind, 0.0) for kind in kinds])
         self.falls: Bool = np.array([kind in _FALLS for kind in kinds])
         self.rises: Bool = np.array([kind not in _NEVER_RISES for kind in kinds])
-        # Where the means are.
+        # The positions of the mean metrics.
         self.means = slice(len(kinds) - len(columns.numbers), len(kinds))
         places = {name: place for place, name in enumerate(self.names)}
-        # Figures that say something of columns only whose values vary; and the share of their heaviest value.
+        # The metrics that need a varying column, and the position of that column's most-frequent-value
+        # metric.
         self._varying: I64 = np.flatnonzero([kind in _VARYING for kind in kinds])
         self._heaviest: I64 = np.array(
             [places["heaviest of " + self.names[at].split(" of ", 1)[1]] for at in self._varying],
@@ -73,10 +73,9 @@ class FigureSet:
         )
 
     def of(self, seen: Observation, references: F64) -> Figures:
-        """The figures of what was observed.
+        """Compute the metrics of an observation.
 
-        references: float64[k, columns, BUCKETS, 2], shares of examples in usual windows, of which the
-        nearest counts; none: distributions are not known.
+        `references` is float64[k, columns, BUCKETS, 2]: baseline distributions, of which the nearest is used.
         """
         sums, sample = Sums(*seen.sums.tolist()), max(seen.sample, _TINY)
         chance = 1 / np.sqrt(sample)
@@ -100,13 +99,15 @@ class FigureSet:
         return Figures(np.concatenate(values), np.concatenate(noises))
 
     def counts(self, usual: F64) -> Bool:
-        """Which figures say something, bool[n], where these are the usual ones."""
+        """Return bool[n]: which metrics are informative, given their baseline values."""
         found = np.ones(len(self.names), np.bool_)
         found[self._varying] = share_of(usual[self._heaviest]) < _VARIED
         return found
 
     def comparable(self, values: F64) -> F64:
-        """float64[..., n] on the scale on which changes matter: of labels, log-odds."""
+        """Convert float64[..., n] to the scale on which changes are compared, which is log-odds for the
+        label.
+        """
         scaled = values.copy()
         share = np.clip(share_of(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
         scaled[..., LABEL] = np.log(share / (1 - share))
@@ -130,14 +131,14 @@ class FigureSet:
             usual = spread
         else:
             values[LABEL] = share_angle(np.array(sums.labels), np.array(n))
-            # Of a rate that chance has made small, the entropy would be, too.
+            # Smooth the rate, because a rate that is small by chance would shrink the entropy too.
             smoothed = (sums.labels + 1) / (n + 2)
             usual = -(smoothed * np.log(smoothed) + (1 - smoothed) * np.log1p(-smoothed))
         few = min(sums.labels, n - sums.labels) if not self.columns.of_numbers else n
         if few >= _LEAST_LABELS and usual > 0:
             values[ENTROPY] = sums.losses / n / usual
             own = _deviation(n, sums.losses, sums.losses_squared) * chance / usual
-            # The rate that it is measured by is a matter of chance as well.
+            # The rate in the denominator is noisy too.
             noise[ENTROPY] = own + values[ENTROPY] / np.sqrt(few)
             varied = max(sums.predictions_squared / n - predicted * predicted, 0.0)
             if varied > 0 and spread > 0:
@@ -151,14 +152,14 @@ class FigureSet:
 
 
 def moments_of(seen: Observation) -> tuple[F64, F64]:
-    """Mean and standard deviation of asinh(number): float64[numbers] each; NaN where there is none."""
+    """Return the mean and standard deviation of asinh(value) per numeric column, or NaN if it has no values."""
     n, total, squares = np.where(seen.moments[:, :1] > 0, seen.moments, np.nan).T
     mean = total / n
     return mean, np.sqrt(np.maximum(squares / n - mean * mean, 0.0))
 
 
 def share_angle(part: F64, whole: F64) -> F64:
-    """Shares as angles, 0 to pi, whose noise is 1 / sqrt(whole) whatever the share (Anscombe 1948)."""
+    """Map fractions to angles in [0, pi], whose noise is always 1 / sqrt(whole) (Anscombe 1948)."""
     share = (part + 0.375) / (whole + 0.75)
     found: F64 = 2 * np.arcsin(np.sqrt(np.clip(share, 0.0, 1.0)))
     return found
@@ -174,7 +175,7 @@ def _deviation(n: float, total: float, squares: float) -> float:
 
 
 def _distance(shares: F64, references: F64) -> F64:
-    """The Jensen-Shannon divergence, in bits, of each column to the nearest of its references."""
+    """Return each column's Jensen-Shannon divergence from its nearest reference, in bits."""
     if not len(references):
         return np.full(len(shares), np.nan)
     usual = references.sum(axis=3)
@@ -186,23 +187,23 @@ def _distance(shares: F64, references: F64) -> F64:
 
 
 def _bias(present: F64, totals: F64) -> F64:
-    """How far from its own distribution a sample is by chance alone."""
+    """Return the expected divergence of a sample from its own distribution."""
     filled = (present > 0).sum(axis=1)
     found: F64 = filled / (8 * np.log(2) * totals)
     return found
 
 
 def _association(seen: Observation, rate: float, references: F64) -> float:
-    """Whether values go with labels as they usually do: a correlation, -1 where all are the other way round.
+    """Return the correlation of labels with their usual per-value rates. It is negative for flipped labels.
 
-    No model has a part in it: one that has learned flipped labels predicts them well.
+    It uses no model, because a model trained on flipped labels predicts them well.
     """
     if not len(references) or not 0 < rate < 1:
         return np.nan
     usual = references[0]
     weight = usual.sum(axis=2)
     own = usual[..., 1].sum(axis=1, keepdims=True)
-    effect = usual[..., 1] - weight * own  # share × (rate of the bucket - rate of all)
+    effect = usual[..., 1] - weight * own  # fraction × (the bucket's rate - the overall rate)
     with np.errstate(invalid="ignore", divide="ignore"):
         effect = np.where(weight > 0, effect / weight, 0.0)
     counts = seen.values.sum(axis=2)
@@ -214,7 +215,7 @@ def _association(seen: Observation, rate: float, references: F64) -> float:
 
 
 def told(name: str, value: float, usual: float) -> str:
-    """A figure that is out of bounds, in words."""
+    """Describe an anomalous metric and its usual value."""
     kind, _, column = name.partition(" of ")
     if kind in _SHARES:
         value, usual = (float(share_of(np.array(one))) for one in (value, usual))
@@ -230,24 +231,24 @@ def told(name: str, value: float, usual: float) -> str:
 _SHARES = frozenset({"label", "rejected", "missing", "heaviest", "unseen"})
 _TOLD = {
     "label": "positive labels:",
-    "entropy": "normalised entropy of the predictions:",
-    "calibration": "predicted over observed positives:",
+    "entropy": "normalized entropy of the predictions:",
+    "calibration": "ratio of predicted to observed positives:",
     "ranking": "correlation of predictions and labels:",
-    "association": "correlation of labels with what they usually go with:",
+    "association": "correlation of labels with their usual feature values:",
     "gradient": "norm of the gradient:",
-    "rejected": "records that cannot be learned from:",
-    "missing": "{}: without a value:",
+    "rejected": "invalid records:",
+    "missing": "{}: missing values:",
     "heaviest": "{}: examples with the most frequent value:",
     "distribution": "{}: divergence from its usual distribution, in bits:",
-    "unseen": "{}: ids never seen before:",
-    "mean": "{}: about",
+    "unseen": "{}: IDs never seen before:",
+    "mean": "{}: typical value:",
     "examples": "examples in a window:",
 }
-# Figures that depend on what the model has learned as well, and so may be out of bounds when the data are good again.
+# These metrics also depend on the model, so they may stay anomalous after the data has recovered.
 OF_MODEL = frozenset({"entropy", "calibration", "ranking", "gradient"})
 
-# By kind of figure, the least change that is worth an alarm: of angles for shares, of bits for distributions,
-# of deviations for means, of logarithms for ratios.
+# The smallest change that can raise an alarm: in angles for fractions, bits for distributions, standard
+# deviations for means, and logarithms for ratios.
 _LEAST = {
     "label": 1.0,
     "entropy": 0.15,

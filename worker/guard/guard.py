@@ -1,4 +1,4 @@
-"""The guard of one stream: compares each window with what is usual, and says why it must not be published."""
+"""The anomaly detector that compares each window of a stream with a learned baseline."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
     from trilith.worker.guard.figures import Figures
     from trilith.worker.guard.observation import ObservedColumns
 
-# An alarm needs all of these: more than so many deviations by chance, more than so many of those between recent
-# windows, so much more than any good window showed, and more than the least change that matters (figures.py).
+# An alarm requires a change above all of these: multiples of the sampling noise, of the spread of recent
+# windows, and of the largest change in a good window, and the metric's minimum change (figures.py).
 _BY_CHANCE = 6.0
 _BY_SPREAD = 8.0
 _BY_LARGEST = 1.25
 _LEAST_NOISE = 1e-9
-# Less is not judged: so many examples, of so many visitors.
+# The minimum numbers of examples and visitors for a decision.
 _LEAST_SAMPLE, _LEAST_VISITORS = 200.0, 30.0
-# A window that is not over is looked at once it has this share of the usual examples.
+# An open window is checked once it has this fraction of the usual examples.
 _LEAST_SHARE = 0.1
-# What is usual is not known before.
+# The baseline needs at least this many windows.
 _LEAST_WINDOWS = 12
 RATE = "examples"
-# Of what a guard has learned, as bytes: a zlib stream of msgpack, plain numbers and bytes. A thousand columns take half of the most.
+# The saved baseline is zlib-compressed msgpack. A thousand columns take half of the size limit.
 _VERSION = 2
 _MOST_BYTES = 64 << 20
 _LEVEL = 1
@@ -45,7 +45,7 @@ _LEVEL = 1
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """A figure that is out of bounds, such as "missing of price": what it is, and what is usual."""
+    """An anomalous metric, such as "missing of price", with its current and its usual value."""
 
     figure: str
     value: float
@@ -56,11 +56,11 @@ class Alarm:
 
 
 class Guard:
-    """Looks at the windows of a stream, in order. Pure: what it says follows from what it is given.
+    """A deterministic anomaly detector that is given a stream's windows in order.
 
-    alarms: why nothing may be published now; empty: it may. They end with the first good window that began after
-    the last alarm; nothing is learned of what is usual before. has_bad_data: whether something besides missing examples
-    was wrong since the first of them, or may have been before a restart.
+    alarms: The reasons to hold publishing. They end with the first good window that began after the last
+        alarm, and the baseline is not updated until then.
+    has_bad_data: Whether the alarms involved more than missing examples, or may have before a restart.
     """
 
     def __init__(self, columns: ObservedColumns, settings: GuardSection | None = None) -> None:
@@ -72,7 +72,7 @@ class Guard:
         self._rates = RateGuard()
         self._window_us = round(self.settings.window_s * 1e6)
         self._nothing = Observation.empty(columns)
-        # Of windows with few examples, which are judged together.
+        # Small windows accumulate here until they can be evaluated together.
         self._waiting = self._nothing
         self._windows = 0
         self._first = self._alarmed = self._learned = -1
@@ -80,18 +80,18 @@ class Guard:
 
     @property
     def is_only_model(self) -> bool:
-        """Whether the data are as usual again, and only what the model has learned meanwhile is not."""
+        """Whether the data is normal again, and only model-dependent metrics are still anomalous."""
         return all(alarm.figure in OF_MODEL for alarm in self.alarms)
 
     def is_ready(self, number: int) -> bool:
-        """Whether it knows by then what is usual."""
+        """Return whether the baseline is established by this window."""
         warm_s = (number - self._first) * self.settings.window_s
         return self._windows >= _LEAST_WINDOWS and warm_s >= self.settings.warm_up_s
 
     def look(self, number: int, seen: Observation, passed: float = 0.0) -> tuple[Alarm, ...]:
-        """Look at a window that is not over, as far as there is enough of it to tell; the alarms since.
+        """Check an open window if it has enough data, and return the current alarms.
 
-        passed: the share of its time of which nothing more will come.
+        `passed` is the fraction of the window's time that is complete.
         """
         if self.is_ready(number) and not self._is_accepting:
             begin_us = number * self._window_us
@@ -107,7 +107,7 @@ class Guard:
         return self.alarms
 
     def close(self, number: int, seen: Observation) -> tuple[Alarm, ...]:
-        """Judge a window that is over, and learn from it what is usual where it is; the alarms since."""
+        """Check a closed window, add it to the baseline if it is normal, and return the current alarms."""
         if self._first < 0:
             self._first = number
         begin_us, history = number * self._window_us, self._history
@@ -135,7 +135,7 @@ class Guard:
         window_s = self.settings.window_s
         self._rates.largest.learn(rate, window_s)
         if judged is not None:
-            # What somebody has accepted says nothing of how far good windows go.
+            # An accepted anomaly must not widen the range of good windows.
             away = judged.away if not self._is_accepting else np.zeros_like(judged.away)
             passed_s = (number - max(self._learned, self._first)) * window_s
             history.learn(begin_us, passed_s, together, judged.figures, away)
@@ -143,7 +143,7 @@ class Guard:
         return ()
 
     def accept(self) -> None:
-        """Take what comes from now on for usual, until it is: somebody has looked at it."""
+        """Clear the alarms, and treat new windows as normal until the baseline has adapted to them."""
         self.alarms = ()
         self._is_accepting = True
         self._waiting = self._nothing
@@ -157,13 +157,13 @@ class Guard:
             self._history.largest.leave_latest_out()
 
     def _is_enough(self, seen: Observation) -> bool:
-        """Whether there is enough to judge. What was rejected was not looked at, and says something all the same."""
+        """Return whether there is enough data for a decision. Rejected records count too."""
         rejected = float(seen.sums[1])
         visitors = max(self._visitors(seen), rejected / self._history.clump)
         return max(seen.sample, rejected) >= _LEAST_SAMPLE and visitors >= _LEAST_VISITORS
 
     def _visitors(self, seen: Observation) -> float:
-        """How many examples the sample is worth, as those that come together are alike."""
+        """Return the effective sample size, given that one visitor's examples are correlated."""
         share = seen.sample / max(seen.examples, 1.0)
         return seen.sample / (1 + (self._history.clump - 1) * share)
 
@@ -174,24 +174,25 @@ class Guard:
         change = (figures.comparable(now.values) - figures.comparable(usual)) / history.units
         change[:, ~figures.rises] = np.minimum(change[:, ~figures.rises], 0.0)
         change[:, ~figures.falls] = np.maximum(change[:, ~figures.falls], 0.0)
-        # The nearest of what is usual counts.
+        # Compare with the nearest baseline.
         each = np.where(np.isnan(change), np.inf, np.abs(change))
         nearest = np.take_along_axis(usual, each.argmin(axis=0)[None], axis=0)[0]
         away = each.min(axis=0)
         away[np.isinf(away)] = 0.0
-        # Of few visitors, a single one may have sent most.
+        # With few visitors, one of them may have sent most examples.
         visitors = max(self._visitors(seen), 1.0)
         least = figures.least + figures.clumps / np.sqrt(visitors)
         limit = np.maximum(least, _BY_SPREAD * history.spread)
         limit = np.maximum(limit, _BY_LARGEST * history.largest.values)
-        # Examples of a visitor are alike in some ways, and not in others. Figures that are 0 as a rule do not say in which.
+        # A visitor's examples are correlated in only some metrics. Metrics that are usually 0 assume the
+        # worst.
         alike = max(seen.sample, 1.0) / visitors
         noise = now.noise * np.sqrt(
             np.where(figures.rises, np.minimum(history.scatter, alike), alike)
         )
         by_chance = np.abs(now.values - nearest) / np.maximum(noise, _LEAST_NOISE)
         out = (away > limit) & (by_chance > _BY_CHANCE) & figures.counts(usual[0])
-        # Some figures are known later than others.
+        # Some metrics finish their warm-up later than others.
         out &= history.ages_s >= self.settings.warm_up_s - self.settings.window_s
         alarms = tuple(
             Alarm(figures.names[at], float(now.values[at]), float(nearest[at]))
@@ -201,7 +202,6 @@ class Guard:
         return _Judged(alarms, now, beyond)
 
     def to_dict(self) -> dict[str, Any]:
-        """What it has learned, as numbers and bytes, for load()."""
         return {
             "window_us": self._window_us,
             "windows": self._windows,
@@ -212,23 +212,23 @@ class Guard:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Go on from a state of to_dict. Raises GuardError where it is of other columns or windows, or none."""
+        """Restore a result of to_dict(). Raises GuardError if it is invalid or for other columns or windows."""
         try:
             if state["window_us"] != self._window_us:
-                raise GuardError("what is usual was learned of windows of another length")
+                raise GuardError("the saved baseline uses a different window length")
             rates = unpack(state["rates"], self._rates.largest.values)
             windows, first = int(state["windows"]), int(state["first"])
             learned = int(state["learned"])
             self._history.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
-            raise GuardError(f"not what a guard has learned: {error!r}") from error
+            raise GuardError(f"the saved baseline is invalid: {error!r}") from error
         self._rates.largest.values, self._windows = rates, windows
         self._first, self._learned = first, learned
 
 
 @dataclass(frozen=True, slots=True)
 class _Judged:
-    """What is out of bounds; all figures; how far each is from usual, beyond what chance does."""
+    """A window's alarms, its metrics, and each metric's distance from the baseline beyond noise."""
 
     alarms: tuple[Alarm, ...]
     figures: Figures
@@ -236,17 +236,19 @@ class _Judged:
 
 
 def encode_guard(guard: Guard) -> bytes:
-    """The bytes that restore_guard() reads."""
+    """Serialize a guard's baseline for restore_guard()."""
     return zlib.compress(msgpack.packb([_VERSION, guard.to_dict()]), _LEVEL)
 
 
 def restore_guard(guard: Guard, data: bytes) -> None:
-    """Have a guard go on from there. Raises GuardError for bytes of another kind, version or job."""
+    """Load a serialized baseline. Raises GuardError if it is invalid or from another version or job."""
     try:
         plain = zlib.decompressobj().decompress(data, _MOST_BYTES)
-        version, state = msgpack.unpackb(plain)  # which refuses what was cut short
+        version, state = msgpack.unpackb(plain)  # this rejects truncated data
     except (ValueError, TypeError, zlib.error) as error:
-        raise GuardError(f"not what a guard has learned: {error!r}") from error
+        raise GuardError(f"the saved baseline is invalid: {error!r}") from error
     if version != _VERSION:
-        raise GuardError(f"what is usual is of version {version}, this program reads {_VERSION}")
+        raise GuardError(
+            f"the saved baseline has format version {version}, but this release reads version {_VERSION}"
+        )
     guard.load(state)

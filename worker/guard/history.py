@@ -1,4 +1,4 @@
-"""What good windows looked like: their figures, how far these went, and how values were distributed."""
+"""The guard's baseline: the metrics, ranges and value distributions of good windows."""
 
 from __future__ import annotations
 
@@ -20,20 +20,21 @@ if TYPE_CHECKING:
     from trilith.worker.guard.figures import Figures, FigureSet
     from trilith.worker.guard.observation import Observation
 
-# How fast shares of values are forgotten, each window: those of all, of recent ones, of an hour.
+# Per-window update rates of the long-term, recent and hourly value distributions.
 _LONG_WEIGHT, _RECENT_WEIGHT, _HOUR_WEIGHT = 0.01, 0.25, 0.1
-# Numbers that differ less than by a thousandth are the same.
+# The smallest unit for changes of a numeric column's mean.
 _LEAST_UNIT = 1e-3
 _LEAST_NOISE = 1e-12
 _ARRAYS = ("shares", "seen", "units", "ages_s", "scatter", "noise")
 
 
 class History:
-    """figures: the Season of them. examples: that of how many a window has. largest: how far each figure was from usual.
+    """The baseline learned from good windows. Plain arrays have one float64 per metric.
 
-    All others float64[figures]. ages_s: event time since each is known. spread: how much recent windows differ, robustly.
-    units: what changes are counted in: for means, how much numbers differ within a window, as a rule. scatter: by how much
-    neighbouring windows differ more than by the chance of single examples (variances). noise: that of the latest window.
+    figures, examples: Seasonal baselines of the metrics and the example count. largest: Largest deviations.
+    ages_s: The event time for which each metric is known. spread: The robust deviation of recent windows.
+    units: The unit of a change. For means, it is the typical deviation within a window.
+    scatter: The variance between neighboring windows over the sampling variance. noise: The latest window's.
     """
 
     def __init__(self, figures: FigureSet) -> None:
@@ -48,22 +49,21 @@ class History:
         self._clumps = Clumps()
         self.scatter: F64 = np.ones(len(figures.names))
         self.noise: F64 = np.full(len(figures.names), np.nan)
-        # Of all windows, of recent ones, then by hour; and how many windows each has seen.
+        # The long-term, recent and 24 hourly distributions, and the window count of each.
         self.shares: F64 = np.zeros((2 + HOURS, columns, BUCKETS, 2))
         self.seen: F64 = np.zeros(2 + HOURS)
 
     def shares_at(self, at_us: int) -> F64:
-        """float64[k, columns, BUCKETS, 2]: shares of examples at such a time; the first are those of all windows."""
+        """Return the baseline distributions for a time, float64[k, columns, BUCKETS, 2], long-term first."""
         rows = [0, 1, *(2 + hour for hour in hours_near(at_us))]
         return self.shares[[row for row in rows if self.seen[row]]]
 
     @property
     def clump(self) -> float:
-        """How many examples come together, as those of one visitor."""
+        """The estimated number of examples per visitor."""
         return self._clumps.size
 
     def count(self, begin_us: int, examples: float) -> None:
-        """Take in how many examples a good window had."""
         self._clumps.count(examples, self.examples.recent[:, 0])
         self.examples.learn(begin_us, np.array([examples]))
 
@@ -75,9 +75,9 @@ class History:
     def learn(
         self, begin_us: int, passed_s: float, seen: Observation, now: Figures, away: F64
     ) -> None:
-        """Take in a good window. now: its figures; away: how far each was from usual, beyond chance.
+        """Add a good window, `passed_s` of event time after the previous one.
 
-        passed_s: event time since the one before.
+        `now` holds its metrics, and `away` their distances from the baseline beyond noise.
         """
         by_chance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
         squares = (now.values - self.figures.recent[0]) ** 2 / by_chance
@@ -92,14 +92,13 @@ class History:
         hour = begin_us // HOUR_US % HOURS
         for row, weight in ((0, _LONG_WEIGHT), (1, _RECENT_WEIGHT), (2 + hour, _HOUR_WEIGHT)):
             self.seen[row] += 1
-            # The first ones count alike.
+            # The first windows get equal weights.
             self.shares[row] += max(weight, 1 / self.seen[row]) * (shares - self.shares[row])
         own, units = moments_of(seen)[1], self.units[self._set.means]
         step = max(_LONG_WEIGHT, 1 / self.seen[0]) * (np.maximum(own, _LEAST_UNIT) - units)
         units += np.nan_to_num(step)
 
     def to_dict(self) -> dict[str, Any]:
-        """The state as numbers and bytes, for load()."""
         return {
             "names": list(self._set.names),
             "figures": self.figures.to_dict(),
@@ -110,9 +109,9 @@ class History:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Go on from a state of to_dict. Raises GuardError for one of other columns, or for anything else."""
+        """Restore a result of to_dict(). Raises GuardError if it is invalid or for other columns."""
         if state.get("names") != list(self._set.names):
-            raise GuardError("what is usual was learned of other columns")
+            raise GuardError("the saved baseline is for different columns")
         try:
             self.figures.load(state["figures"])
             self.examples.load(state["examples"])
@@ -122,4 +121,4 @@ class History:
                 setattr(self, name, unpack(state[name], getattr(self, name)))
             self.spread = self._spread()
         except (KeyError, TypeError, ValueError) as error:
-            raise GuardError(f"not what a guard has learned: {error!r}") from error
+            raise GuardError(f"the saved baseline is invalid: {error!r}") from error

@@ -1,4 +1,4 @@
-"""What is observed of a window of the stream: counts and sums that add up, over batches and over workers."""
+"""Per-window counts and sums for the guard, which add up across batches and workers."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.worker.metrics.spec import MetricsSpec
 
-# Values of a column are counted by hash, or by magnitude, in so many buckets; the last is for those that lack.
+# A column's values are counted in buckets by hash or magnitude. The last bucket is for missing values.
 BUCKETS = 65
 MISSING = BUCKETS - 1
 
 
 @dataclass(frozen=True, slots=True)
 class ObservedColumns:
-    """Names of the columns observed: ids first, then numbers. of_numbers: labels are numbers, not yes or no.
+    """The names of the observed ID and numeric columns. `of_numbers` is whether the labels are numeric.
 
-    inputs: where the numbers lie among the dense inputs, of a vector its first; None: they are all of these.
+    `inputs` has each numeric column's first index among the dense inputs, or is None if there are no vectors.
     """
 
     ids: tuple[str, ...]
@@ -33,7 +33,7 @@ class ObservedColumns:
 
     @classmethod
     def of(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
-        """Those of a model's features; it is judged by its first label."""
+        """Return the columns of a model's features. Only the model's first label is observed."""
         of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
         inputs = tuple(span.start for span in layout.spans.values()) if layout.vectors else None
         return cls(
@@ -46,11 +46,11 @@ class ObservedColumns:
 
 
 class Sums(NamedTuple):
-    """Sums of a window, each a float.
+    """The scalar sums of a window.
 
-    examples: all that were learned from. rejected: records that could not be. The rest is of a sample: its
-    size, and sums of labels, predictions, losses, of their squares and of label × prediction. gradients:
-    batches, and sums of the logarithm of the norm of their gradient, and of its square.
+    examples, rejected: All trained examples and invalid records. The other fields cover a sample.
+    products: The sum of label × prediction. gradients, norms: The batch count, and the sum of log gradient
+        norms.
     """
 
     examples: float = 0.0
@@ -70,11 +70,11 @@ class Sums(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """sums: float64 as Sums. values: float64[columns, BUCKETS, 2], examples by bucket and label (0, 1). unseen:
-    float64[ids, 2], ids looked up, and those among them not seen before. moments: float64[numbers, 3],
-    numbers, and sums of asinh(number) and of its square.
+    """The counts and sums of one window. The float64 arrays must not be modified once they are shared.
 
-    Nobody writes to the arrays once somebody else has them.
+    sums: Laid out as Sums. values: [columns, BUCKETS, 2], examples by bucket and label.
+    unseen: [ids, 2], IDs looked up and IDs not seen before.
+    moments: [numbers, 3], the count, and the sums of asinh(value) and of its square.
     """
 
     sums: F64
@@ -84,7 +84,6 @@ class Observation:
 
     @classmethod
     def empty(cls, columns: ObservedColumns) -> Self:
-        """Of nothing."""
         ids, numbers = len(columns.ids), len(columns.numbers)
         return cls(
             np.zeros(len(Sums._fields)),
@@ -95,27 +94,26 @@ class Observation:
 
     @property
     def examples(self) -> float:
-        """How many were learned from."""
+        """The number of trained examples."""
         return float(self.sums[0])
 
     @property
     def records(self) -> float:
-        """With those that could not be."""
+        """The number of trained examples plus invalid records."""
         return float(self.sums[0] + self.sums[1])
 
     @property
     def sample(self) -> float:
-        """How many of them were looked at."""
+        """The number of sampled examples."""
         return float(self.sums[2])
 
     def copy(self) -> Observation:
-        """The same, in arrays of its own."""
         return Observation(
             self.sums.copy(), self.values.copy(), self.unseen.copy(), self.moments.copy()
         )
 
     def plus(self, other: Observation) -> Observation:
-        """Of both; new arrays."""
+        """Return the sum of two observations in new arrays."""
         return Observation(
             self.sums + other.sums,
             self.values + other.values,
@@ -126,10 +124,10 @@ class Observation:
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """What a worker has observed of the latest windows, by number: a state, in full each time.
+    """A worker's complete observations of its latest windows, by window number.
 
-    clock_us: the largest event time it has learned from. first: what was in windows before is not known; those from
-    then on that are not here had no examples.
+    clock_us: The largest trained event time.
+    first: The first known window. A later window that is absent had no examples.
     """
 
     clock_us: int

@@ -1,4 +1,4 @@
-"""The observer of a worker: sums up what it learns from, by window of event time, for the guard."""
+"""Summarize a worker's training data per event-time window for the guard."""
 
 from __future__ import annotations
 
@@ -27,26 +27,26 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch, FidColumn
     from trilith.worker.guard.settings import GuardSection
 
-# Examples are looked at as long as that takes less than a hundredth of the time: so many a second, of which a
-# batch costs some besides its own; and of a batch at most so many.
+# Sampling stays under 1 % of the time: a budget in examples per second, the fixed cost of a batch in
+# examples, and the maximum sample per batch.
 _PER_S, _FOR_A_BATCH, _SAMPLED = 2_000.0, 32, 64
 _MOST_SAVED = 2_000.0
-# Sums are made of so many examples at once: of few they would cost as much.
+# Sum this many examples at once, because fewer would cost as much.
 _TOGETHER = 256
-# Windows that the coordinator may not have seen yet, and how many a second it looks at in the long run.
+# The number of windows kept for the coordinator, and the sustained limit of new windows per second.
 _MOST_WINDOWS, _WINDOWS_PER_S = 64, 20.0
-# asinh of a number, 0.5 wide each: half a unit to two millions, of either sign.
+# Buckets of asinh(value) are 0.5 wide, which covers 0.5 to two million of either sign.
 _PER_UNIT, _MIDDLE = 2.0, MISSING // 2
 _SPREAD, _OTHER_SPREAD = np.uint64(0x9E3779B97F4A7C15), np.uint64(0xC2B2AE3D27D4EB4F)
 _TO_BUCKET, _TO_MARK = np.uint64(64 - 6), np.uint64(64 - 20)
 _IDENTITY, _NO_IDENTITY = np.uint64(IDENTITY_MASK), np.uint64(MISSING_IDENTITY)
 _LEAST_PROBABILITY = 1e-7
-# What a shard keeps of the stream is moved by the same pushes, and is no gradient. That of labels is called by their loss.
+# These pushed values are stream statistics rather than gradients. Label statistics are named by their loss.
 _STATISTICS, _OF_LABELS = (QUANTILES, BASE_RATE, BASE, SCALING), "labels."
 
 
 class _Sample(NamedTuple):
-    """Examples that wait to be summed up. windows: int64[n]. fids: uint64[ids, n]. dense: float32[n, numbers]."""
+    """Sampled examples not yet summed. windows: int64[n]. fids: uint64[ids, n]. dense: float32[n, numbers]."""
 
     windows: I64
     fids: U64
@@ -56,7 +56,7 @@ class _Sample(NamedTuple):
 
 
 class StreamObserver:
-    """One thread's own, over all that its worker learns. The same batches give the same sums."""
+    """A sampler of everything that one worker trains on. Deterministic for a given clock. Not thread-safe."""
 
     def __init__(
         self,
@@ -64,10 +64,10 @@ class StreamObserver:
         settings: GuardSection,
         now_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """now_s: a clock that never goes back, by which it is seen to that this costs little."""
+        """`now_s` is a monotonic clock, which is used to limit the sampling cost."""
         self._columns = columns
         self._window_us = round(settings.window_s * 1e6)
-        # Which ids are new can be said once they have been remembered for so long.
+        # IDs can be classified as new only after they have been tracked for this long.
         self._memory_us = round(settings.warm_up_s * 1e6)
         self._now_s = now_s
         self._windows: dict[int, Observation] = {}
@@ -80,18 +80,17 @@ class StreamObserver:
         self._known_ids = _KnownIds()
 
     def begin(self) -> None:
-        """The stream goes on elsewhere, perhaps at an earlier time."""
+        """Reset, because the stream continues at another position, possibly at an earlier time."""
         self._give_up(0)
         self._clock_us = 0
 
     def reject(self, records: int) -> None:
-        """So many could not be learned from."""
         number = self._clock_us // self._window_us
         if records and number in self._windows:
             self._window(number).sums[1] += records
 
     def observe(self, batch: Batch, predictions: F32, gradients: Mapping[str, F32] | None) -> None:
-        """A batch was learned from. predictions: made before, float32[size] or [size, labels]."""
+        """Observe a trained batch and its predictions from before training, float32[size] or [size, labels]."""
         if not batch.size or batch.labels is None:
             return
         before = self._clock_us // self._window_us
@@ -120,15 +119,15 @@ class StreamObserver:
             self._sum_up()
 
     def observed(self) -> Observed:
-        """All that is known of the latest windows; a state that nobody changes any more."""
+        """Return an immutable snapshot of the latest windows."""
         self._sum_up()
         self._changed.clear()
         return Observed(self._clock_us, self._first, dict(self._windows))
 
     def _place(self, event_ts_us: I64) -> tuple[int, I64 | None]:
-        """The window that the last of these examples is in; and that of each, where they are in several.
+        """Return the window of the last example, and each example's window if they differ.
 
-        An example that comes late belongs to the window that is open then.
+        A late example belongs to the window that is open when it arrives.
         """
         before_us, self._clock_us = self._clock_us, max(self._clock_us, int(event_ts_us.max()))
         last = self._clock_us // self._window_us
@@ -151,7 +150,9 @@ class StreamObserver:
         return True
 
     def _may_open(self, windows: int) -> bool:
-        """Whether so many windows begin: of years that are read within seconds, nobody wants to know."""
+        """Return whether the rate limit allows this many new windows. It skips history that is read very
+        fast.
+        """
         now_s = self._now_s()
         earned = self._openings + (now_s - self._opened_s) * _WINDOWS_PER_S
         self._openings, self._opened_s = min(earned, float(_MOST_WINDOWS)), now_s
@@ -161,7 +162,7 @@ class StreamObserver:
         return True
 
     def _give_up(self, first: int) -> None:
-        """Say nothing of what was before a window."""
+        """Discard everything, and report nothing before window `first`."""
         self._windows, self._changed, self._waiting = {}, set(), []
         self._n_waiting, self._first = 0, first
 
@@ -174,7 +175,7 @@ class StreamObserver:
                 del self._windows[min(self._windows)]
                 self._first = min(self._windows)
         elif number not in self._changed:
-            # Somebody may have the other one.
+            # Copy on write, because a snapshot may share the old arrays.
             found = self._windows[number] = found.copy()
         self._changed.add(number)
         return found
@@ -207,7 +208,7 @@ class StreamObserver:
                 seen.unseen[:, 1] += is_new[:, rows].sum(axis=1)
 
     def _scores(self, labels: F64, predictions: F64) -> tuple[float, ...]:
-        """See Sums, from `sample` on."""
+        """Return the fields of Sums from `sample` to `losses_squared`."""
         if self._columns.of_numbers:
             losses = (predictions - labels) ** 2
         else:
@@ -225,7 +226,6 @@ class StreamObserver:
         )
 
     def _count(self, seen: Observation, fids: U64, dense: F32, positive: Bool) -> None:
-        """Count values by bucket and label, and sum up numbers."""
         buckets = (fids * _SPREAD >> _TO_BUCKET).astype(np.int64)
         buckets[(fids & _IDENTITY) == _NO_IDENTITY] = MISSING
         if dense.shape[1]:
@@ -242,7 +242,7 @@ class StreamObserver:
 
 
 class _KnownIds:
-    """Which ids were seen lately, by a mark for each of a million hashes; the older half is forgotten in time."""
+    """An approximate set of recently seen IDs, as two generations of a million hash marks."""
 
     def __init__(self) -> None:
         self._new: Bool = np.zeros(1 << 20, np.bool_)
@@ -251,12 +251,12 @@ class _KnownIds:
         self._marks = 0
 
     def note(self, fids: U64) -> Bool:
-        """Which of some fids were not seen before, bool of the same shape; from now on they were."""
+        """Mark feature IDs as seen, and return a mask of those that were new."""
         at = (fids * _OTHER_SPREAD >> _TO_MARK).astype(np.int64)
         is_marked = self._new[at]
         places = np.arange(at.size, dtype=np.int32).reshape(at.shape)
         self._places[at] = places
-        # Where one comes several times, it is new once.
+        # An ID that occurs several times is new only once.
         found: Bool = ~(is_marked | self._old[at]) & (self._places[at] == places)
         self._new[at] = True
         self._marks += at.size - int(np.count_nonzero(is_marked))
@@ -268,10 +268,10 @@ class _KnownIds:
 def _sample_of(
     batch: Batch, columns: ObservedColumns, predictions: F32, window: int, windows: I64 | None
 ) -> _Sample:
-    """Some examples of a batch, evenly spread. window: that of all, unless there are several."""
+    """Return an evenly spaced sample of a batch. `window` applies to all examples if `windows` is None."""
     step = slice(None, None, -(-batch.size // _SAMPLED))
     labels = batch.labels if batch.labels is not None else predictions
-    if labels.ndim > 1:  # the model is judged by the first
+    if labels.ndim > 1:  # only the first label is observed
         labels, predictions = labels[:, 0], predictions[:, 0]
     labels = labels[step]
     fids = [_first_of(column, step) for column in batch.columns.values()]
@@ -286,7 +286,7 @@ def _sample_of(
 
 
 def _first_of(column: FidColumn, step: slice) -> U64:
-    """One fid of each example: the first, or that of no value."""
+    """Return each sampled example's first feature ID, or the ID for a missing value."""
     if column.offsets is None:
         return column.fids[step]
     begins, ends = column.offsets[:-1][step], column.offsets[1:][step]

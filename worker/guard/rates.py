@@ -1,4 +1,4 @@
-"""How many examples come: far fewer than usual where a stream stops, far more where a machine clicks."""
+"""Detect abnormal example rates: far too low when a stream stops, or far too high when a bot clicks."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64
     from trilith.worker.guard.season import Season
 
-# Examples may come so many times as rarely, or as often, as is usual (logarithms). A stream that stops has none.
+# The tolerated factors below and above the usual rate, as logarithms.
 _RARELY, _OFTEN = float(np.log(12.0)), float(np.log(7.0))
-# While one of both is out of bounds, these are nearer by that factor: what is usual changes with the hour, and the same
-# fault would be none an hour later.
+# During an alarm, the limits shrink by this factor. Otherwise the hourly change of the baseline could end the
+# alarm while the fault persists.
 _WHILE_OUT = 0.7
-# Of the other days' examples at that hour, fewer times as many are too many: today may be a quiet day.
+# Other days' rates at this hour are scaled down for the upper limit, because today may be a quiet day.
 _OTHER_DAYS = 0.55
-# As many as in that good window, counted back from the newest, are usual too: a sale may begin during another one. In the
-# newest itself a machine may have begun to click.
+# The rate of this good window (0 is the newest) also counts as normal, because a sale may start during
+# another. The newest is not used, because a bot may have started in it.
 _BEFORE = 1
-# Before anything is said, so many visitors must be missing, or be there beyond what is usual.
+# An alarm needs at least this many visitors below or above the usual number.
 _LEAST_MISSING, _LEAST_BEYOND = 60.0, 100.0
-# Where nothing comes at all for that share of a window, it is not over before that is said.
+# Silence for this fraction of a window raises an alarm before the window closes.
 _SILENT = 0.75
-# Within a shorter part of a window, many may come at once.
+# Treat at least this fraction of a window as elapsed, because traffic is bursty.
 _LEAST_PASSED = 0.1
-# Of a stream with few examples, so many windows are added up.
+# In a sparse stream, up to this many windows are summed.
 _MOST_WINDOWS = 2_016
 _BY_LARGEST = 1.25
 
 
 class UsualRate(NamedTuple):
-    """How many examples a window has: the fewest and the most that are usual, and what is between."""
+    """The lowest, median and highest usual number of examples per window."""
 
     fewest: float
     middle: float
@@ -43,7 +43,7 @@ class UsualRate(NamedTuple):
 
 
 class _Counted(NamedTuple):
-    """A window: how many examples it had; and the fewest and the most that were usual then."""
+    """A window's example count, and the usual range at that time."""
 
     examples: float
     fewest: float
@@ -51,7 +51,7 @@ class _Counted(NamedTuple):
 
 
 def usual_rate(examples: Season, at_us: int) -> UsualRate:
-    """What is usual at such a time, by the numbers of examples of good windows."""
+    """Return the usual rate at a time, given the example counts of good windows."""
     usual = examples.usual(at_us)[:, 0]
     if np.isnan(usual).all():
         return UsualRate(0.0, np.nan, np.inf)
@@ -60,34 +60,35 @@ def usual_rate(examples: Season, at_us: int) -> UsualRate:
 
 
 class RateGuard:
-    """Windows in order. clump: how many examples a visitor sends at once. largest: how rarely and how often examples came in
-    good windows (logarithms).
+    """A check of the example rate, which is given windows in order.
+
+    `clump` is the examples per visitor, and `largest` the extreme log ratios of good windows.
     """
 
     def __init__(self) -> None:
         self.largest = Largest(2)
         self.clump = 1.0
         self._windows: deque[_Counted] = deque(maxlen=_MOST_WINDOWS)
-        # When something came last, in windows, and how many examples that window had by then.
+        # When an example last arrived, in windows, and that window's count at the time.
         self._came, self._had = 0.0, 0.0
         self._closed = 0
         self._was_out = False
 
     def look(self, at: float, examples: float, usual: UsualRate) -> bool:
-        """Whether a window that is not over has too many already, or nothing comes any more.
+        """Return whether an open window already has too many examples, or the stream has gone silent.
 
-        at: now, in windows: 7.5 is the middle of the seventh.
+        `at` is the current time in windows: 7.5 is the middle of window 7.
         """
         silent = self._silent(at, examples)
         is_silent = silent >= _SILENT and silent * usual.fewest >= _LEAST_MISSING * self.clump
-        # What comes in the rest of its time is not waited for.
+        # Scale the limit to the elapsed part of the window.
         passed = max(at - int(at), _LEAST_PASSED)
         return is_silent or self._is_out(
             0.0, self._often(_Counted(examples, usual.fewest, usual.most * passed))
         )
 
     def close(self, number: int, examples: float, usual: UsualRate) -> tuple[bool, F64]:
-        """Whether a window is out of bounds; and how far from usual the rate was, as `largest`."""
+        """Return whether a closed window's rate is anomalous, and its log ratios below and above the usual."""
         self._silent(number + 1.0, examples)
         self._had, self._closed = 0.0, number + 1
         window = _Counted(examples, usual.fewest, usual.most)
@@ -95,13 +96,13 @@ class RateGuard:
         self._windows.append(window)
         is_out = self._was_out = self._is_out(rarely, often)
         if is_out:
-            # Each is told of once.
+            # Report each anomaly once.
             self._windows.clear()
         return is_out, np.array([rarely, often])
 
     def _silent(self, at: float, examples: float) -> float:
-        """For how long nothing has come, in windows."""
-        # Of windows that nobody has seen it is not known that nothing came.
+        """Return how long no example has arrived, in windows."""
+        # Windows that were not observed do not count as silence.
         if examples > self._had or at > self._closed + 1:
             self._came, self._had, self._closed = at, examples, int(at)
         return at - self._came
@@ -112,7 +113,7 @@ class RateGuard:
         return bool(rarely > limits[0] or often > limits[1])
 
     def _often(self, window: _Counted) -> float:
-        """How often examples come, over as many windows as it takes to tell; 0: not more often than usual."""
+        """Return the log ratio above the usual rate, over enough windows to be significant, or 0."""
         examples = most = 0.0
         for one in (window, *reversed(self._windows)):
             examples, most = examples + one.examples, most + one.most
@@ -123,7 +124,7 @@ class RateGuard:
         return 0.0
 
     def _rarely(self, window: _Counted) -> float:
-        """How rarely they come, over as many windows as it takes to tell."""
+        """Return the log ratio below the usual rate, over enough windows to be significant, or 0."""
         examples = fewest = 0.0
         for one in (window, *reversed(self._windows)):
             examples, fewest = examples + one.examples, fewest + one.fewest

@@ -1,4 +1,4 @@
-"""What some figures usually are at an hour: those of recent windows, and of the same hour on the days before."""
+"""Seasonal baselines of metrics, from recent windows and from the same hour on earlier days."""
 
 from __future__ import annotations
 
@@ -16,22 +16,25 @@ HOURS, _DAYS, _RECENT = 24, 7, 12
 
 
 class Season:
-    """Of `width` figures; NaN where one is not known. The median of a week's days, and of the latest windows.
+    """The medians of `width` metrics over the latest windows and per UTC hour of the last week. NaN is
+    unknown.
 
-    Hours are those of UTC; those beside count too, which clocks that are changed need.
+    Adjacent hours count too, which tolerates daylight saving time.
     """
 
     def __init__(self, width: int) -> None:
         self._recent: F64 = np.full((_RECENT, width), np.nan)
         self._hours: F64 = np.full((HOURS, _DAYS, width), np.nan)
-        # Of each hour: which day its newest value is of, and of how many windows that is the mean.
+        # Per hour: the day of its newest value, and the number of windows averaged in it.
         self._newest: F64 = np.full((HOURS, 2), -1.0)
-        # What usual() last found, and for which hour.
+        # The cached result of usual(), and its hour.
         self._hour = -1
         self._usual: F64 = np.full((4, width), np.nan)
 
     def usual(self, at_us: int) -> F64:
-        """float64[4, width] at such a time: of recent windows, then of hours; to be read only."""
+        """Return read-only float64[4, width]: the baseline of recent windows, then of the three nearest
+        hours.
+        """
         if self._hour != at_us // HOUR_US:
             self._hour = at_us // HOUR_US
             self._usual[1:] = median(self._hours[hours_near(at_us)].transpose(1, 0, 2))
@@ -39,11 +42,11 @@ class Season:
 
     @property
     def recent(self) -> F64:
-        """float64[12, width]: the latest windows, the newest first."""
+        """The latest windows, newest first, as float64[12, width]."""
         return self._recent
 
     def learn(self, begin_us: int, row: F64) -> None:
-        """Take in a window, float64[width]."""
+        """Add a window's metrics, float64[width]."""
         self._recent = np.roll(self._recent, 1, axis=0)
         self._recent[0] = row
         self._usual[0] = median(self._recent)
@@ -59,11 +62,10 @@ class Season:
         self._hours[hour, 0] = np.where(np.isnan(mean), row, later)
 
     def to_dict(self) -> dict[str, Any]:
-        """The state as bytes, for load()."""
         return {name: pack(getattr(self, f"_{name}")) for name in ("recent", "hours", "newest")}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Go on from a state of to_dict. Raises KeyError, ValueError for anything else."""
+        """Restore a result of to_dict(). Raises KeyError or ValueError if it is invalid."""
         self._recent = unpack(state["recent"], self._recent)
         self._hours = unpack(state["hours"], self._hours)
         self._newest = unpack(state["newest"], self._newest)
@@ -72,15 +74,15 @@ class Season:
 
 
 def hours_near(at_us: int) -> list[int]:
-    """The hour of a time, and those beside it: 0 to 23."""
+    """Return a time's UTC hour and the two adjacent hours, each from 0 to 23."""
     hour = at_us // HOUR_US
     return [(hour + away) % HOURS for away in (-1, 0, 1)]
 
 
 def median(values: F64) -> F64:
-    """The median over the first axis of what is known; NaN where nothing is."""
+    """Return the median over the first axis, ignoring NaN. It is NaN if all values are."""
     ordered, rows = np.sort(values, axis=0), len(values)
-    if not np.isnan(ordered[-1]).any():  # NaN comes last
+    if not np.isnan(ordered[-1]).any():  # NaN sorts last
         middle: F64 = (ordered[(rows - 1) // 2] + ordered[rows // 2]) / 2
         return middle
     known = np.count_nonzero(~np.isnan(values), axis=0)
@@ -91,10 +93,10 @@ def median(values: F64) -> F64:
 
 
 def pack(values: F64) -> bytes:
-    """As float32, which is enough to compare with."""
+    """Serialize as float32, which is precise enough for comparisons."""
     return values.astype("<f4").tobytes()
 
 
 def unpack(data: bytes, like: F64) -> F64:
-    """What pack() gave, in the shape of another array. Raises ValueError."""
+    """Invert pack(), using the shape of `like`. Raises ValueError."""
     return np.frombuffer(data, "<f4").astype(np.float64).reshape(like.shape)

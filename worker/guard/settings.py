@@ -1,4 +1,4 @@
-"""The section of a job file about what is looked at before users get what was learned: guard."""
+"""The `guard` section of a job file."""
 
 from typing import Annotated, Literal
 
@@ -8,32 +8,38 @@ from trilith.model.checks import ColumnCheckSection
 
 @section
 class GuardSection:
-    """Compares each window of the stream with what is usual; while it is not, replicas keep the last good model."""
+    """Anomaly detection for the training data. While a window is abnormal, replicas keep the last good model."""
 
     window_s: Annotated[Duration, at_most("1d")] = key(
-        "Event time that is judged at once.", "1m", name="window", default=300.0
+        "Length of the event-time windows that the guard compares with its baseline.",
+        "1m",
+        name="window",
+        default=300.0,
     )
     warm_up_s: Annotated[Duration, at_most("90d")] = key(
-        "Event time during which the guard only learns what is usual. Less than a day: it does not know yet how day "
-        "and night differ.",
+        "Event time during which the guard only learns its baseline and raises no alarms. With less "
+        "than a day, it cannot learn the daily cycle.",
         "7d",
         name="warm_up",
         default=86_400.0,
     )
     on_alarm: Literal["hold", "roll_back"] = key(
-        "hold: replicas get all that was learned once the data are as usual again. roll_back: not what was learned "
-        "since the last good checkpoint; the job goes back to it, and skips those records. Needs a store.",
+        "What to do after an alarm. hold: once the data is normal again, replicas receive all updates. "
+        "roll_back: the job returns to the last good checkpoint and skips the records since (needs a "
+        "store).",
         "roll_back",
         default="hold",
     )
     webhook: Text | None = key(
-        "URL that gets every alarm and its end, as JSON with a `text`. null: none.",
+        "URL that receives a JSON POST with a `text` field when an alarm starts or ends. null: no "
+        "webhook.",
         "${ALERTS_URL}",
         default=None,
         repr=False,
     )
     columns: dict[str, ColumnCheckSection] = key(
-        "What columns of the source may hold, by name, also without replicas.",
+        "Allowed values of source columns, by column name. These checks also apply to jobs without "
+        "replicas.",
         {"price": {"min": 0, "max": 10_000}},
         default=NO_KEYS,
     )

@@ -1,4 +1,4 @@
-"""Windows of the whole stream, from what several workers have observed of them."""
+"""Merge the workers' observations into windows of the whole stream."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ if TYPE_CHECKING:
 
     from trilith.worker.guard.observation import Observed, ObservedColumns
 
-# Beyond this gap in event time the stream goes on elsewhere: nothing is said of the windows between.
+# After a longer gap in event time, the windows in between are skipped.
 _LONGEST_GAP_US = 7 * 86_400_000_000
-# Whoever looks at workers does so twice a second. If more has passed, it stood still itself, and knows of nobody who waited.
+# Workers are checked twice a second. A longer gap means that this process was paused, so it is capped.
 _LONGEST_WAIT_S = 2.0
 
 
 @dataclass(slots=True)
 class _Source:
-    """What one worker has said under one assignment. quiet_us: how long nothing has come since. first: see Observed."""
+    """One worker's observations under one assignment, and how long it has waited for records since."""
 
     clock_us: int = 0
     first: int = 0
@@ -29,10 +29,9 @@ class _Source:
 
 
 class StreamWindows:
-    """Adds up what workers have observed; a window is over once all of them have passed it.
+    """The sum of all workers' observations. A window closes when all workers have passed it.
 
-    One that reads on while others stand is not waited for longer than a window. Where nothing comes, time
-    passes all the same: as long as workers wait for it.
+    A lagging worker is waited for by at most one window. While workers wait for records, time still advances.
     """
 
     def __init__(self, columns: ObservedColumns, window_s: float) -> None:
@@ -42,16 +41,14 @@ class StreamWindows:
         self._next: int | None = None
 
     def number_at(self, event_ts_us: int) -> int:
-        """The number of the window that an event time is in."""
         return event_ts_us // self._window_us
 
     def begin_at(self, number: int) -> None:
-        """Forget what was observed, and say nothing of the windows before this one."""
+        """Discard all observations, and skip the windows before this one."""
         self._sources.clear()
         self._next = number
 
     def note(self, source: Hashable, observed: Observed) -> None:
-        """What a worker says, in full each time."""
         known = self._sources.setdefault(source, _Source())
         if observed.clock_us != known.clock_us:
             known.clock_us, known.quiet_us = observed.clock_us, 0
@@ -59,22 +56,22 @@ class StreamWindows:
         known.windows.update(observed.windows)
 
     def wait(self, source: Hashable, seconds: float) -> None:
-        """A worker has waited so long for records since the last look."""
+        """Record that a worker has waited for records since the last check."""
         if source in self._sources:
             self._sources[source].quiet_us += round(min(seconds, _LONGEST_WAIT_S) * 1e6)
 
     def closed(self, live: Collection[Hashable]) -> Iterator[tuple[int, Observation]]:
-        """The windows that are over since the last call, in order. live: the sources that still count."""
+        """Yield the windows that closed since the last call, in order. `live` lists the active sources."""
         clock_us = self._clock_us(live)
         if clock_us is None:
             return
         end = clock_us // self._window_us
         if self._next is None:
-            # The first one has begun before the job did.
+            # Skip the first window, which began before the job did.
             self._next = 1 + min(one.first for one in self._sources.values())
         if (end - self._next) * self._window_us > _LONGEST_GAP_US:
             self._next = end
-        # Where workers have passed windows so fast that nobody knows what was in them, nothing is said of them.
+        # Skip windows that the workers passed too quickly to observe.
         known = (min([one.first, *one.windows]) for one in self._sources.values())
         self._next = max(self._next, min(known))
         while self._next < end:
@@ -87,7 +84,7 @@ class StreamWindows:
                 del self._sources[key]
 
     def open(self, live: Collection[Hashable]) -> tuple[int, Observation, float] | None:
-        """The window that is not over: its number, what is known of it, and which share of its time has passed."""
+        """Return the open window's number, its observation so far, and the elapsed fraction of its time."""
         clock_us = self._clock_us(live)
         if clock_us is None or self._next is None:
             return None
@@ -95,7 +92,7 @@ class StreamWindows:
         return self._next, self._sum(self._next), min(max(passed, 0.0), 1.0)
 
     def _clock_us(self, live: Collection[Hashable]) -> int | None:
-        """Up to when all has come that will come."""
+        """Return the watermark: the event time up to which all observations are complete."""
         clocks = [
             one.clock_us + one.quiet_us
             for key, one in self._sources.items()

@@ -11,10 +11,10 @@ if TYPE_CHECKING:
 
 
 def exact_auc(scores: F32 | F64, labels: Bool, weights: I64 | None = None) -> float | None:
-    """The Mann-Whitney statistic by ranks, in O(n log n); None if one class is missing.
+    """Return the exact AUC (the Mann-Whitney statistic) in O(n log n), or None if a class is missing.
 
-    scores: float[n], any monotone function of the probability. labels: bool[n]. weights: int64[n], how
-    often each example counts, in any unit; None: once. Their sum is below 2^53.
+    `scores` may be any monotone function of the probability. `weights` may have any unit, but must sum to
+    less than 2^53.
     """
     values, codes = np.unique(scores, return_inverse=True)
     negatives, positives = (
@@ -27,11 +27,10 @@ def exact_auc(scores: F32 | F64, labels: Bool, weights: I64 | None = None) -> fl
 
 
 def binned_auc(negatives: I64, positives: I64) -> tuple[float | None, float | None]:
-    """AUC of examples of which only the bin is known, and a bound of its error.
+    """Return the AUC of binned scores and a bound on its error, or two Nones if a class is missing.
 
-    negatives, positives: int64[bins], counts or weights by ascending score. A pair within a bin counts as a
-    tie, one half; exactly it may count anything from 0 to 1, so the bound is half the share of such
-    pairs. Both results are None if one class is missing.
+    The arguments are int64[bins] counts or weights by ascending score. A pair within one bin counts as a tie,
+    so the bound is half the fraction of such pairs.
     """
     n_positives = int(positives.sum())
     n_negatives = int(negatives.sum())

@@ -1,4 +1,4 @@
-"""The sums of closed windows, stored by column: the coordinator adds up a thousand of them for each worker."""
+"""The sums of closed windows, stored by column because the coordinator merges a thousand per worker."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ _EXACT_WEIGHT = WEIGHT_ONE << 26
 
 @dataclass(frozen=True, slots=True)
 class ClosedWindows:
-    """Immutable. The results are those of SettledSums or SettledNumbers, window by window, to the last bit.
+    """An immutable columnar form of SettledSums or SettledNumbers, with bit-identical results.
 
-    numbers: int64[n], ascending. columns: by field of the sums, n values each. An unknown AUC is NaN. Integers that
-    exceed an int64 are Python objects.
+    `numbers` is int64[n], ascending, and `columns` has n values per field. An unknown AUC is NaN. Integers
+    that exceed an int64 are Python objects.
     """
 
     of_numbers: bool
@@ -45,7 +45,7 @@ class ClosedWindows:
 
     @classmethod
     def of(cls, windows: Mapping[int, Any], *, of_numbers: bool) -> ClosedWindows:
-        """Return the columns of sums by window number."""
+        """Build the columns from a mapping of window numbers to sums."""
         numbers = sorted(windows)
         columns: Columns = {}
         for place, name in enumerate((SettledNumbers if of_numbers else SettledSums)._fields):
@@ -67,7 +67,7 @@ class ClosedWindows:
         return at < len(self) and self.numbers[at] == number
 
     def sums(self, first: int = 0) -> dict[int, Any]:
-        """Return the sums by window number, from the window at an index on."""
+        """Return the sums by window number, starting at index `first`."""
         columns = {name: values[first:].tolist() for name, values in self.columns.items()}
         for name in () if self.of_numbers else _MAYBE_UNKNOWN:
             columns[name] = [None if math.isnan(value) else value for value in columns[name]]
@@ -75,7 +75,7 @@ class ClosedWindows:
         return dict(zip(self.numbers[first:].tolist(), map(kind, *columns.values()), strict=True))
 
     def after(self, number: int) -> ClosedWindows:
-        """Return the windows with higher numbers."""
+        """Return the windows whose number is above `number`."""
         first = int(self.numbers.searchsorted(number, "right"))
         columns = {name: values[first:] for name, values in self.columns.items()}
         return ClosedWindows(self.of_numbers, self.numbers[first:], columns)
@@ -106,7 +106,6 @@ class ClosedWindows:
         return spread
 
     def to_dict(self) -> dict[str, bytes]:
-        """Return the columns as bytes, for load."""
         state, columns = {"closed": self.numbers.astype("<i8").tobytes()}, self.columns
         if self.of_numbers:
             return {**state, "sums": np.stack([*columns.values()], 1).astype("<f8").tobytes()}
@@ -123,7 +122,7 @@ class ClosedWindows:
 
     @classmethod
     def load(cls, state: Mapping[str, Any], *, of_numbers: bool) -> ClosedWindows:
-        """Return the windows in a result of to_dict. Raises KeyError, TypeError, ValueError, OverflowError."""
+        """Invert to_dict(). Raises KeyError, TypeError, ValueError, OverflowError."""
         numbers = np.frombuffer(state["closed"], "<i8")
         if not len(numbers):
             return cls.empty(of_numbers=of_numbers)
@@ -147,7 +146,7 @@ class ClosedWindows:
 
 
 def union(numbers: I64, others: I64) -> I64:
-    """Return the numbers that are in either of two ascending arrays, ascending."""
+    """Return the sorted union of two ascending arrays."""
     if np.array_equal(numbers, others):
         return numbers
     both = np.sort(np.concatenate([numbers, others]), kind="stable")
@@ -162,7 +161,6 @@ def check_ascending(numbers: I64) -> None:
 
 
 def _added(own: Columns, other: Columns) -> Columns:
-    """Apply SettledSums.plus to every window."""
     is_own, is_other = other["examples"] == 0, own["examples"] == 0
     unknown: dict[str, Any] = {"auc": _mean_auc(own, other), "auc_error": np.nan}
     return {
@@ -195,7 +193,7 @@ def _is_weighted(columns: Columns) -> bool:
 
 
 def exact_sum(values: npt.NDArray[Any], others: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Add integers of at least 0. If a sum exceeds an int64, return Python integers."""
+    """Add non-negative integers, switching to Python integers if a sum exceeds an int64."""
     total: npt.NDArray[Any] = values + others
     return values.astype(object) + others if total.min(initial=0) < 0 else total
 

@@ -1,4 +1,4 @@
-"""What freshness is worth: the live model and itself frozen a while ago, over the same examples."""
+"""Measure the value of freshness by comparing the live model with a frozen copy on the same examples."""
 
 from __future__ import annotations
 
@@ -17,18 +17,17 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 
 _FIRST = np.zeros(1, np.int64)
-# A sample is small: finer bins would hold an example each.
+# The sample is small, so finer bins would hold one example each.
 _TOTAL_BINS, _WINDOW_BINS = 4_096, 256
-# More windows than a plot shows apart.
+# This is more windows than a plot can resolve.
 _KEEP_WINDOWS = 500
 
 
 @dataclass(frozen=True, slots=True)
 class Freshness:
-    """The metrics of two models on one sample of the stream.
+    """The metrics of the live and the frozen model on one sample of the stream.
 
-    frozen: the model as it was frozen_s of event time before an example, or up to half as long again; live:
-    the one that learned on. windows: of both, live first, in time order.
+    The frozen model is 1 to 1.5 times `frozen_s` old in event time. `windows` holds (live, frozen) pairs.
     """
 
     frozen_s: float
@@ -38,13 +37,13 @@ class Freshness:
 
     @property
     def gain(self) -> float | None:
-        """By how much the log loss of the live model is lower; None: nothing was compared."""
+        """The frozen model's log loss minus the live model's, or None if nothing was compared."""
         if self.live.log_loss is None or self.frozen.log_loss is None:
             return None
         return self.frozen.log_loss - self.live.log_loss
 
     def to_dict(self) -> dict[str, Any]:
-        """The figures by name, without those of windows."""
+        """Return the total metrics by name."""
         return {
             "frozen_s": self.frozen_s,
             "examples": self.live.examples,
@@ -55,10 +54,10 @@ class Freshness:
 
 
 class FreshnessMetrics:
-    """Sums of both models' predictions, in total and by window of event time; for one thread at a time."""
+    """Sums of both models' predictions, in total and per event-time window. Not thread-safe."""
 
     def __init__(self, frozen_s: float, window_us: int | None, lateness_us: int) -> None:
-        """window_us: None: no windows."""
+        """Keep no windows if `window_us` is None."""
         self._frozen_s = frozen_s
         self._totals = [ScoreSums(1, _TOTAL_BINS) for _ in range(2)]
         self._windows = [
@@ -70,9 +69,8 @@ class FreshnessMetrics:
     def update(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
-        """Count examples that both have predicted: float32[n] each; event_ts_us: int64[n].
-
-        An example of which either predicts NaN counts for neither. weights: float32[n]; None: each is 1.
+        """Add examples that both models predicted, skipping those where either is NaN. All arrays have shape
+        [n].
         """
         logits = [logits_of(live), logits_of(frozen)]
         good = ~np.isnan(logits[0]) & ~np.isnan(logits[1])
@@ -95,21 +93,19 @@ class FreshnessMetrics:
         )
 
     def merge(self, other: FreshnessMetrics) -> None:
-        """Add another's sums, of the same settings."""
         for mine, sums in zip(self._totals, other._totals, strict=True):
             mine.add_rows(sums, _FIRST, _FIRST)
         for own, windows in zip(self._windows, other._windows, strict=True):
             own.merge(windows)
 
     def to_dict(self) -> dict[str, Any]:
-        """The state as numbers and bytes, for load."""
         return {
             "totals": [total.to_dict() for total in self._totals],
             "windows": [windows.to_dict() for windows in self._windows],
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Replace everything by a state of to_dict. Raises MetricsError."""
+        """Restore a result of to_dict(). Raises MetricsError."""
         for total, sums in zip(self._totals, state["totals"], strict=True):
             total.load(sums)
         for own, windows in zip(self._windows, state["windows"], strict=True):

@@ -30,16 +30,15 @@ NONE = "(none)"
 
 
 class GroupedSums:
-    """Sums for up to capacity values of one column; other values are under OTHER, null under NONE.
+    """Sums for the `capacity` most frequent values of a column. Other values go to OTHER, and null to NONE.
 
-    The sums of all values together are always those of all examples. Twice as many values are
-    tracked as are reported. When a batch brings more new values than there is room for, the rarer
-    half is added to OTHER and the most frequent new values take its place. A value that becomes
-    frequent late is thereby found; its earlier examples stay under OTHER.
+    The groups always add up to all examples. Twice `capacity` values are tracked. On overflow, the rarer half
+    moves to OTHER and the most frequent new values replace it. A value that becomes frequent late is
+    therefore found, but its earlier examples stay in OTHER.
     """
 
     def __init__(self, capacity: int, n_bins: int | None) -> None:
-        """n_bins: of histograms of scores; None: labels are numbers, and update() takes predictions."""
+        """`n_bins` is the size of the score histograms, or None for numeric labels."""
         self.capacity = capacity
         self._rows: dict[str, int] = {}  # row 0 is OTHER
         self._n_bins = n_bins
@@ -56,7 +55,7 @@ class GroupedSums:
         labels: Bool | F64,
         weights: I64 | None = None,
     ) -> None:
-        """Count examples: example i has the value names[codes[i]]; codes: int64[n]; see ScoreSums.add."""
+        """Add examples, where example i has the value names[codes[i]]. See ScoreSums.add."""
         counts = np.bincount(codes, minlength=len(names))
         present = np.flatnonzero(counts)
         rows = np.zeros(len(names), np.int64)
@@ -64,7 +63,7 @@ class GroupedSums:
         self._sums.add(logits, labels, rows[codes], weights)
 
     def summaries(self) -> dict[str, MetricSummary]:
-        """The metrics by value, the most frequent first; OTHER last, if it has examples."""
+        """Return the metrics by value, most frequent first and OTHER last."""
         shown = self._by_count()[: self.capacity]
         rest = np.array([self._rows[name] for name in self._by_count()[self.capacity :]], np.int64)
         other = self._new_sums(1)
@@ -83,8 +82,7 @@ class GroupedSums:
         self._sums.add_rows(other._sums, np.append(rows, 0), np.append(into, 0))
 
     def to_dict(self) -> dict[str, Any]:
-        """The state as names and packed counts, for load."""
-        # Rows are given out in order, so the names are in the order of their rows.
+        # Rows are allocated in order, so the names are in row order.
         return {"values": [*self._rows], "sums": self._sums.to_dict(len(self._rows) + 1)}
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -92,13 +90,13 @@ class GroupedSums:
         values = [str(name) for name in state["values"]]
         if len(values) > 2 * self.capacity:
             raise MetricsError(
-                "the state has more groups than group_capacity allows; use the same settings"
+                "the saved metrics have more groups than group_capacity allows; use the original settings"
             )
         self._sums.load(state["sums"])
         self._rows = {name: row for row, name in enumerate(values, start=1)}
 
     def _rows_of(self, names: list[str], counts: I64) -> I64:
-        """The row of each value, int64[len(names)]; 0 if there is no room for it."""
+        """Return each value's row, allocating new rows. Values that do not fit get row 0."""
         new = [i for i, name in enumerate(names) if name not in self._rows]
         if len(self._rows) + len(new) > 2 * self.capacity:
             self._retire()
@@ -120,10 +118,10 @@ class GroupedSums:
 
 
 def encode(keys: GroupKeys) -> tuple[list[str], I64]:
-    """The distinct values as text, and the index of each example's value among them: int64[n].
+    """Return the distinct values as strings, and each example's index into them as int64[n].
 
-    Text is canonical (model.canonical), so that a value has one name in files of all types. Several
-    values of one example are one value together: a single odd record must not end a stream.
+    Strings are canonical (model.canonical), so a value has one name in all file formats. A list becomes one
+    joined value, so that an odd record cannot stop the stream.
     """
     if isinstance(keys, pa.Array):
         column = plain(keys)

@@ -1,4 +1,4 @@
-"""Progressive validation of a model of several labels: each has metrics of its own."""
+"""Progressive validation of a multi-task model, with separate metrics for each label."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 
 class HeadMetrics(ProgressiveMetrics):
-    """The metrics of the first label, with those of the others beside them.
+    """The metrics of the first label, with the other labels' metrics by name in `others`.
 
-    Predictions and labels are float32[n, labels], NaN where an example lacks a label: it counts for the others
-    alone. others: by name, in order.
+    Predictions and labels are float32[n, labels]. An example with a NaN label counts only for its other
+    labels.
     """
 
     def __init__(self, spec: MetricsSpec) -> None:
@@ -47,7 +47,7 @@ class HeadMetrics(ProgressiveMetrics):
         weights: F32 | None = None,
         shown: U64 | None = None,
     ) -> list[WindowSummary]:
-        """The windows are those of the first label."""
+        """Add predictions for all labels, and return the first label's newly closed windows."""
         for head, other in enumerate(self.others.values(), start=1):
             own, counts = _given(labels[:, head], weights)
             other.update(probabilities[:, head], own, event_ts_us, groups, records, counts, shown)
@@ -90,19 +90,19 @@ class HeadMetrics(ProgressiveMetrics):
 
 
 def metrics_by_label(metrics: ProgressiveMetrics) -> dict[str, ProgressiveMetrics]:
-    """Those of each label by name, the first one first; empty: there is one label."""
+    """Return each label's metrics by name and in order, or nothing for a single-label model."""
     if not isinstance(metrics, HeadMetrics):
         return {}
     return {metrics.spec.heads[0][0]: metrics, **metrics.others}
 
 
 def new_metrics(spec: MetricsSpec) -> ProgressiveMetrics:
-    """Empty metrics for as many labels as the spec says."""
+    """Return empty metrics for the spec's labels."""
     return HeadMetrics(spec) if spec.heads else ProgressiveMetrics(spec)
 
 
 def _given(labels: F32, weights: F32 | None) -> tuple[F32, F32 | None]:
-    """Labels and weights without missing labels, which weigh nothing."""
+    """Return labels and weights in which missing labels have weight 0."""
     missing = np.isnan(labels)
     if not missing.any():
         return np.ascontiguousarray(labels), weights

@@ -1,7 +1,7 @@
-"""Confidence intervals by the jackknife (Efron and Stein 1981): what a figure would be without each block of the stream.
+"""Confidence intervals by a leave-one-block-out jackknife (Efron and Stein 1981).
 
-A model learns, so differences between models are large at first and change all along. That is no luck: only what neighbouring
-blocks differ by counts as such (mean square successive difference; von Neumann et al. 1941).
+Differences between models drift as the models train, and that trend is not noise. So only differences between
+neighboring blocks count (mean square successive difference; von Neumann et al. 1941).
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ if TYPE_CHECKING:
 
 
 def sums_without_each(values: F64) -> F64:
-    """Over the first axis, n blocks: in all, then without each: float64[1 + n, ...]."""
+    """Return float64[1 + n, ...]: the sum over all n blocks, then the sum without each block."""
     total = values.sum(axis=0, keepdims=True)
     return np.concatenate([total, total - values])
 
 
 def margin_of(without_each: F64, *, level: float) -> float:
-    """How far a figure may be off on both sides, by what it is without each of n blocks, float64[n]: in order, 8 or more.
+    """Return the half-width of a metric's confidence interval at `level`, such as 0.95.
 
-    level: of confidence, such as 0.95.
+    `without_each` is the metric without each of n blocks, in stream order. n must be at least 8.
     """
     n = len(without_each)
     variance = (n - 1) / n * float(np.square(np.diff(without_each)).sum()) / 2
-    # Successive differences overlap, and know as much as two thirds of them would.
+    # Successive differences overlap, so they have about 2n/3 degrees of freedom.
     return student_t(level, 2 * n // 3) * math.sqrt(variance)
 
 
 def student_t(level: float, freedom: int) -> float:
-    """The two-sided quantile of Student's t, for 5 degrees of freedom or more, to a hundredth or so.
+    """Return the two-sided quantile of Student's t, to about 0.01 for 5 or more degrees of freedom.
 
-    By its expansion around the normal distribution (Abramowitz and Stegun 26.7.5).
+    Uses the expansion around the normal distribution (Abramowitz and Stegun 26.7.5).
     """
     z, n = NormalDist().inv_cdf(0.5 + level / 2), float(freedom)
     terms = (

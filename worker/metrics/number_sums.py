@@ -1,7 +1,7 @@
-"""Sums over examples whose labels are numbers, for many sets of examples at once.
+"""Sums for the metrics of numeric labels, for many sets of examples at once.
 
-They have the methods of ScoreSums (worker.metrics.sums), so that windows and groups take either. They are float64:
-another order of the examples may change the last digits.
+The interface matches ScoreSums (worker.metrics.sums). The sums are float64, so the order of the examples may
+change the last digits.
 """
 
 from __future__ import annotations
@@ -24,10 +24,9 @@ _LEAST = 1e-12
 
 
 class SettledNumbers(NamedTuple):
-    """The sums of one set of examples, all by weight but the first.
+    """The sums of one set of examples. All but `examples` are weighted.
 
-    entropy: of label * log(label), from which the deviance of guessing the mean follows; nothing is added to it
-    and to deviance where a label or prediction is negative.
+    `entropy` sums label * log(label), for the baseline's deviance. It and `deviance` skip negative values.
     """
 
     examples: float = 0.0
@@ -58,20 +57,20 @@ class SettledNumbers(NamedTuple):
 
 
 class NumberSums:
-    """n_rows independent sets of sums."""
+    """The sums of `n_rows` independent sets of examples with numeric labels."""
 
     def __init__(self, n_rows: int) -> None:
         self._sums: F64 = np.zeros((n_rows, len(SettledNumbers._fields)))
 
     @property
     def examples(self) -> I64:
-        """How many examples each set has: int64[n_rows]."""
+        """The number of examples in each set, as int64[n_rows]."""
         return self._sums[:, 0].astype(np.int64)
 
     def add(
         self, predictions: F64, labels: F64, rows: I64 | None = None, weights: I64 | None = None
     ) -> None:
-        """Count examples: float64[n] each, finite. rows, weights: see ScoreSums.add."""
+        """Add examples from finite float64[n] arrays. See ScoreSums.add for `rows` and `weights`."""
         weight = np.ones(len(labels)) if weights is None else weights / WEIGHT_ONE
         errors = predictions - labels
         amounts = (labels >= 0) & (predictions >= 0)
@@ -104,31 +103,26 @@ class NumberSums:
         return self.settled(row).summary()
 
     def add_rows(self, other: NumberSums, rows: I64, into: I64) -> None:
-        """Add rows of other, which may be this object, to rows `into`; both int64[k]."""
+        """Add the `rows` of `other`, which may be this object, to the rows `into`."""
         np.add.at(self._sums, into, other._sums[rows])
 
     def move_rows(self, rows: I64) -> None:
-        """Move row rows[i] to row i; rows are unique, and rows beyond their number become zero."""
+        """Move row rows[i] to row i, and zero the remaining rows. `rows` must be unique."""
         kept = self._sums[rows]
         self._sums[:] = 0
         self._sums[: len(rows)] = kept
 
     def to_dict(self, n_rows: int | None = None) -> dict[str, Any]:
-        """The first n_rows sets (None: all), for load."""
+        """Return the first `n_rows` sets (default: all), for load()."""
         return {"numbers": self._sums[:n_rows].astype("<f8").tobytes()}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Set the first sets to a state of to_dict, all others to zero.
-
-        Raises MetricsError if the state does not fit.
-        """
+        """Restore a result of to_dict(), zeroing the remaining sets. Raises MetricsError."""
         try:
             found = np.frombuffer(state["numbers"], "<f8").reshape(-1, self._sums.shape[1])
         except (KeyError, TypeError, ValueError) as error:
-            raise MetricsError(f"not a state of metrics: {error!r}") from error
+            raise MetricsError(f"invalid metrics state: {error!r}") from error
         if len(found) > len(self._sums):
-            raise MetricsError(
-                "not a state of these metrics: it has more sums than there is room for"
-            )
+            raise MetricsError("invalid metrics state: it has more sums than these settings allow")
         self._sums[:] = 0
         self._sums[: len(found)] = found

@@ -1,7 +1,6 @@
-"""What was clicked most lately: the plain order that a model has to beat, scored on the same examples.
+"""The popularity baseline that a ranking model has to beat, evaluated on the same examples.
 
-Things shown are scored by their clicks of the last hour, and by their rate of clicks, as they were before their page. No job needs
-more than a counter for that.
+Items are scored by their clicks and by their CTR in the last hour, as counted before their slate.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I32, I64, U32, U64, Bool, Int
 
-# The scores, in order, as people read them.
+# The display names of the scores, in order.
 RULES = ("clicks of the last hour", "click rate of the last hour")
-# So many things are known at once; beyond, those clicked least are forgotten. Their rows take half a megabyte.
+# The maximum number of tracked items, which take 0.5 MB. Beyond it, the least clicked are dropped.
 _CAPACITY = 1 << 14
 _LAYOUT = tally_layout(2, 1)
 _PANES: I64 = np.array([3_600 // TICK_S], np.int64)
@@ -33,17 +32,16 @@ _CLICKS = slice(_LAYOUT.counts_at + 2, _LAYOUT.counts_at + 4)
 _VIEWS = slice(_LAYOUT.counts_at, _LAYOUT.counts_at + 2)
 _LATEST = np.int64((1 << 30) - 1)
 _SCORES = len(RULES)
-# The key of the first row, which is of all things.
+# The key of the first row, which counts all items.
 _ALL = np.uint64(np.iinfo(np.uint64).max)
 _ROW = np.dtype((np.void, 4 * _LAYOUT.width))
 _NO_ROWS: U32 = np.empty((0, _LAYOUT.width), np.uint32)
 
 
 class Popularity:
-    """Clicks and views of what was shown lately, by id, and how well the order by them does. One thread's own.
+    """Recent clicks and views by item ID, and the AUC of ranking by them. Not thread-safe.
 
-    What several workers have counted adds up exactly. Each scores by what it has read itself, and by what all had counted when it
-    began.
+    Counts of several workers add up exactly. A worker scores by its own counts plus those it started with.
     """
 
     def __init__(self) -> None:
@@ -58,7 +56,7 @@ class Popularity:
         event_ts_us: I64,
         weights: I64 | None,
     ) -> F32:
-        """Score examples, float32[2, n], then count them. shown: uint64[n], ids. groups: uint64[n], equal within a slate."""
+        """Score examples as float32[2, n], then count them. `shown` has item IDs, and `groups` slate keys."""
         starts = slate_starts(groups, np.arange(len(groups)))
         if are_adjacent(starts):
             return self._update(shown, starts, clicked, event_ts_us, weights)
@@ -93,24 +91,24 @@ class Popularity:
         return scores
 
     def aucs(self) -> tuple[float | None, ...]:
-        """The AUC of each score over all examples so far."""
+        """Return the AUC of each score over all examples so far."""
         return tuple(binned_auc(*one)[0] for one in self._histogram)
 
     def merge(self, other: Popularity) -> None:
-        """Add what another has counted."""
         self._histogram += other._histogram
         keys, rows = other._counted()
         self._add(keys, rows)
 
     def begin_after(self, state: Mapping[str, Any]) -> None:
-        """Know what a state of to_dict has counted, and count none of it again. Raises as load() does."""
+        """Score with the counts in a result of to_dict(), without reporting them again. Raises as load()
+        does.
+        """
         known = Popularity()
         known.load(state)
         keys, rows = known._counted()
         self._set(keys, np.zeros_like(rows), rows)
 
     def to_dict(self) -> dict[str, Any]:
-        """The state as bytes, for load."""
         keys, rows = self._counted()
         return {
             "keys": keys.astype("<u8").tobytes(),
@@ -119,7 +117,7 @@ class Popularity:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Replace everything by a state of to_dict. Raises MetricsError, KeyError, TypeError, ValueError."""
+        """Restore a result of to_dict(). Raises MetricsError, KeyError, TypeError, ValueError."""
         keys = np.frombuffer(state["keys"], "<u8").astype(np.uint64)
         rows = np.array([unpack(column) for column in state["rows"]], np.uint32).T
         histogram = unpack(state["histogram"])
@@ -129,13 +127,13 @@ class Popularity:
             or keys[0] != _ALL
             or histogram.size != self._histogram.size
         ):
-            raise MetricsError("not a state of metrics: what was clicked lately is incomplete")
+            raise MetricsError("invalid metrics state: the recent click counts are incomplete")
         self._histogram = histogram.reshape(self._histogram.shape)
         self._set(keys, rows, None)
 
     def _set(self, keys: U64, rows: U32, before: U32 | None, more: int = 0) -> None:
-        """Have these rows, and room for more; before: of the same keys, as others counted them."""
-        # As little as is needed: whoever adds up what workers report makes many of these.
+        """Replace the rows, leaving capacity for `more`. `before` has inherited counts for the same keys."""
+        # Allocate little, because merging the workers' reports creates many of these objects.
         capacity = min(1 << max(len(keys) + more, 2).bit_length(), _CAPACITY)
         self._keys: U64 = np.zeros(capacity, np.uint64)
         self._index: I32 = np.full(2 * capacity, -1, np.int32)
@@ -145,7 +143,7 @@ class Popularity:
         self._before: U32 = _NO_ROWS if before is None else _with_room(before, capacity)
 
     def _make_room(self, more: int) -> None:
-        """Have room for so many more keys, as far as there may be any."""
+        """Make capacity for more keys, by growing or by dropping the least clicked."""
         known = int(self._known)
         if known + more > _CAPACITY:
             self._forget()
@@ -154,13 +152,13 @@ class Popularity:
             self._set(self._keys[:known], self._rows[:known], before, more)
 
     def _find(self, keys: U64) -> I64:
-        """The row of each key, int64[n], a new one where it has none; -1: there is no room for it."""
+        """Return each key's row as int64[n], allocating new rows, or -1 if the table is full."""
         places = np.empty(len(keys), np.int64)
         self._known = find_rows(keys, self._keys, self._index, self._known, places)
         return places
 
     def _counted(self) -> tuple[U64, U32]:
-        """The keys and rows that still say something, the first one that of all."""
+        """Return the keys and rows with recent counts, starting with the row of all items."""
         rows = self._rows[: self._known]
         kept = _is_recent(rows, int(rows[0, LAST]))
         kept[0] = True
@@ -174,11 +172,11 @@ class Popularity:
             places, rows = places[has_room], rows[has_room]
         own = self._rows.take(places, axis=0)
         add_tallies(own.reshape(-1), rows.reshape(-1), _LAYOUT, _PANES)
-        # Rows as single items are copied several times as fast.
+        # Viewing each row as one item makes the copy several times faster.
         self._rows.view(_ROW)[:, 0][places] = own.view(_ROW)[:, 0]
 
     def _forget(self) -> None:
-        """Keep what was clicked most, of at most half of the rows."""
+        """Keep only the most clicked items, up to half of the capacity."""
         rows = self._rows[: self._known]
         both = [rows] if not len(self._before) else [rows, self._before[: self._known]]
         now = max(int(one[0, LAST]) for one in both)
@@ -193,7 +191,7 @@ class Popularity:
 
 
 def _is_recent(rows: U32, now: int) -> Bool:
-    """Which rows have something in the last hour, or in the one before."""
+    """Return a mask of the rows with counts in the current or the previous hour."""
     pane = int(_PANES[0])
     last = rows[:, LAST].astype(np.int64)
     recent: Bool = (last > 0) & ((now - 1) // pane - (last - 1) // pane <= 1)

@@ -1,4 +1,4 @@
-"""The metric of record: progressive validation, in total, by window and by value of a column."""
+"""Progressive validation metrics: in total, per event-time window and per column value."""
 
 from __future__ import annotations
 
@@ -33,12 +33,11 @@ _VERSION = 2
 
 
 class ProgressiveMetrics:
-    """AUC, log loss, normalised entropy and calibration of predictions made before learning.
+    """AUC, log loss, normalized entropy and calibration of predictions made before training. Not thread-safe.
 
-    Totals are the same to the last bit, whatever the order and the batches of the examples. An
-    example whose prediction is NaN or outside [0, 1], or whose label is not 0 or 1, is counted in
-    invalid and nowhere else. Where labels are numbers, squared, absolute and Poisson errors take their place.
-    For one thread at a time.
+    Totals are bit-identical for any order and batching of the examples. An example whose prediction is NaN or
+    outside [0, 1], or whose label is not 0 or 1, is counted only in `invalid`. Numeric labels get squared,
+    absolute and Poisson errors instead.
     """
 
     def __init__(self, spec: MetricsSpec | None = None) -> None:
@@ -47,7 +46,6 @@ class ProgressiveMetrics:
 
     def clear(self) -> None:
         self.invalid = 0
-        # Of either kind.
         self._total: Any = (
             NumberSums(1) if self.spec.of_numbers else ScoreSums(1, self.spec.total_bins)
         )
@@ -102,16 +100,16 @@ class ProgressiveMetrics:
         weights: F32 | None = None,
         shown: U64 | None = None,
     ) -> list[WindowSummary]:
-        """Count predictions in stream order; returns the windows that closed.
+        """Add predictions in stream order, and return the windows that closed. All arrays have shape [n].
 
-        probabilities, labels: float32[n]; event_ts_us: int64[n]; groups: by column of the spec, one
-        value per example. records: int64[n], a number for each example's slate, unless the spec has a column for it;
-        None: each is its own; the examples of such a slate come in one update. weights: float32[n], how often each counts,
-        but for the order within impressions; None: once; 0: nowhere. shown: uint64[n], ids of what spec.shown names; None:
-        not known. The arrays are not kept. Raises MetricsError if a column of the spec is missing.
+        groups: One value per example for each column of the spec. Raises MetricsError if a column is missing.
+        records: Each example's slate number, unless the spec has a slate column. A slate must be in one
+            update.
+        weights: Example weights, which ranking metrics ignore. An example of weight 0 is skipped everywhere.
+        shown: The IDs of the feature spec.shown, if known.
         """
         logits: F64
-        positive: Any  # or how much, of numbers
+        positive: Any  # the label's value, for numeric labels
         if self.spec.of_numbers:
             logits, positive = probabilities.astype(np.float64), labels.astype(np.float64)
             good = np.isfinite(logits) & np.isfinite(positive)
@@ -133,7 +131,9 @@ class ProgressiveMetrics:
         encoded = {}
         for name in self.spec.columns:
             if groups is None or name not in groups:
-                raise MetricsError(f"metrics are by {name!r}, but the batch has no such column")
+                raise MetricsError(
+                    f"cannot group metrics by {name!r}: the batch has no such column"
+                )
             names, codes = encode(groups[name])
             encoded[name] = names, codes if everything else codes[good]
         self._total.add(logits, positive, weights=units)
@@ -160,35 +160,31 @@ class ProgressiveMetrics:
     def compare(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
-        """Count examples that the frozen model has predicted as well: float32[n] each, int64[n].
-
-        They have been counted by update(), too. Without frozen_s it has no effect.
-        """
+        """Add the frozen model's predictions for examples already passed to update(), if frozen_s is set."""
         if self._freshness is not None:
             self._freshness.update(live, frozen, labels, event_ts_us, weights)
 
     def freshness(self) -> Freshness | None:
-        """The live model against the frozen one so far; None: they are not compared."""
+        """Return the comparison of the live and the frozen model, or None if it is disabled."""
         return None if self._freshness is None else self._freshness.summary()
 
     def _open_windows(self, event_ts_us: I64) -> I64:
-        """The number of the window that each of the next examples counts in, or NO_WINDOW: int64[n]."""
+        """Return the window number of each of the next examples, or NO_WINDOW, as int64[n]."""
         if self._windows is None:
             return np.full(len(event_ts_us), NO_WINDOW)
         numbers, late = self._windows.numbers_of(event_ts_us)
         return np.where(late, NO_WINDOW, numbers)
 
     def totals(self) -> MetricSummary:
-        """The metrics of all examples so far."""
         total: MetricSummary = self._total.summary()
         return total
 
     def ranking(self) -> RankingSummary | None:
-        """The metrics within impressions so far; None: they are not measured."""
+        """Return the ranking metrics within impressions, or None if they are not measured."""
         return None if self._ranking is None else self._ranking.total()
 
     def plain_order(self) -> PlainOrder | None:
-        """The stronger of the plain rules that go by what was clicked lately; None: the model is not compared with any."""
+        """Return the stronger popularity baseline, or None if none is measured."""
         if self._popularity is None or self._ranking is None:
             return None
         total, latest = self._ranking.total(), self._ranking.latest_half()
@@ -201,15 +197,15 @@ class ProgressiveMetrics:
         return PlainOrder(*found[at], latest=both)
 
     def begin_after(self, state: Mapping[str, Any]) -> None:
-        """Count from nothing, but know what was clicked up to a state of to_dict, or of what_was_clicked()."""
+        """Reset the metrics, but keep the click counts of a result of to_dict() or what_was_clicked()."""
         self.clear()
         if self._popularity is not None and state.get("popularity") is not None:
-            # What cannot be read begins at nothing, too.
+            # If the counts are unreadable, start without them.
             with suppress(MetricsError, KeyError, TypeError, ValueError):
                 self._popularity.begin_after(state["popularity"])
 
     def latest_window(self) -> WindowSummary | None:
-        """The latest closed window; None: none has closed yet, or there are none."""
+        """Return the latest closed window, or None."""
         latest = None if self._windows is None else self._windows.latest()
         if latest is None or self._ranking is None or self._windows is None:
             return latest
@@ -222,7 +218,7 @@ class ProgressiveMetrics:
         return [window.metrics for window in found]
 
     def windows(self) -> list[WindowSummary]:
-        """The kept windows, in time order, including open ones."""
+        """Return the kept windows in time order, including open ones."""
         if self._windows is None:
             return []
         windows = self._windows.summaries()
@@ -236,22 +232,23 @@ class ProgressiveMetrics:
 
     @property
     def late(self) -> int:
-        """How many examples came after their window had closed; the totals include them."""
+        """The number of examples that arrived after their window closed. The totals include them."""
         return self._windows.late if self._windows is not None else 0
 
     def groups(self, column: str) -> dict[str, MetricSummary]:
-        """The metrics by value of a column of group_by, the most frequent first.
-
-        Raises MetricsError for a column that is not in group_by.
+        """Return the metrics by value of a column, most frequent first. Raises MetricsError if not in
+        group_by.
         """
         if column not in self._groups:
-            raise MetricsError(f"no metrics by {column!r}; add it to group_by")
+            raise MetricsError(f"metrics are not grouped by {column!r}; add it to group_by")
         return self._groups[column].summaries()
 
     def merge(self, other: ProgressiveMetrics) -> None:
         """Add the counts of an object of the same spec. Raises MetricsError for another spec."""
         if other.spec != self.spec:
-            raise MetricsError("metrics of another spec cannot be merged; use the same MetricsSpec")
+            raise MetricsError(
+                "cannot merge metrics with different specs; use the same MetricsSpec"
+            )
         self.invalid += other.invalid
         self._total.add_rows(other._total, _FIRST, _FIRST)
         if self._windows is not None and other._windows is not None:
@@ -266,10 +263,7 @@ class ProgressiveMetrics:
             self._freshness.merge(other._freshness)
 
     def to_dict(self) -> dict[str, Any]:
-        """A copy of the whole state, with the spec, in numbers, strings and bytes.
-
-        Closed windows are in it without their histograms.
-        """
+        """Return the spec and the state as numbers, strings and bytes. Closed windows have no histograms."""
         return {
             "version": _VERSION,
             "spec": self.spec.to_dict(),
@@ -284,35 +278,33 @@ class ProgressiveMetrics:
 
     @classmethod
     def from_dict(cls, state: Mapping[str, Any], spec: MetricsSpec | None = None) -> Self:
-        """Metrics with a state of to_dict that was made with the same spec.
-
-        Raises MetricsError if the state is of another spec or damaged.
-        """
+        """Invert to_dict(). Raises MetricsError if the state is damaged or has a different spec."""
         metrics = cls(spec)
         afresh = metrics.restore(state)
         if afresh:
-            raise MetricsError(f"metrics of another spec cannot be restored: {'; '.join(afresh)}")
+            raise MetricsError(f"cannot restore metrics with a different spec: {'; '.join(afresh)}")
         return metrics
 
     def restore(self, state: Mapping[str, Any]) -> list[str]:
-        """Replace the counts by a state of to_dict, as far as the spec allows.
+        """Restore a result of to_dict(), and describe the parts that are reset because the spec changed.
 
-        Returns in words what starts afresh because the spec has changed. Raises MetricsError if the
-        state is not one of metrics; then everything starts afresh.
+        If the state is invalid, resets everything and raises MetricsError.
         """
         self.clear()
         try:
             return self._restore(state)
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
             self.clear()
-            raise MetricsError(f"not a state of metrics: {error!r}") from error
+            raise MetricsError(f"invalid metrics state: {error!r}") from error
         except MetricsError:
             self.clear()
             raise
 
     def _restore(self, state: Mapping[str, Any]) -> list[str]:
         if state["version"] != _VERSION:
-            raise MetricsError(f"metrics state of version {state['version']}, not {_VERSION}")
+            raise MetricsError(
+                f"the metrics state has version {state['version']}, expected {_VERSION}"
+            )
         old = state["spec"]
 
         def changed(*names: str) -> str:
@@ -323,7 +315,7 @@ class ProgressiveMetrics:
             )
 
         if bool(old.get("of_numbers")) != self.spec.of_numbers:
-            return ["all metrics (the loss is another)"]
+            return ["all metrics (the loss function changed)"]
         afresh: list[str] = []
         self.invalid = int(state["invalid"])
         if difference := changed("total_bins"):
@@ -344,14 +336,14 @@ class ProgressiveMetrics:
             else:
                 group.load(state["groups"][name])
         if self._ranking is not None:
-            # States of older versions say nothing of it.
+            # States of older releases have no ranking metrics.
             if state.get("ranking") is None:
                 afresh.append("metrics by impression (new)")
             elif difference := changed("impression_column", "ndcg_at", "window_s", "lateness_s"):
                 afresh.append(f"metrics by impression ({difference})")
             else:
                 self._ranking.load(state["ranking"], others=old.get("shown") == self.spec.shown)
-        # States of older versions say nothing of it, and begin to without a word.
+        # States of older releases have no click counts. Start them from zero without a message.
         is_same = old.get("shown") == self.spec.shown
         if self._popularity is not None and is_same and state.get("popularity") is not None:
             self._popularity.load(state["popularity"])
@@ -364,7 +356,7 @@ class ProgressiveMetrics:
 
 
 def what_was_clicked(state: Mapping[str, Any]) -> dict[str, Any]:
-    """The part of a state of to_dict that begin_after() knows something of."""
+    """Return the part of a result of to_dict() that begin_after() uses."""
     found = {"popularity": state["popularity"]} if "popularity" in state else {}
     others = {name: what_was_clicked(each) for name, each in state.get("others", {}).items()}
     return {**found, "others": others} if others else found

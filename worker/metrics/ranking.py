@@ -1,14 +1,11 @@
-"""Ranking metrics: how well the examples of one impression are ordered, over all impressions.
+"""Ranking metrics, which measure the order within each impression (the items shown to a user at once).
 
-An impression is what a user was shown at once. Only its order matters here, not how its predictions compare
-with those of other users, which AUC over all examples mixes in.
+- GAUC: The AUC within each impression, averaged with its example count as the weight (Zhou et al. 2018, Deep
+  Interest Network, section 5.3). It covers impressions that have both clicks and non-clicks.
+- NDCG@k and MRR: The normalized discounted gain of the top k, and the reciprocal rank of the first click.
+  Both are averaged over impressions with a click.
 
-- GAUC: the AUC within each impression, averaged with the number of its examples as weight (Zhou et al.
-  2018, Deep Interest Network, section 5.3). Impressions without a click, or with nothing else, have none.
-- NDCG@k: discounted gain of the clicks among the first k, over that of the best order; MRR: one over the
-  place of the first click. Both averaged over impressions with a click.
-
-Equal scores count as any order of theirs, on the average.
+Tied scores count as the average over all their orders.
 """
 
 from __future__ import annotations
@@ -34,22 +31,23 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64, U64, Bool
 
-# The window of an example that came too late for its own, or where there are no windows.
+# The window number of a late example, and of all examples if there are no windows.
 NO_WINDOW = int(np.iinfo(np.int64).min)
 _NO_IMPRESSION = np.uint64(np.iinfo(np.uint64).max)
-# Impressions, those with a click, those with clicks and others, the examples of those; then, in whole
-# multiples of 1 / SUM_UNIT, so that a sum is the same in any order: AUC times examples, NDCG, reciprocal rank.
+# Four counts: impressions, those with a click, those with both classes, and the examples of the latter. Then
+# three sums in units of 1 / SUM_UNIT, which are order-independent: AUC × examples, NDCG and reciprocal rank.
 _SUMS = 7
-# Which of them has the examples that GAUC is over. Where there are other scores to compare with, their sums follow
+# The index of the example count behind GAUC. Sums for baseline scores follow the seven
 # (worker.kernels.ranking.compare_impressions).
 _MIXED = 3
-# A state holds so many bits of each sum in one place, and the rest, if any, in another.
+# A saved state keeps this many low bits of each sum in one field, and any higher bits in another.
 _LOW_BITS = 63
 
 
 class _Examples(NamedTuple):
-    """Examples by column. keys: uint64, equal within an impression; places: int64, among all so far. others: float32[n, others],
-    further scores; NaN: not known.
+    """Examples by column. `keys` are equal within an impression, and `places` are stream positions.
+
+    `others` is float32[n, others]: baseline scores, or NaN.
     """
 
     keys: U64
@@ -92,7 +90,7 @@ def _no_examples(others: int) -> _Examples:
 
 
 class _Sums(NamedTuple):
-    """Immutable. total: int64[sums]. numbers: of the windows, int64[n], ascending. windows: int64[n, sums].
+    """Immutable sums: a total, int64[sums], and one row per ascending window number, int64[n, sums].
 
     Sums that exceed an int64 are Python integers.
     """
@@ -103,7 +101,7 @@ class _Sums(NamedTuple):
 
     @classmethod
     def of(cls, sums: I64, windows: I64) -> _Sums:
-        """Add up impressions: what each adds, int64[m, sums], and its window, int64[m]."""
+        """Add up per-impression sums, int64[m, sums], in total and by their windows, int64[m]."""
         numbers = np.unique(windows[windows != NO_WINDOW])
         by_window = [sums[windows == number].sum(axis=0) for number in numbers]
         shape = len(numbers), sums.shape[1]
@@ -115,7 +113,6 @@ class _Sums(NamedTuple):
         return _Sums(exact_sum(self.total, other.total), numbers, windows)
 
     def latest(self, most: int) -> _Sums:
-        """Drop all but the latest windows."""
         return _Sums(self.total, self.numbers[-most:], self.windows[-most:])
 
     def _spread(self, numbers: I64) -> I64:
@@ -128,7 +125,7 @@ class _Sums(NamedTuple):
 
 
 def impression_keys(names: Sequence[str], codes: I64) -> U64:
-    """Keys for RankingMetrics of what worker.metrics.groups.encode gives: a hash of each name."""
+    """Hash the result of worker.metrics.groups.encode into keys for RankingMetrics."""
     hashes = [xxh3_64_intdigest(name.encode("utf-8", "surrogatepass")) for name in names]
     keys = np.array(hashes, np.uint64)
     if names and names[-1] == NONE:
@@ -137,12 +134,12 @@ def impression_keys(names: Sequence[str], codes: I64) -> U64:
 
 
 class RankingMetrics:
-    """Sums over impressions, in total and by window of event time.
+    """Ranking metrics, in total and for the latest `windows` event-time windows.
 
-    reach: an impression spans less than so many examples, between which others may lie; what comes later
-    with the same key is another one. Up to twice as many examples are kept. 0: the examples of an impression
-    come in one update. An impression counts in the latest window that any of its examples is in; the
-    `windows` latest ones are kept. others: how many further scores each example has, whose GAUC is measured as well.
+    reach: An impression spans fewer examples than this, possibly interleaved with others. Up to twice as many
+        examples are buffered. 0 means that each impression comes in one update.
+    others: The number of baseline scores per example, whose GAUC is also measured.
+    An impression counts in the latest window of any of its examples.
     """
 
     def __init__(self, k: int, reach: int, windows: int, others: int = 0) -> None:
@@ -160,11 +157,10 @@ class RankingMetrics:
     def update(
         self, keys: U64, scores: F32, clicked: Bool, windows: I64, others: F32 | None = None
     ) -> None:
-        """Count examples in stream order.
+        """Add examples in stream order. Scores must be non-negative.
 
-        keys: uint64[n], equal within an impression; impression_keys marks what is in none. scores:
-        float32[n], 0 or more. clicked: bool[n]. windows: int64[n], the number of each example's window, or
-        NO_WINDOW. others: float32[n, others], 0 or more; None: not known, or there are none.
+        `keys` are equal within an impression (see impression_keys). `windows` has window numbers or
+        NO_WINDOW. `others` is float32[n, others], if known.
         """
         if others is None:
             others = np.full((len(keys), self._others), np.nan, np.float32)
@@ -182,7 +178,7 @@ class RankingMetrics:
             self._pending = examples.of(~has_ended[numbers])
 
     def total(self) -> RankingSummary:
-        """The metrics so far; impressions that may go on count as they are."""
+        """Return the metrics so far, including impressions that may still be incomplete."""
         return self._summary(self._known().total)
 
     def window(self, number: int) -> RankingSummary:
@@ -190,7 +186,7 @@ class RankingMetrics:
         return self._summary(known.windows[known.numbers == number].sum(axis=0))
 
     def latest_half(self) -> RankingSummary | None:
-        """Of the latest windows with at least half of the examples that GAUC is over; None where those are all windows."""
+        """Return the metrics of the latest windows with half of the GAUC examples, or None if that is all."""
         windows = self._known().windows[::-1]
         mixed = windows[:, _MIXED].cumsum()
         taken = 1 + int(mixed.searchsorted(mixed.max(initial=0) / 2))
@@ -199,12 +195,11 @@ class RankingMetrics:
         return self._summary(windows[:taken].sum(axis=0, dtype=object))
 
     def merge(self, other: RankingMetrics) -> None:
-        """Add another's sums; impressions under way end here, in both."""
+        """Add another object's sums, treating the pending impressions of both as complete."""
         self._settled = self._known().plus(other._known()).latest(self._most_windows)
         self._pending, self._all = _no_examples(self._others), None
 
     def to_dict(self) -> dict[str, Any]:
-        """The state as numbers and bytes, for load."""
         total, numbers, by_window = self._settled
         sums = np.vstack([total, by_window])
         high = {}
@@ -224,7 +219,7 @@ class RankingMetrics:
                 windows.astype("<i8").tobytes(),
             ],
             **high,
-            # Apart: older versions read the rest.
+            # These are separate keys, so that older releases can read the rest.
             **(
                 {
                     "others": others.astype("<f4").tobytes(),
@@ -236,7 +231,7 @@ class RankingMetrics:
         }
 
     def load(self, state: Mapping[str, Any], *, others: bool = True) -> None:
-        """Replace everything by a state of to_dict. others: whether its other scores are like these.
+        """Restore a result of to_dict(), including its baseline scores if `others`.
 
         Raises MetricsError, KeyError, TypeError, ValueError.
         """
@@ -244,9 +239,9 @@ class RankingMetrics:
         check_ascending(numbers)
         sums = np.array([unpack(column) for column in state["sums"]], np.int64).T
         if sums.shape != (len(numbers) + 1, _SUMS):
-            raise MetricsError("not a state of metrics: its sums over impressions are incomplete")
+            raise MetricsError("invalid metrics state: the sums over impressions are incomplete")
         sums = np.hstack([sums, np.zeros((len(sums), self._width - _SUMS), np.int64)])
-        # States of older versions, and of jobs that compare with nothing, have no other scores.
+        # States of older releases, and of jobs without a baseline, have no baseline scores.
         others = others and self._others > 0 and "others" in state
         if others:
             sums[:, _SUMS:] = np.array([unpack(column) for column in state["compared"]]).T
@@ -268,14 +263,14 @@ class RankingMetrics:
             compared,
         )
         if len({len(column) for column in pending}) > 1:
-            raise MetricsError("not a state of metrics: an impression lacks some of its examples")
+            raise MetricsError("invalid metrics state: an impression lacks some of its examples")
         self._seen = int(state["seen"])
         self._pending = pending
         self._all = None
         self._settled = _Sums(sums[0], numbers, sums[1:])
 
     def _known(self) -> _Sums:
-        """The sums with those of impressions that may go on; not to be changed."""
+        """Return the cached sums including pending impressions. Do not modify the result."""
         if self._all is None:
             self._all = self._settled
             if len(self._pending.keys):
@@ -283,10 +278,10 @@ class RankingMetrics:
         return self._all
 
     def _impressions(self) -> tuple[_Examples, I64, I64]:
-        """The pending examples by impression, the number of each one's, and where each begins and ends."""
+        """Return the pending examples sorted by impression, their impression numbers, and the boundaries."""
         examples = self._pending
         if (examples.keys[1:] < examples.keys[:-1]).any():
-            # Stable: within an impression they stay in the order of the stream.
+            # A stable sort keeps the stream order within an impression.
             examples = examples.of(np.argsort(examples.keys, kind="stable"))
         numbers = np.empty(len(examples.keys), np.int64)
         reach = self._reach or np.iinfo(np.int64).max
@@ -295,8 +290,8 @@ class RankingMetrics:
         return examples, numbers, np.concatenate([[0], begins, [len(numbers)]])
 
     def _ranked(self, examples: _Examples, numbers: I64, begins: I64) -> tuple[I64, I64]:
-        """What each impression adds to the sums, int64[m, sums], and to which window, int64[m]."""
-        # One key for both, which sorts faster: the bits of floats of 0 or more are in their order.
+        """Return each impression's sums, int64[m, sums], and its window, int64[m]."""
+        # One combined key sorts faster. The bits of non-negative floats sort like their values.
         bits = (examples.scores + np.float32(0)).view(np.uint32)
         order = np.argsort(numbers << 32 | ~bits)
         sums = np.zeros((len(begins) - 1, _SUMS), np.int64)

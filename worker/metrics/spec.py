@@ -1,4 +1,4 @@
-"""The part of a job file about what is measured: train.metrics."""
+"""The `train.metrics` section of a job file."""
 
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -10,68 +10,70 @@ from trilith.worker.errors import MetricsError
 
 @section
 class MetricsSpec:
-    """Progressive validation: what is measured of predictions made before their examples were learned."""
+    """Progressive validation, which scores each prediction before the model trains on its example."""
 
     schema_name = "MetricsSection"
     # Bins of the histograms for AUC, over logits from -16 to 16; MetricSummary.auc_error bounds the error.
     total_bins: int = 16_384
     window_bins: int = 2_048
     group_bins: int = 512
-    # Up to how many examples a window's AUC is exact.
+    # A window's AUC is exact up to this many examples.
     exact_limit: int = 10_000
-    # Whether to measure the order within impressions (worker.metrics.ranking): within each record, or, with
-    # impression_column, among examples with the same value in it.
+    # Whether to measure ranking metrics (worker.metrics.ranking), within each record or among the examples
+    # with the same value in impression_column.
     impressions: bool = False
-    # The feature whose ids say what was shown; the model is compared with the order by what was clicked most lately
-    # (worker.metrics.popularity). None: it is not.
+    # The item feature for the popularity baseline (worker.metrics.popularity), or None for no baseline.
     shown: str | None = None
-    # Whether labels are numbers, not 0 and 1.
+    # Whether the labels are numeric rather than binary.
     of_numbers: bool = False
-    # Of a model of several labels, their names and whether they are of numbers, the first one first; empty: it has one.
+    # For a multi-task model, each label's name and whether it is numeric. Empty for a single label.
     heads: tuple[tuple[str, bool], ...] = ()
 
     window_s: Duration | None = key(
-        "Event time of a window with metrics of its own. null: no windows.",
+        "Length of the event-time windows that get their own metrics. null: no windows.",
         "1d",
         name="window",
         default=3_600.0,
     )
     frozen_share: float = key(
-        "Share of the examples that the frozen model predicts too. Each costs about a third of "
-        "learning one.",
+        "Fraction of the examples that the frozen model also predicts. Each such prediction costs "
+        "about a third of training on an example.",
         0.1,
         gt=0,
         le=1,
         default=0.02,
     )
     lateness_s: Duration = key(
-        "Event time that a window stays open after its end.", "5m", name="lateness", default=0.0
+        "How long a metrics window stays open for late examples after its end, in event time.",
+        "5m",
+        name="lateness",
+        default=0.0,
     )
     keep_windows: int = key(
-        "How many of the latest windows are kept.", 168, ge=1, le=1_000_000, default=1_000
+        "Number of recent metrics windows to keep.", 168, ge=1, le=1_000_000, default=1_000
     )
     group_by: tuple[Text, ...] = key(
-        "Columns whose values get metrics of their own.", ["device", "country"], default=()
+        "Columns by which to break down the metrics.", ["device", "country"], default=()
     )
     group_capacity: int = key(
-        "Values of such a column that get metrics, the most frequent ones.",
+        "Number of most frequent values per `group_by` column that get their own metrics.",
         200,
         ge=1,
         le=100_000,
         default=50,
     )
     impression_column: Text | None = key(
-        "Column with the same value in all examples that were shown at once; how well each "
-        "impression is ordered is then measured (GAUC, NDCG, MRR). null: each record with `explode` is one.",
+        "Column that identifies the impression (the examples shown together). Enables the ranking "
+        "metrics GAUC, NDCG and MRR. null: with `explode`, each record is one impression.",
         "page_view_id",
         name="impression",
         default=None,
     )
-    ndcg_at: int = key("The k of NDCG@k.", 5, ge=1, le=10_000, default=10)
+    ndcg_at: int = key("The cutoff k of the ranking metric NDCG@k.", 5, ge=1, le=10_000, default=10)
     frozen_s: Duration | None = key(
-        "Age in event time of the frozen model that a sample of the examples is compared with, "
-        "to see what freshness is worth. null: none; nor is there one where events have no time, on a "
-        "cluster, or beyond 2 million rows.",
+        "Age in event time of a frozen copy of the model, which predicts a sample of the examples to "
+        "measure the value of freshness. null: no frozen copy. It is also disabled without event "
+        "times, on a cluster, and above 2 million rows.",
         "1d",
         name="frozen",
         default=3_600.0,
@@ -92,7 +94,7 @@ class MetricsSpec:
                 raise MetricsError(f"{name} must be 1 or more")
 
     def to_dict(self) -> dict[str, Any]:
-        """The settings in numbers, strings and lists, for from_dict()."""
+        """Return the settings as numbers, strings and lists, for from_dict()."""
         found = asdict(self)
         for name, default in (("of_numbers", False), ("heads", ()), ("shown", None)):
             if found[name] == default:
@@ -101,7 +103,7 @@ class MetricsSpec:
 
     @classmethod
     def from_dict(cls, found: Mapping[str, Any]) -> Self:
-        """The settings in a result of to_dict(). Raises TypeError, KeyError or MetricsError for others."""
+        """Invert to_dict(). Raises TypeError, KeyError or MetricsError for invalid input."""
         heads = tuple((str(name), bool(numbers)) for name, numbers in found.get("heads", ()))
         return cls(**{**found, "group_by": tuple(found["group_by"]), "heads": heads})
 

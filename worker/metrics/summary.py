@@ -1,4 +1,4 @@
-"""The figures that progressive validation reports."""
+"""The result types of progressive validation."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class NumberErrors:
-    """How far predictions are from labels that are numbers: means over a set of examples, by weight.
+    """The weighted mean errors of predictions for numeric labels.
 
-    label_square, label_entropy: of label^2 and label * log(label); what guessing costs follows from them. deviance:
-    of Poisson (McCullagh and Nelder 1989, 2.3), where no label is negative.
+    label_square, label_entropy: The means of label^2 and label * log(label), for the baseline's errors.
+    deviance: Poisson deviance (McCullagh and Nelder 1989, 2.3), valid if no label is negative.
     """
 
     mean_square: float
@@ -26,33 +26,27 @@ class NumberErrors:
 
     @property
     def rmse(self) -> float:
-        """The root of the mean squared error."""
         return math.sqrt(self.mean_square)
 
     def of_guessing(self, mean: float) -> float:
-        """The root mean squared error of predicting the mean label each time: the labels' deviation."""
+        """Return the RMSE of always predicting the mean label, which is the labels' standard deviation."""
         return math.sqrt(max(self.label_square - mean * mean, 0.0))
 
     def deviance_of_guessing(self, mean: float) -> float:
-        """The same of the deviance."""
+        """Return the Poisson deviance of always predicting the mean label."""
         return 2 * (self.label_entropy - mean * math.log(mean)) if mean > 0 else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class MetricSummary:
-    """Metrics of a set of examples; None: undefined.
+    """The metrics of a set of examples. All but the two counts are weighted. Undefined metrics are None.
 
-    auc_error: the largest possible difference between auc and the exact value; 0: auc is exact;
-    None: auc is the mean of the values of several workers. log_loss: mean, natural logarithm.
-    base_rate_log_loss: that of predicting click_rate for each of these examples, which is the entropy of
-    the rate: what guessing costs. normalized_entropy: log_loss over it (He et al. 2014, section 3); at 1 or
-    more the model is worth nothing. calibration: sum of predictions over clicks; 1 is perfect.
-
-    examples and positives are numbers of examples; all else is by weight. weight, positive_weight: what they
-    weigh; without weights each weighs 1.
-
-    errors: where labels are numbers. Then click_rate is their mean, positive_weight their sum and calibration the
-    sum of predictions over it, no example is positive, and what is of positives and negatives is None.
+    auc_error: A bound on the AUC's error: 0 if it is exact, or None if it is a mean over several workers.
+    base_rate_log_loss: The log loss (natural logarithm) of always predicting `click_rate`.
+    normalized_entropy: log_loss / base_rate_log_loss (He et al. 2014, section 3). Below 1 beats the baseline.
+    calibration: The sum of predictions divided by the sum of labels. 1 is perfect.
+    errors: Set for numeric labels. Then `click_rate` and `positive_weight` are the labels' mean and sum,
+        `positives` is 0, and the classification metrics are None.
     """
 
     examples: int
@@ -71,10 +65,7 @@ class MetricSummary:
 
     @property
     def share_of_guessing(self) -> float | None:
-        """What the model's errors cost, over what guessing costs; at 1 or more it is worth nothing.
-
-        The normalized entropy; for numbers, the mean squared error over the variance.
-        """
+        """The loss relative to the baseline's: normalized entropy, or MSE / variance for numeric labels."""
         if self.errors is None or self.click_rate is None:
             return self.normalized_entropy
         guessing = self.errors.of_guessing(self.click_rate)
@@ -100,10 +91,9 @@ class MetricSummary:
 
 @dataclass(frozen=True, slots=True)
 class RankingSummary:
-    """Ranking metrics of a set of impressions; None: undefined.
+    """The ranking metrics of a set of impressions. Undefined metrics are None.
 
-    clicked: impressions with a click, over which ndcg and mrr are taken. mixed: those with a click and an
-    example without one, over which gauc is. k: of NDCG@k. others: GAUC of the other scores that the model is compared with.
+    clicked, mixed: The impressions behind NDCG@k and MRR, and behind GAUC. others: The baselines' GAUC.
     """
 
     impressions: int
@@ -124,14 +114,14 @@ class RankingSummary:
         }
 
     def figures(self) -> dict[str, float | None]:
-        """The metrics alone, by name."""
         return {"gauc": self.gauc, f"ndcg@{self.k}": self.ndcg, "mrr": self.mrr}
 
 
 @dataclass(frozen=True, slots=True)
 class PlainOrder:
-    """How well a plain rule orders what the model has ordered. rule: in words. latest: the GAUC of the model and of the rule over the
-    latest half; None: not known.
+    """The metrics of the popularity baseline that `rule` describes.
+
+    `latest` is the GAUC of the model and of the baseline over the latest half of the stream, if known.
     """
 
     rule: str
@@ -140,16 +130,12 @@ class PlainOrder:
     latest: tuple[float, float] | None = None
 
     def figures(self) -> dict[str, float | None]:
-        """Beside which of the model's they stand, by name."""
         return {"auc_by_recent_clicks": self.auc, "gauc_by_recent_clicks": self.gauc}
 
 
 @dataclass(frozen=True, slots=True)
 class WindowSummary:
-    """Metrics of the examples with begin_us <= event time < end_us.
-
-    ranking: of its impressions; None: they are not measured.
-    """
+    """The metrics of the examples with begin_us <= event time < end_us."""
 
     begin_us: int
     end_us: int
@@ -167,9 +153,9 @@ def summarise(
     auc_error: float | None,
     weights: tuple[float, float] | None = None,
 ) -> MetricSummary:
-    """The figures of a set of examples, from its sums.
+    """Compute the metrics of a set of examples from its sums.
 
-    weights: of all examples, above 0 if there are any, and of the positive ones; None: each weighs 1.
+    `weights` holds the total weight (above 0) and the positives' weight. By default, each example weighs 1.
     """
     if examples == 0:
         return MetricSummary(0, 0, None, None, None, None, None, None, None, None, 0.0, 0.0)
@@ -198,7 +184,7 @@ def summarise(
 def summarise_numbers(
     examples: int, weight: float, labels: float, predictions: float, errors: NumberErrors
 ) -> MetricSummary:
-    """The figures of examples whose labels are numbers, from sums by weight."""
+    """Compute the metrics of numeric labels from weighted sums."""
     nothing = summarise(0, 0, 0.0, 0.0, None, None)
     if not examples:
         return nothing
@@ -215,10 +201,10 @@ def summarise_numbers(
 
 
 def together(parts: Sequence[MetricSummary]) -> MetricSummary:
-    """The figures of several sets of examples as one.
+    """Combine the metrics of several sets of examples.
 
-    The AUC is the mean over the parts, weighted by their pairs of a positive and a negative: pairs across
-    parts are in nobody's count, so its error is unknown.
+    The AUC is the mean of the parts, weighted by their positive-negative pairs. It ignores pairs across
+    parts, so its error is unknown.
     """
     numbers = [(part.weight, part.errors) for part in parts if part.errors is not None]
     examples = sum(part.examples for part in parts)

@@ -1,4 +1,4 @@
-"""Sums over examples, for many sets of examples at once; every metric follows from them."""
+"""The sums from which all metrics of binary labels are computed, for many sets of examples at once."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _NONE: I64 = np.empty(0, np.int64)
 
 
 def logits_of(probabilities: F32) -> F64:
-    """log(p / (1 - p)) as float64[n], clipped to LOGIT_LIMIT; NaN if p is not in [0, 1]."""
+    """Return log(p / (1 - p)) as float64[n], clipped to LOGIT_LIMIT, or NaN if p is not in [0, 1]."""
     p = probabilities.astype(np.float64)
     with np.errstate(invalid="ignore"):
         if not (p.min(initial=0.0) >= 0.0 and p.max(initial=1.0) <= 1.0):
@@ -47,14 +47,14 @@ def logits_of(probabilities: F32) -> F64:
 
 
 def weight_units(weights: F32) -> I64:
-    """Weights, float32[n] of 0 or more, as int64[n] in 1 / WEIGHT_ONE."""
+    """Convert non-negative float32 weights to int64 in units of 1 / WEIGHT_ONE."""
     return np.rint(weights.astype(np.float64) * WEIGHT_ONE).astype(np.int64)
 
 
 class SettledSums(NamedTuple):
-    """A set of sums without its histogram, which is final.
+    """The final sums of one set of examples, without its histogram.
 
-    losses, predictions: by weight, in 2^-30. weight, positive_weight: in 1 / WEIGHT_ONE.
+    `losses` and `predictions` are weighted, in units of 2^-30. The weights are in units of 1 / WEIGHT_ONE.
     """
 
     examples: int
@@ -78,10 +78,10 @@ class SettledSums(NamedTuple):
         )
 
     def plus(self, other: SettledSums) -> SettledSums:
-        """The sums of both.
+        """Return the sums of both sets.
 
-        The AUC of pairs with one example from each is unknown. It is assumed to be the mean AUC of
-        the pairs within each, which is right if both saw similar examples.
+        The AUC of pairs across the sets is assumed to be the mean AUC within them, which holds for similar
+        data.
         """
         for one, rest in ((self, other), (other, self)):
             if not rest.examples:
@@ -108,9 +108,9 @@ class SettledSums(NamedTuple):
 
 
 class ScoreSums:
-    """n_rows independent sets of sums, each with a histogram of n_bins bins of scores per label.
+    """The sums of `n_rows` independent sets of examples, each with a score histogram per label.
 
-    The first example with a weight makes them sums by weight, whatever came before having counted once.
+    The first weighted example switches to weighted sums, in which earlier examples weigh 1.
     """
 
     def __init__(self, n_rows: int, n_bins: int) -> None:
@@ -118,18 +118,17 @@ class ScoreSums:
         self.examples: I64 = np.zeros(n_rows, np.int64)
         self._losses: I64 = np.zeros(n_rows, np.int64)
         self._predictions: I64 = np.zeros(n_rows, np.int64)
-        # by row, then label (0, 1), then bin
+        # Indexed by row, label (0 or 1) and bin.
         self._histogram: I64 = np.zeros((n_rows, 2, n_bins), np.int64)
-        # int64[3, n_rows], see add_scores; None: every example counted once.
+        # int64[3, n_rows], see add_scores. None while the sums are unweighted.
         self._weighted: I64 | None = None
 
     def add(
         self, logits: F64, labels: Bool, rows: I64 | None = None, weights: I64 | None = None
     ) -> None:
-        """Count examples: logits float64[n], clipped and not NaN; labels bool[n]; rows int64[n].
+        """Add examples. The logits must be clipped and not NaN. All arrays have shape [n].
 
-        rows: the set of each example; None: all belong to the first set. weights: int64[n] above 0, by
-        weight_units; None: each counts once.
+        `rows` gives each example's set (default: 0). `weights` are positive results of weight_units().
         """
         if weights is not None:
             self.weigh()
@@ -163,7 +162,7 @@ class ScoreSums:
             sums &= (1 << _SUM_BITS) - 1
 
     def weigh(self) -> None:
-        """Turn numbers of examples into weights, where that was not done before."""
+        """Switch from counts to weighted sums. Idempotent."""
         if self._weighted is None:
             self._weighted = np.zeros((3, len(self.examples)), np.int64)
             self._weighted[2] = self._histogram[:, 1].sum(axis=1)
@@ -171,14 +170,14 @@ class ScoreSums:
 
     @property
     def histograms(self) -> I64:
-        """How many examples, or what weight of them, each bin has: int64[n_rows, 2, n_bins], by label and score."""
+        """The count or weight in each bin, as int64[n_rows, 2, n_bins] by label and score."""
         return self._histogram
 
     def summary(self, row: int = 0) -> MetricSummary:
         return self.settled(row).summary()
 
     def settled(self, row: int = 0, *, auc: float | None = None) -> SettledSums:
-        """One set without its histogram. auc: the exact value, if the caller knows it."""
+        """Return one set's sums without its histogram. Pass `auc` if the exact value is known."""
         negatives, positives = self._histogram[row]
         error: float | None = 0.0
         if auc is None:
@@ -195,11 +194,11 @@ class ScoreSums:
         return SettledSums(examples, positive, losses, predictions, auc, error, *weights)
 
     def add_rows(self, other: ScoreSums, rows: I64, into: I64) -> None:
-        """Add rows of other, which may be this object, to rows `into`; both int64[k]."""
+        """Add the `rows` of `other`, which may be this object, to the rows `into`."""
         if other.n_bins != self.n_bins:
             raise MetricsError(
-                f"histograms of {self.n_bins} and {other.n_bins} bins cannot be merged; make both "
-                "from the same MetricsSpec"
+                f"cannot merge histograms of {self.n_bins} and {other.n_bins} bins; use the same "
+                "MetricsSpec"
             )
         if other._weighted is not None:
             self.weigh()
@@ -216,13 +215,13 @@ class ScoreSums:
         if len(into) == 1:
             self._histogram[into[0]] += other._histogram[rows[0]]
         elif len(np.unique(into)) == len(into):
-            self._histogram[into] += other._histogram[rows]  # a tenth of the time
+            self._histogram[into] += other._histogram[rows]  # ten times faster than add.at
         else:
             np.add.at(self._histogram, into, other._histogram[rows])
         self._carry()
 
     def move_rows(self, rows: I64) -> None:
-        """Move row rows[i] to row i; rows are unique, and rows beyond their number become zero."""
+        """Move row rows[i] to row i, and zero the remaining rows. `rows` must be unique."""
         weighted = () if self._weighted is None else (self._weighted.T,)
         for values in (self.examples, self._losses, self._predictions, self._histogram, *weighted):
             kept = values[rows]
@@ -230,7 +229,7 @@ class ScoreSums:
             values[: len(rows)] = kept
 
     def to_dict(self, n_rows: int | None = None) -> dict[str, Any]:
-        """The first n_rows sets (None: all) as packed counts; of histograms, the filled cells."""
+        """Return the first `n_rows` sets (default: all) as packed counts, with sparse histograms."""
         rows = slice(0, n_rows)
         cells = self._histogram[rows].reshape(-1)
         filled = np.flatnonzero(cells)
@@ -245,20 +244,17 @@ class ScoreSums:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Set the first sets to a state of to_dict, all others to zero.
-
-        Raises MetricsError if the state does not fit.
-        """
+        """Restore a result of to_dict(), zeroing the remaining sets. Raises MetricsError."""
         try:
             sums = [unpack(state[name]) for name in ("examples", "losses", "predictions")]
             filled = np.cumsum(unpack(state["gaps"]))
             counts = unpack(state["counts"])
             n_rows = len(sums[0])
             if len({len(values) for values in sums}) > 1 or len(filled) != len(counts):
-                raise MetricsError("not a state of metrics: its parts differ in length")
+                raise MetricsError("invalid metrics state: its arrays differ in length")
             if n_rows > len(self.examples) or filled.max(initial=-1) >= 2 * n_rows * self.n_bins:
                 raise MetricsError(
-                    "not a state of these metrics: it has more sums than there is room for"
+                    "invalid metrics state: it has more sums than these settings allow"
                 )
             for mine, values in zip(
                 (self.examples, self._losses, self._predictions), sums, strict=True
@@ -273,21 +269,21 @@ class ScoreSums:
                 self._weighted[:, :n_rows] = unpack(state["weighted"]).reshape(3, n_rows)
             self._carry()
         except (KeyError, TypeError, ValueError) as error:
-            raise MetricsError(f"not a state of metrics: {error!r}") from error
+            raise MetricsError(f"invalid metrics state: {error!r}") from error
 
 
 def pack(counts: I64) -> bytes:
-    """Counts, int64[n] of at least 0, as one byte for their width in bytes and n integers of it."""
+    """Serialize non-negative counts as one byte for the integer width, followed by the integers."""
     largest = int(counts.max(initial=0))
     size = next(size for size in _SIZES if largest < 1 << 8 * size)
     return bytes([size]) + counts.astype(f"<u{size}").tobytes()
 
 
 def unpack(data: bytes) -> I64:
-    """The counts that pack has packed, a new int64[n]. Raises ValueError for other bytes."""
+    """Invert pack() into a new int64 array. Raises ValueError for invalid data."""
     if not data or data[0] not in _SIZES:
-        raise ValueError("not packed counts")
+        raise ValueError("invalid packed counts")
     values = np.frombuffer(data, f"<u{data[0]}", offset=1).astype(np.int64)
     if data[0] == _SIZES[-1] and values.min(initial=0) < 0:
-        raise ValueError("a count beyond 63 bits")
+        raise ValueError("a packed count exceeds 63 bits")
     return values

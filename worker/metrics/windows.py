@@ -29,7 +29,7 @@ class _Window:
         self._exact_limit = exact_limit
         self._scores: list[F32] | None = []
         self._labels: list[Bool] = []
-        self._weights: list[I64] = []  # none, or one for each of the others
+        self._weights: list[I64] = []  # empty, or one array per array of scores
 
     def add(self, logits: F64, labels: Bool, weights: I64 | None) -> None:
         self.sums.add(logits, labels, weights=weights)
@@ -52,7 +52,7 @@ class _Window:
         self._labels, self._weights = [], []
 
     def settled(self) -> SettledSums:
-        """The sums so far, with the exact AUC while the scores are kept."""
+        """Return the sums so far, with the exact AUC if the scores are still kept."""
         if not self._scores:
             return self.sums.settled()
         weights = np.concatenate(self._weights) if self._weights else None
@@ -88,14 +88,12 @@ class _Window:
             weights = np.frombuffer(state["weights"], "<i8").astype(np.int64)
         lengths = {len(each) for each in (scores, labels, weights) if each is not None}
         if lengths != {int(self.sums.examples[0])}:
-            raise MetricsError("not a state of metrics: a window lacks some of its scores")
+            raise MetricsError("invalid metrics state: a window lacks some of its scores")
         if len(scores):
             self._keep(scores, labels, weights)
 
 
 class _NumberWindow:
-    """One open window of examples whose labels are numbers."""
-
     def __init__(self) -> None:
         self.sums = NumberSums(1)
 
@@ -134,7 +132,7 @@ class EventTimeWindows:
         *,
         of_numbers: bool = False,
     ) -> None:
-        """of_numbers: labels are; then update() is given predictions and labels as NumberSums.add is."""
+        """With `of_numbers`, update() takes predictions and labels as NumberSums.add does."""
         self._of_numbers = of_numbers
         self.window_us = window_us
         self.lateness_us = lateness_us
@@ -143,17 +141,14 @@ class EventTimeWindows:
         self._n_bins = n_bins
         self._exact_limit = exact_limit
         self._keep = keep
-        # All of one kind.
+        # All _Window or all _NumberWindow.
         self._windows: dict[int, Any] = {}
         self._closed = ClosedWindows.empty(of_numbers=of_numbers)
 
     def update(
         self, logits: F64, labels: Bool | F64, event_ts_us: I64, weights: I64 | None = None
     ) -> list[WindowSummary]:
-        """Count examples in stream order; returns the windows that closed, in time order.
-
-        logits: float64[n] clipped; labels: bool[n]; event_ts_us: int64[n]; weights: see ScoreSums.add.
-        """
+        """Add examples in stream order, and return the windows that closed. See ScoreSums.add for the arrays."""
         if not len(logits):
             return []
         numbers, late = self.numbers_of(event_ts_us)
@@ -166,7 +161,7 @@ class EventTimeWindows:
         return self._advance(latest if self.event_ts_us is None else max(latest, self.event_ts_us))
 
     def numbers_of(self, event_ts_us: I64) -> tuple[I64, Bool]:
-        """The windows of the next examples, int64[n], and which of them come too late for theirs."""
+        """Return the window numbers of the next examples, and a mask of those that are late."""
         clock = np.maximum.accumulate(event_ts_us)
         if self.event_ts_us is not None:
             clock = np.maximum(clock, self.event_ts_us)
@@ -174,12 +169,12 @@ class EventTimeWindows:
         return numbers, numbers < self._open_from(clock)
 
     def summaries(self) -> list[WindowSummary]:
-        """All kept windows, in time order; open ones with their sums so far."""
+        """Return all kept windows in time order, including open ones."""
         closed = self._closed.sums()
         return [self._summary(number, closed) for number in sorted({*self._windows, *closed})]
 
     def latest(self) -> WindowSummary | None:
-        """The latest closed window; None: none has closed yet. Cheaper than summaries(), where windows are open."""
+        """Return the latest closed window, or None. This is cheaper than summaries()."""
         closed = self._closed.sums(-1)
         return self._summary(max(closed), closed) if closed else None
 
@@ -196,7 +191,9 @@ class EventTimeWindows:
         (lateness_us).
         """
         if (self.window_us, self.lateness_us) != (other.window_us, other.lateness_us):
-            raise MetricsError("windows of another length cannot be merged; use the same settings")
+            raise MetricsError(
+                "cannot merge windows of different length or lateness; use the same settings"
+            )
         self.late += other.late
         self._close([number for number in self._windows if number in other._closed])
         self._closed = self._closed.plus(other._closed)
@@ -211,7 +208,6 @@ class EventTimeWindows:
             self._advance(max(other.event_ts_us, self.event_ts_us or other.event_ts_us))
 
     def to_dict(self) -> dict[str, Any]:
-        """The state as numbers and bytes, for load."""
         return {
             "late": self.late,
             "event_ts_us": self.event_ts_us,
@@ -220,7 +216,7 @@ class EventTimeWindows:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Replace everything by a state of to_dict. Raises MetricsError."""
+        """Restore a result of to_dict(). Raises MetricsError."""
         self.late = state["late"]
         self.event_ts_us = state["event_ts_us"]
         self._windows = {}
@@ -237,7 +233,7 @@ class EventTimeWindows:
         return self._windows[number]
 
     def _open_from(self, clock: I64) -> I64:
-        """The number of the first open window at each clock: int64[n]."""
+        """Return the number of the first open window at each value of the event clock."""
         return (clock - self.lateness_us) // self.window_us
 
     def _advance(self, event_ts_us: int) -> list[WindowSummary]:
@@ -249,7 +245,6 @@ class EventTimeWindows:
         return [self._summary(number, closed) for number in closing]
 
     def _close(self, numbers: Sequence[int]) -> dict[int, Any]:
-        """Close open windows, and return their sums by number."""
         closed = {number: self._windows.pop(number).settled() for number in numbers}
         self._add_closed(closed)
         return closed

@@ -1,4 +1,4 @@
-"""Failover: another process of a shard leads it."""
+"""Manual failover: make another process the leader of a shard."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.under_way import Waiting
     from trilith.ps.stream import Positions
 
-# A shard that has to be restored takes its time.
+# Allow time for restoring the shard.
 _LED_S = 300.0
 _CAUGHT_UP_S = 2.0
 _POLL_S = 0.01
@@ -31,17 +31,15 @@ _ANSWER_S = 5.0
 
 
 def fail_over(coordinator: Coordinator, shard: int, asked: Waiting = NOBODY) -> FailoverReport:
-    """Replace the leader of a shard. Training goes on, but where workers stop for next to nothing
-    (Fleet.stops_at_checkpoints): there they stand still, so that nothing has to be learned again.
+    """Replace a shard's leader. Training continues, unless pausing is cheap (Fleet.stops_at_checkpoints).
 
-    1. give standbys a moment to have the newest epoch
-    2. make a checkpoint where none has, so that nothing has to be learned again: a standby needs no store
-    3. have another process lead, at a generation of its own: the standby furthest on, or one that is
-       restored from the store; the old one steps down
+    1. Give the standbys a moment to reach the newest epoch.
+    2. If none does, commit a checkpoint, so that nothing has to be retrained.
+    3. Make the most advanced standby, or a restored process, the leader at a new generation.
 
-    What was learned after the newest epoch of whoever leads next is learned again from the stream; the
-    other shards ignore it. A crash before 3 leaves the old leader. It can be cancelled before 3. Raises
-    SpecError, and JobBusyError where nobody leads within the time; it is then still being looked for.
+    Updates that the new leader lacks are retrained from the stream, and the other shards ignore them. A crash
+    or cancellation before step 3 keeps the old leader. Raises SpecError, or JobBusyError if there is no
+    leader in time; the election then continues.
     """
     job = coordinator.job
     check_shard(job, shard)
@@ -51,9 +49,8 @@ def fail_over(coordinator: Coordinator, shard: int, asked: Waiting = NOBODY) -> 
 
 
 def check_shard(job: Job, shard: int) -> None:
-    """Raise SpecError where there is no such shard."""
     if not 0 <= shard < job.shards:
-        raise SpecError(f"there is no shard {shard}; they are 0 to {job.shards - 1}")
+        raise SpecError(f"there is no shard {shard}; the job has shards 0 to {job.shards - 1}")
 
 
 def _replace(coordinator: Coordinator, shard: int, asked: Waiting) -> FailoverReport:
@@ -70,14 +67,14 @@ def _replace(coordinator: Coordinator, shard: int, asked: Waiting) -> FailoverRe
         except OperationCancelledError:
             raise
         except PsError as error:
-            job.say(f"failover of shard {shard}: {error}; going on without a newer checkpoint")
+            job.say(f"failover of shard {shard}: {error}; continuing without a newer checkpoint")
     asked.changes()
     coordinator.leadership.ensure(shard, avoid=None if before is None else before.process)  # 3
     led = job.leaders.of(shard)
     while led is None or led is before or coordinator.leadership.is_at(shard):
         if job.clock.monotonic_s() - began_s > _LED_S or job.lifecycle.stopped.is_set():
-            why = coordinator.leadership.errors.get(shard, "nobody has answered")
-            raise JobBusyError(f"failover of shard {shard}: nobody leads it yet: {why}")
+            why = coordinator.leadership.errors.get(shard, "no process has responded")
+            raise JobBusyError(f"failover of shard {shard}: the shard has no leader yet: {why}")
         asked.waits_for(f"another process to lead shard {shard}")
         job.lifecycle.stopped.wait(_POLL_S)
         led = job.leaders.of(shard)
@@ -92,7 +89,7 @@ def _replace(coordinator: Coordinator, shard: int, asked: Waiting) -> FailoverRe
 
 
 def _let_catch_up(coordinator: Coordinator, shard: int, asked: Waiting) -> bool:
-    """Whether a standby has the newest epoch, as soon as one does, or after a moment."""
+    """Wait briefly for a standby to reach the newest epoch, and return whether one did."""
     job = coordinator.job
     epoch = coordinator.checkpoints.seal()
     by_s = job.clock.monotonic_s() + _CAUGHT_UP_S
@@ -110,10 +107,13 @@ def _let_catch_up(coordinator: Coordinator, shard: int, asked: Waiting) -> bool:
 
 
 def _oldest(coordinator: Coordinator) -> Positions:
-    """Per partition, where it is read again from."""
+    """Return the position from which each partition is read again."""
     job = coordinator.job
     answers = job.fanout.each(
-        "where it resumes", job.leaders.all(), lambda _, led: led.seat.port.hello(), _ANSWER_S
+        "report where it resumes",
+        job.leaders.all(),
+        lambda _, led: led.seat.port.hello(),
+        _ANSWER_S,
     )
     positions = [status.positions for status in answers.results.values()]
     partitions = sorted({partition for of_shard in positions for partition in of_shard})

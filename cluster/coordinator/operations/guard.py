@@ -1,16 +1,16 @@
-"""The guard of a job: replicas get nothing that was learned from bad data.
+"""The publishing guard, which keeps updates trained on anomalous data away from replicas.
 
-When a window of the stream is not as usual:
+When a window of the stream is anomalous:
 
-1. replicas are told to apply nothing more
-2. the last good checkpoint is kept under the name `last-good`, and replicas serve that
-3. whoever looks after the job is told
+1. Replicas stop applying updates.
+2. The last good checkpoint becomes the snapshot `last-good`, and replicas serve it.
+3. The alarm is logged and sent to the webhook.
 
-Training goes on, and what it learns is saved. With on_alarm: hold, replicas get all of it once a window is as
-usual again. With roll_back, the shards go back to that checkpoint once the data are good, what came since is left
-out, and replicas go on after the next good window; but not where the stream only stood still. The name is deleted last.
+Training and checkpoints continue. With `on_alarm: hold`, publishing resumes after a normal window. With
+`roll_back`, the shards return to the snapshot once the data is good and skip the records since; replicas
+follow after the next good window. A stream that only stalled is not rolled back.
 
-A crash after 2 leaves it held: whoever starts the job then finds the name. One before is found out again.
+The snapshot is deleted last, so a hold survives a crash after step 2. Otherwise it is detected again.
 """
 
 from __future__ import annotations
@@ -47,20 +47,20 @@ if TYPE_CHECKING:
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.heartbeat import WorkerHeartbeat
 
-# Workers report what they observe twice a second.
+# Workers report their observations twice a second.
 _LOOK_S = 0.5
-# A worker that was not heard of for longer does not wait for records: it may be gone.
+# A worker that is silent for longer may be dead, so it does not count as waiting for records.
 _SILENT_S = 2.0
-# What is usual is saved that often at most.
+# The minimum time between two saves of the baseline.
 _SAVE_S = 60.0
 _CLOSE_S = 5.0
 
 
 class PublishingGuard:
-    """Made before replicas start. run() and step() are one thread's; any may ask for the status, or release()."""
+    """A job's guard. Create it before replicas start. Only status() and release() are thread-safe."""
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
-        """Go on as the store says: it may be held since before this process. Raises StoreError."""
+        """Restore the guard's baseline and any hold from the store. Raises StoreError."""
         self._coordinator, self._job, self._plan = coordinator, coordinator.job, plan
         job_plan = coordinator.plan
         columns = ObservedColumns.of(job_plan.examples.features.layout, job_plan.train.metrics)
@@ -69,12 +69,12 @@ class PublishingGuard:
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
         self._latest = -1
-        # The newest checkpoint that had learned from nothing later than the latest good window's beginning; and those
-        # since, in order, each with the window that its newest example is in.
+        # _good is the newest checkpoint from before the latest good window. _later lists the checkpoints
+        # since, each with the window of its newest example.
         newest = self._job.store.newest
         self._good = None if newest is None else newest.at
         self._later: deque[tuple[int, Cursor]] = deque()
-        # Whether the job has gone back since: what was held ends with a good window that was learned after it.
+        # Whether this hold has rolled back. It then ends with the next good window.
         self._has_gone_back = False
         self._looked_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
@@ -89,7 +89,7 @@ class PublishingGuard:
         return GuardStatus("watching" if self._guard.is_ready(self._latest) else "learning")
 
     def run(self) -> None:
-        """Look at the stream until the job ends."""
+        """Check the stream until the job stops."""
         job = self._job
         while not job.lifecycle.stopped.wait(max(_LOOK_S, review_s(job.fleet.workers))):
             try:
@@ -103,18 +103,18 @@ class PublishingGuard:
             self._webhook.close(_CLOSE_S)
 
     def step(self) -> None:
-        """Look once at what workers have observed. Raises what a rollback and the store raise."""
+        """Check the workers' observations once. Raises rollback and store errors."""
         if self._is_released.is_set():
             self._is_released.clear()
             if self._job.publishing.hold is not None:
                 self._guard.accept()
-                self._release("an operator has released it")
+                self._release("an operator resumed it")
         live = self._take_in()
         self._note_checkpoint()
         for number, seen in self._windows.closed(live):
             self._guard.close(number, seen)
             self._latest = number
-            # After each: where many are over at once, good ones may have come after a bad one.
+            # Decide after each window, because good windows may follow a bad one in the same step.
             if self._job.publishing.hold is not None:
                 self._go_on()
             elif self._guard.alarms:
@@ -129,11 +129,11 @@ class PublishingGuard:
             self._hold()
 
     def release(self) -> None:
-        """Somebody has looked at it: publish, within a second, and take what comes from now on for usual."""
+        """Resume publishing within a second, and accept the data from now on as normal."""
         self._is_released.set()
 
     def _take_in(self) -> dict[Hashable, WorkerHeartbeat]:
-        """What workers say; those that still read, or wait for records."""
+        """Record the workers' observations, and return the workers that are reading or waiting for records."""
         job = self._job
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
@@ -159,12 +159,12 @@ class PublishingGuard:
         self._later.append((window, newest.at))
 
     def _note_good(self, number: int) -> None:
-        """A good window is over. Its end may have been bad already, so checkpoints of it are not good yet."""
+        """Advance the last good checkpoint to before this good window, whose end may already have been bad."""
         while self._later and self._later[0][0] < number:
             self._good = self._later.popleft()[1]
 
     def _go_on(self) -> None:
-        """A window is over while publishing is held: perhaps it need not be any more."""
+        """Roll back or release the hold, if the window that just closed allows it."""
         guard = self._guard
         rolls_back = self._plan.on_alarm == "roll_back" and guard.has_bad_data
         if rolls_back and self._good is not None:
@@ -175,9 +175,9 @@ class PublishingGuard:
                 self._roll_back(self._good)
                 self._has_gone_back = True
                 return
-        # One that was started anew, and has lost what was usual, cannot tell that it is over.
+        # A restarted guard that has lost its baseline cannot tell whether the anomaly is over.
         if not guard.alarms and guard.is_ready(self._latest):
-            self._release("the data are as usual again")
+            self._release("the data is normal again")
 
     def _hold(self) -> None:
         job = self._job
@@ -185,13 +185,13 @@ class PublishingGuard:
         job.publishing.hold = Hold(reasons, job.clock.now_us())  # 1
         job.fleet.nudge()
         self._has_gone_back = False
-        where = "replicas stay where they are"
+        where = "replicas keep their current weights"
         if self._good is not None:
             try:
                 store = job.store.checkpoints("the guard")
                 self._good = self._pin(store, self._good)  # 2
             except PsError as error:
-                job.say(f"guard: the last good checkpoint could not be kept: {error}")
+                job.say(f"guard: cannot snapshot the last good checkpoint: {error}")
             else:
                 job.publishing.hold = Hold(reasons, job.publishing.hold.since_us, self._good)
                 job.fleet.nudge()
@@ -215,10 +215,10 @@ class PublishingGuard:
                 delete_snapshot(catalog.location, LAST_GOOD)
         job.publishing.hold = None
         job.fleet.nudge()
-        self._tell("released", f"publishing goes on: {why}")
+        self._tell("released", f"publishing resumes: {why}")
 
     def _roll_back(self, good: Cursor) -> None:
-        """Back to the last good checkpoint, without all that came since."""
+        """Roll back to the last good checkpoint, and skip all records since."""
         coordinator, job = self._coordinator, self._job
         with coordinator.operations.turn, standstill(job, "the guard's rollback", STANDSTILL_S):
             target = job.store.checkpoints("the guard").manifest_of(good.epoch)
@@ -232,11 +232,11 @@ class PublishingGuard:
         skipped = sum(end - begin for ranges in skips.values() for begin, end in ranges)
         self._tell(
             "rolled_back",
-            f"went back from epoch {report.from_epoch} to {good.epoch}, without {skipped:,} records that came "
-            "since; replicas follow after the next good window",
+            f"rolled back from epoch {report.from_epoch} to {good.epoch}, skipping the {skipped:,} "
+            "records since; replicas follow after the next good window",
         )
         self._later.clear()
-        # The window that was being learned is known in part only.
+        # The current window was only partly observed.
         self._windows.begin_at(1 + self._windows.number_at(present.event_ts_us))
 
     def _tell(self, event: str, message: str) -> None:
@@ -257,7 +257,7 @@ class PublishingGuard:
             )
 
     def _restore(self) -> None:
-        """What is usual, and whether it is held, as the store has it."""
+        """Load the baseline and the hold from the store."""
         job = self._job
         if job.plan.store is None:
             return
@@ -267,19 +267,19 @@ class PublishingGuard:
             try:
                 restore_guard(self._guard, location.read(GUARD))
             except GuardError as error:
-                job.say(f"guard: begins afresh: {error}")
+                job.say(f"guard: starting with a new baseline: {error}")
         if held is not None:
             self._good = held
             job.publishing.hold = Hold(
-                ("it was held when the job stopped",), job.clock.now_us(), held
+                ("publishing was held when the job stopped",), job.clock.now_us(), held
             )
             job.say(
                 f"guard: publishing is still held, replicas serve the checkpoint of epoch {held.epoch}; "
-                "it goes on once the data are as usual, or with ps-admin resume publishing"
+                "it resumes when the data is normal, or with ps-admin resume publishing"
             )
 
     def _save(self, *, at_once: bool = False) -> None:
-        """Keep what is usual for whoever starts the job next, now and then."""
+        """Save the baseline for the next run, at most every _SAVE_S unless `at_once`."""
         job, now_s = self._job, self._job.clock.monotonic_s()
         is_young = self._saved_s is not None and now_s - self._saved_s < _SAVE_S
         if job.plan.store is None or (is_young and not at_once):
@@ -291,4 +291,4 @@ class PublishingGuard:
             with location.writer(GUARD) as file:
                 file.write(encode_guard(self._guard))
         except PsError as error:
-            job.say(f"guard: what is usual could not be saved: {error}")
+            job.say(f"guard: cannot save the baseline: {error}")

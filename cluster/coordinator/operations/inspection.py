@@ -1,4 +1,4 @@
-"""Looking at tables, rows and slots, wherever the shards are, and freeing what is overdue."""
+"""Inspect tables, rows and slots across all shards, and delete expired rows."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ _ANSWER_S = 60.0
 
 
 def tables(job: Job) -> list[TableStatus]:
-    """Every table, over all shards. Raises ShardUnavailableError."""
+    """Return each table's status, summed over all shards. Raises ShardUnavailableError."""
     by_shard = _ask_all(job, "tables", lambda port: port.tables())
     return [_one_table([mine[number] for mine in by_shard]) for number in range(len(by_shard[0]))]
 
 
 def inspect_fid(job: Job, fid: int, table: str | None) -> list[InspectedRow]:
-    """See AdminTarget. Raises UnknownTableError, SpecError, ShardUnavailableError."""
+    """Return the rows of one feature ID. Raises UnknownTableError, SpecError, ShardUnavailableError."""
     bucket = int(bucket_of(np.array([fid], dtype=np.uint64))[0])
     shard = int(even_shard_map(job.shards)[bucket])
     led = job.leaders.of(shard)
@@ -45,7 +45,7 @@ def inspect_fid(job: Job, fid: int, table: str | None) -> list[InspectedRow]:
 def inspect_slot(
     job: Job, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
 ) -> list[InspectedSlot]:
-    """See AdminTarget. Raises UnknownTableError, SpecError, ShardUnavailableError."""
+    """Summarize a slot across all shards. Raises UnknownTableError, SpecError, ShardUnavailableError."""
     by_shard = _ask_all(job, "inspect", lambda port: port.inspect_slot(slot, table, rows, order))
     return [
         _one_slot([mine[number] for mine in by_shard], rows, order)
@@ -54,7 +54,7 @@ def inspect_slot(
 
 
 def expire(job: Job, *, dry_run: bool = False, asked: Waiting = NOBODY) -> dict[str, int]:
-    """See AdminTarget. Raises ShardUnavailableError; then some shards may have freed theirs."""
+    """Delete expired rows and count them by table. ShardUnavailableError may leave the work partly done."""
     freed: dict[str, int] = {}
     for mine in _ask_all(job, "expire", lambda port: port.expire(job.term, dry_run=dry_run), asked):
         for table, rows in mine.items():

@@ -1,4 +1,4 @@
-"""Models beside the job's own: added, given a share of the requests, promoted, and removed, while replicas answer."""
+"""Add, remove and promote challenger models and set their traffic shares, while replicas keep serving."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from trilith.ps.store.serving_record import ModelSource, ServingRecord
     from trilith.serving.server.served_models import FollowedModel, ModelsReport, ModelStatus
 
-# A replica switches as soon as it is told.
+# How long to wait for the replicas to switch, which they do on their next heartbeat.
 _SWITCH_S = 30.0
 _ANSWER_S = 0.5
 
 
 def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[ServedModel]:
-    """All models, the live one first. scored: with their metrics, for which the stores of candidates are read."""
+    """Return all served models, the live one first. `scored` adds metrics from the challengers' stores."""
     choice = coordinator.models
     reports = _reports(coordinator)
     scores = model_scores(coordinator) if scored else {}
@@ -82,10 +82,10 @@ def add_model(
     new_columns: bool,
     asked: Waiting = NOBODY,
 ) -> None:
-    """Have the replicas follow another job's model, and answer a share of the requests with it once it is ready.
+    """Add another job's model as a challenger, which gets `share` of the requests once it is ready.
 
-    new_columns: it may read columns that no model of the server reads now, so that requests do not carry them yet. Raises
-    SpecError, what reading a job file does, NoStoreError, StoreError; then nothing has changed.
+    `new_columns` allows it to read columns that no served model reads yet. Nothing changes if this raises
+    SpecError, a job-file error, NoStoreError or StoreError.
     """
     job, choice = coordinator.job, coordinator.models
     check_servers(job)
@@ -94,12 +94,12 @@ def add_model(
     asked.goes_on()
     if model.name in choice.names:
         raise SpecError(
-            f"there is a model {model.name} already; give the other job a name of its own (job: in its file), or remove the "
-            "model first"
+            f"a model named {model.name} is already served; rename the other job (`job:` in its file), "
+            "or remove that model first"
         )
     if job.plan.store is not None and model.store == job.plan.store.url:
         raise SpecError(
-            f"store {printable_url(model.store)} is this job's own; give the other job its own"
+            f"store {printable_url(model.store)} belongs to this job; give the other job a separate store"
         )
     _check_columns(coordinator, model, new_columns=new_columns)
 
@@ -114,13 +114,16 @@ def add_model(
 
 
 def share_model(coordinator: Coordinator, name: str, share: float, asked: Waiting = NOBODY) -> None:
-    """Give a candidate another share of the requests. Raises SpecError, StoreError."""
+    """Set a challenger's share of the requests. Raises SpecError, StoreError."""
     choice = coordinator.models
     _check_known(choice.names, name)
 
     def shared(record: ServingRecord) -> ServingRecord:
         if name == (record.live or coordinator.plan.name):
-            raise SpecError(f"{name} is live: it answers what is no other's share; set the others'")
+            raise SpecError(
+                f"{name} is the live model and gets all remaining traffic; set the challengers' shares "
+                "instead"
+            )
         shares = {**record.shares, name: share}
         _check_shares(shares)
         return replace(record, shares=shares)
@@ -129,17 +132,18 @@ def share_model(coordinator: Coordinator, name: str, share: float, asked: Waitin
 
 
 def remove_model(coordinator: Coordinator, name: str, asked: Waiting = NOBODY) -> None:
-    """Have the replicas forget a candidate. Requests that it has are still answered. Raises SpecError, StoreError."""
+    """Remove a challenger. Its requests in flight still complete. Raises SpecError, StoreError."""
     choice = coordinator.models
     _check_known(choice.names, name)
     if name == coordinator.plan.name:
         raise SpecError(
-            f"{name} is this job's own model, which its servers always have; trilith models share {name} 0% gives it no requests"
+            f"{name} is this job's own model and cannot be removed; to send it no requests, run: "
+            f"trilith models share {name} 0%"
         )
 
     def removed(record: ServingRecord) -> ServingRecord:
         if name == record.live:
-            raise SpecError(f"{name} is live; promote another model first")
+            raise SpecError(f"{name} is the live model; promote another model first")
         return replace(
             record,
             shares={other: share for other, share in record.shares.items() if other != name},
@@ -152,18 +156,17 @@ def remove_model(coordinator: Coordinator, name: str, asked: Waiting = NOBODY) -
 def promote(
     coordinator: Coordinator, name: str, *, max_behind_s: float, asked: Waiting = NOBODY
 ) -> None:
-    """Have another model answer what is no other's share, without a failed request:
+    """Make another model the live one, without failing a request.
 
-    1. refuse, unless every replica has the model whole, has tried it out, and has it within max_behind_s of event time of the
-       newest there is; that its columns are in the requests was seen to when it was added
-    2. write the choice in the store
-    3. tell the replicas; each switches between two requests, and answers those under way with the model they have
-    4. wait until all have
-    5. the model before is followed on and has no share: promote it to go back, or remove it
+    1. Check that every replica has loaded and warmed up the model, and that it lags at most `max_behind_s` in
+    event time. Its columns were checked when it was added.
+    2. Write the choice to the store.
+    3. Tell the replicas. Each switches between two requests, and requests in flight keep their model.
+    4. Wait until all replicas have switched.
+    5. Keep the previous model with a share of 0, so that it can be promoted again or removed.
 
-    A crash before 2 leaves everything as it was; one after it is made good by the next coordinator, which tells the replicas. A
-    replica that starts later loads the live model before it answers anybody. Raises SpecError, StoreError, and JobBusyError
-    where a replica has not switched in time; it will.
+    After a crash past step 2, the next coordinator completes the switch. A new replica loads the live model
+    before it serves. Raises SpecError, StoreError, or JobBusyError if a replica has not switched yet.
     """
     choice = coordinator.models
     _check_known(choice.names, name)
@@ -187,12 +190,12 @@ def promote(
     asked.changes()
     if not members.wait_for(have_switched, _SWITCH_S):  # 4
         raise JobBusyError(
-            f"{name} is live from now on, but not every replica has switched within {_SWITCH_S:g} s; look at trilith models"
+            f"{name} is now the live model, but not every replica has switched within {_SWITCH_S:g} s; "
+            "check with trilith models"
         )
 
 
 def _reports(coordinator: Coordinator) -> list[ModelsReport]:
-    """Of the replicas that are there."""
     absent = coordinator.job.fleet.absent()
     return [
         one.models
@@ -211,7 +214,7 @@ def _is_ready(report: ModelsReport, name: str) -> bool:
 
 
 def _behind_s(report: ModelsReport, name: str) -> float | None:
-    """None: it has learned nothing yet."""
+    """Return a model's event-time lag behind the most recent model, or None if it is untrained."""
     newest = {one.name: one.newest_event_ts_us for one in report.models if one.ready}
     return (max(newest.values()) - newest[name]) / 1e6 if newest[name] else None
 
@@ -223,31 +226,32 @@ def _check_ready(
     max_behind_s: float,
     trainer: TrainerState,
 ) -> None:
-    """Raises SpecError, with what to do, for a model that cannot answer everything now."""
+    """Raise SpecError if the model is not ready to take all traffic."""
     ready = [report for report in reports if _is_ready(report, name)]
     if not reports or len(ready) < len(reports):
         faults = [status.fault for one in reports if (status := _status(one, name)) is not None]
         why = fault or next((each for each in faults if each is not None), None)
         raise SpecError(
             f"{name} is ready on {len(ready)} of {len(reports)} replicas"
-            + (f": {why}" if why else "; it is still being read: try again in a moment")
+            + (f": {why}" if why else "; it is still loading, so try again in a moment")
         )
     behind = [by for report in ready if (by := _behind_s(report, name)) is not None]
     if len(behind) < len(ready):
-        raise SpecError(f"{name} has learned nothing yet; wait until its job has")
+        raise SpecError(f"{name} has not trained on anything yet; wait until its job has")
     behind_s = max(behind)
     if not behind_s <= max_behind_s:
         over = {"vanished": "has died", "ended": "has ended"}.get(trainer)
-        todo = "wait until its job has caught up (does it run?)"
+        todo = "check that its job is running and wait until it catches up"
         if over is not None:
             todo = f"its job {over}: start it again"
         raise SpecError(
-            f"{name} has learned up to an event {behind_s:,.0f} s older than the newest that is served; {todo}, or allow it with --max-behind {behind_s + 1:.0f}s"
+            f"{name} is {behind_s:,.0f} s of event time behind the most recent served model; {todo}, or "
+            f"allow the lag with --max-behind {behind_s + 1:.0f}s"
         )
 
 
 def _check_columns(coordinator: Coordinator, model: FollowedModel, *, new_columns: bool) -> None:
-    """Raise SpecError where requests do not carry what a model reads."""
+    """Raise SpecError if the model reads columns that requests do not include."""
     choice = coordinator.models
     known = set(input_fields(coordinator.plan.examples.features))
     for name in choice.names:
@@ -258,25 +262,28 @@ def _check_columns(coordinator: Coordinator, model: FollowedModel, *, new_column
     required = [name for name in new if fields[name].required]
     if required:
         raise SpecError(
-            f"{model.name} cannot do without {_listed(required)}, which requests do not carry: set missing: for the feature, "
-            "so that it has a value until they do"
+            f"{model.name} requires {_listed(required)}, which requests do not include; set `missing:` "
+            "on the feature to give it a default value"
         )
     if new and not new_columns:
         raise SpecError(
-            f"{model.name} reads {_listed(new)}, which no model of this server does, so requests do not carry it. Add the model "
-            "with --new-columns: then they may, and the column is missing in those that do not"
+            f"{model.name} reads {_listed(new)}, which no served model reads, so requests do not "
+            "include it. Add the model with --new-columns to accept the column; it counts as missing "
+            "in requests without it"
         )
 
 
 def _check_shares(shares: dict[str, float]) -> None:
     if any(not 0.0 <= share <= 1.0 for share in shares.values()) or sum(shares.values()) > 1.0:
         told = ", ".join(f"{name} {share:.4g}" for name, share in shares.items())
-        raise SpecError(f"shares are from 0 to 1, and at most 1 together; these would be {told}")
+        raise SpecError(
+            f"each traffic share must be from 0 to 1, and their sum at most 1; got {told}"
+        )
 
 
 def _check_known(names: list[str], name: str) -> None:
     if name not in names:
-        raise SpecError(f"there is no model {name!r}; there are {', '.join(names)}")
+        raise SpecError(f"there is no model {name!r}; the served models are {', '.join(names)}")
 
 
 def _share(record: ServingRecord, name: str, label: str) -> float:

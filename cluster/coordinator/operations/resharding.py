@@ -1,4 +1,4 @@
-"""Resharding: the model on another number of shards; training stands still, serving does not."""
+"""Change a running job's number of shards. Training pauses, and serving continues."""
 
 from __future__ import annotations
 
@@ -47,23 +47,21 @@ def reshard(
     asked: Waiting = NOBODY,
     turn: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> ReshardReport:
-    """Go on with another number of shards:
+    """Change the number of shards.
 
-    1. have places for them, while training and other operations go on
-    2. hold the workers, with all shards at one position, and let nobody else change anything
-    3. commit the present
-    4. write bases of the new shards to the store, under a generation that nothing else is written at
-    5. restore each of them: in a process that does not lead, where there is one
-    6. have them lead at the next generation
-    7. commit their bases: from now on the store restores them
-    8. publish them in one step: from now on the job goes on with them
-    9. let the workers go on, and end what nobody needs once replicas have changed over
+    1. Create instances for the new shards, while training and other operations continue.
+    2. Enter `turn`, and pause the workers with all shards at one position.
+    3. Commit the current state.
+    4. Write base snapshots of the new shards, under a generation of their own.
+    5. Restore each new shard, if possible in a process that is not a leader.
+    6. Make those processes lead at the next generation.
+    7. Commit their base snapshots.
+    8. Publish the new leaders atomically.
+    9. Resume the workers, and stop surplus instances once the replicas have switched.
 
-    The commit in 7 decides. A crash or an error before it leaves the shards there were; those whose process had to make
-    room are restored from 3. It can be cancelled before 4; then its places are given back.
-
-    turn: entered for all but 1. Raises SpecError, JobBusyError, StoreError, ShardUnavailableError,
-    OperationCancelledError.
+    Step 7 is the commit point. After a crash or error before it, the old shards remain, restored from step 3
+    if their process was reused. Canceling is possible before step 4, and releases the new instances. Raises
+    SpecError, JobBusyError, StoreError, ShardUnavailableError, OperationCancelledError.
     """
     job, supervisor = coordinator.job, coordinator.supervisor
     _checked(coordinator, shards)
@@ -85,7 +83,7 @@ def reshard(
 
 
 def _reshard(coordinator: Coordinator, shards: int, asked: Waiting) -> ReshardReport:
-    """All but places for them. Others may have changed the job since."""
+    """Run steps 2 to 8. Validate again, because another operation may have changed the job."""
     job = coordinator.job
     store, specs = _checked(coordinator, shards)
     before = job.shards
@@ -107,7 +105,7 @@ def _reshard(coordinator: Coordinator, shards: int, asked: Waiting) -> ReshardRe
             led = _lead(job, seats, generation, asked)  # 6
             committed = _commit(coordinator, store, chains)  # 7
         except BaseException:
-            # Whoever made room for a new shard does not lead an old one any more.
+            # A process that was reused for a new shard no longer leads its old one.
             coordinator.supervisor.suspect(range(before))
             job.fleet.retire(before)
             raise
@@ -140,7 +138,7 @@ def _commit(
 
 
 def plan_reshard(coordinator: Coordinator, shards: int) -> ReshardReport:
-    """What reshard() would do. Raises SpecError."""
+    """Return the report of a dry run of reshard(). Raises SpecError."""
     job = coordinator.job
     _checked(coordinator, shards)
     newest = job.store.newest
@@ -157,7 +155,7 @@ def plan_reshard(coordinator: Coordinator, shards: int) -> ReshardReport:
 
 
 def _seated(job: Job) -> int:
-    """How many shards have seats: more than there are, where replicas still follow those before."""
+    """Count the shards that have instances, including old shards that replicas still follow."""
     shards = job.shards
     while job.fleet.seats(shards):
         shards += 1
@@ -170,20 +168,26 @@ def _checked(
     job = coordinator.job
     store = job.store.checkpoints("resharding")
     if not 1 <= shards <= MAX_SHARDS:
-        raise SpecError(f"a model has 1 to {MAX_SHARDS:,} shards, not {shards}")
+        raise SpecError(f"the number of shards must be from 1 to {MAX_SHARDS:,}, not {shards}")
     if shards == job.shards:
         raise SpecError(f"the job has {shards} shard(s) already")
     if job.plan.train.grain == "example":
-        raise SpecError("learning by example needs its only shard at hand; set grain: batch first")
+        raise SpecError(
+            "cannot reshard a job that trains example by example, which needs a single shard; set "
+            "train.grain: batch first"
+        )
     if not job.publishing.is_on:
-        raise SpecError("publishing is paused, and replicas would have to change over; resume it")
+        raise SpecError(
+            "cannot reshard while publishing is paused, because replicas must switch to the new "
+            "shards; resume publishing first"
+        )
     return store, job.plan.shard_specs(shards)
 
 
 def _restored(
     coordinator: Coordinator, specs: Sequence[ShardSpec], manifest: Manifest, asked: Waiting
 ) -> list[ShardSeat]:
-    """The seats that hold the new shards, by number."""
+    """Restore the new shards, and return their instances in shard order."""
     job, leadership = coordinator.job, coordinator.leadership
     seats: dict[int, ShardSeat] = {}
     for spec in specs:

@@ -1,4 +1,4 @@
-"""Rollback: every shard back to a checkpoint, with ranges of the stream left out from then on."""
+"""Roll all shards back to a checkpoint, optionally skipping ranges of the stream from then on."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.ps.server.port import RolledBack
     from trilith.ps.store.manifest import Manifest, Skips
 
-# Each shard is read from the store once more, beside what it holds.
+# Each leader loads the checkpoint from the store, in addition to its current state.
 _GO_BACK_S = 1_800.0
 _REPLACED_S = 60.0
 _COMMIT_S = 60.0
@@ -40,7 +40,7 @@ _RETRY_S = 0.5
 
 
 def prepare_rollback(coordinator: Coordinator, epoch: int, skips: Skips, asked: Waiting) -> None:
-    """Refuse what cannot be gone back to, and wait for the store, while other operations go on."""
+    """Validate a rollback and wait for the store, without blocking other operations."""
     asked.waits_for("the store")
     _checked(coordinator.job, epoch, skips)
     await_checkpoint(coordinator, asked)
@@ -49,21 +49,20 @@ def prepare_rollback(coordinator: Coordinator, epoch: int, skips: Skips, asked: 
 def roll_back(
     coordinator: Coordinator, epoch: int, skips: Skips, asked: Waiting = NOBODY
 ) -> RollbackReport:
-    """Go back to a checkpoint and read the stream again from there:
+    """Roll back to a checkpoint, and read the stream again from there.
 
-    1. bring the workers to a standstill, with all shards at one position, and let nobody else change
-       anything
-    2. commit the present: it stays a checkpoint, so a rollback can be taken back
-    3. draw a generation
-    4. every leader goes back; what it leads on with is its next block for all who follow
-    5. seal, save and commit, with the workers' state of then, and what is to be left out from now on
-    6. revoke the workers' assignments, so that they get new ones
-    7. publish the leaders' new generation, under which no worker reads with the old ranges to skip; workers go on
+    1. Pause the workers with all shards at one position, and lock out other changes.
+    2. Commit the current state, so that the rollback can be undone.
+    3. Draw a generation.
+    4. Roll back every leader. Its followers receive the difference as its next block.
+    5. Seal, save and commit, with the target's worker state and the new skip ranges.
+    6. Revoke the workers' assignments, so that they get new ones.
+    7. Publish the new generation, under which no worker uses the old skip ranges, and resume the workers.
 
-    The commit in 5 decides. After a crash or an error before it, the shards are restored to the present: a shard that
-    went back may have trained on a range that the job still skips. It can be cancelled before 3. Raises
-    JobBusyError, NoCheckpointError, StoreError, ShardUnavailableError, IncompatibleModelError where
-    numbers meant something else then, and SpecError for `skips` that the checkpoint has learned from.
+    Step 5 is the commit point. After a crash or error before it, the shards are restored from step 2, because
+    a rolled-back shard may have trained on a range that the job still skips. Canceling is possible before
+    step 3. Raises JobBusyError, NoCheckpointError, StoreError, ShardUnavailableError, IncompatibleModelError,
+    or SpecError if the checkpoint has trained on `skips`.
     """
     job = coordinator.job
     _, target, left_out = _checked(job, epoch, skips)
@@ -81,7 +80,7 @@ def roll_back(
             gone = _roll_back(job, target, present, generation, asked)  # 4
             manifest = _commit(coordinator, target, left_out)  # 5
         except Exception:
-            # Also shards that did not respond: their command may still arrive.
+            # Include shards that did not respond, because their command may still arrive.
             for shard in range(job.shards):
                 job.leaders.vacate(shard)
                 coordinator.leadership.ensure(shard, may_keep=False)
@@ -109,10 +108,9 @@ def roll_back(
 
 
 def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> RollbackReport:
-    """What roll_back() would do, from a checkpoint that is made of the present.
+    """Commit the current state, and return the report of a dry run of roll_back(). Training continues.
 
-    Reads the store in the caller's thread, one shard after another (its memory: one shard, two where
-    it is not known what changed); training goes on. Raises what roll_back() raises.
+    Loads one shard at a time, or two if the changed rows are unknown. Raises as roll_back() does.
     """
     job = coordinator.job
     store, target, left_out = _checked(job, epoch, skips)
@@ -147,7 +145,7 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
 
 
 def _checked(job: Job, epoch: int, skips: Skips) -> tuple[CheckpointStore, Manifest, Skips]:
-    """The store, the checkpoint, and what is left out from it on."""
+    """Validate a rollback, and return the store, the target checkpoint and the new skip ranges."""
     store = job.store.checkpoints("rollback")
     target = store.manifest_of(epoch)
     changed = differences(target.description, describe(job.layout.specs))
@@ -155,8 +153,8 @@ def _checked(job: Job, epoch: int, skips: Skips) -> tuple[CheckpointStore, Manif
         raise IncompatibleModelError(store.url, changed)
     if state_in(target) is None and any(target.positions.values()):
         raise SpecError(
-            f"checkpoint {epoch} does not say how far the stream was counted, so training cannot "
-            "go on from there; take another"
+            f"checkpoint {epoch} has no readable worker state, so training cannot resume from it; "
+            "choose another checkpoint"
         )
     return store, target, skips_from(job.plan, store, target, skips)
 
@@ -170,7 +168,7 @@ def _roll_back(
         job.epochs.newest,
     )
     answers = job.fanout.each(
-        "go back",
+        "roll back",
         job.leaders.all(),
         lambda _, one: one.seat.port.roll_back(job.term, sent, there, generation, epoch=epoch),
         _GO_BACK_S,
@@ -181,7 +179,7 @@ def _roll_back(
 
 
 def _commit(coordinator: Coordinator, target: Manifest, left_out: Skips) -> Manifest:
-    """Once more where the store is away for a moment: all that went before would be for nothing."""
+    """Commit the rollback, retrying through a brief store outage so that the work is not lost."""
     job = coordinator.job
     by_s = job.clock.monotonic_s() + _COMMIT_S
     while True:

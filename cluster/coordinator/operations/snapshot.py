@@ -1,4 +1,4 @@
-"""Snapshots: checkpoints of all shards at one position, kept under a name; and what is kept at all."""
+"""Create snapshots (named checkpoints with all shards at one position), and list and prune checkpoints."""
 
 from __future__ import annotations
 
@@ -21,28 +21,27 @@ if TYPE_CHECKING:
     from trilith.ps.store.catalog import Catalog
     from trilith.ps.store.manifest import Manifest
 
-# What workers may take to come to rest; a batch takes a fraction of a second.
+# How long workers may take to pause. A batch usually takes a fraction of a second.
 STANDSTILL_S = 60.0
 _LOOK_S = 0.1
 
 
 def prepare_snapshot(coordinator: Coordinator, name: str, asked: Waiting) -> None:
-    """Refuse a name that cannot be given, and wait for the store, while other operations go on."""
+    """Validate the name and wait for the store, without blocking other operations."""
     asked.waits_for("the store")
     check_name(coordinator.job.store.checkpoints("a snapshot"), name)
     await_checkpoint(coordinator, asked)
 
 
 def create_snapshot(coordinator: Coordinator, name: str, asked: Waiting = NOBODY) -> Checkpoint:
-    """Make a checkpoint, and keep it:
+    """Commit a checkpoint and keep it under a name.
 
-    1. refuse a name that cannot be given
-    2. bring the workers to a standstill, with all shards at one position
-    3. seal, save and commit; workers go on
-    4. pin the checkpoint
+    1. Validate the name.
+    2. Pause the workers with all shards at one position.
+    3. Seal, save and commit, then resume the workers.
+    4. Pin the checkpoint. A crash or cancellation before this leaves an ordinary checkpoint.
 
-    A crash before 4 leaves a checkpoint like others. It can be cancelled before 4. Raises NoStoreError, SpecError, JobBusyError,
-    StoreError, ShardUnavailableError.
+    Raises NoStoreError, SpecError, JobBusyError, StoreError, ShardUnavailableError.
     """
     job = coordinator.job
     store = job.store.checkpoints("a snapshot")
@@ -56,9 +55,10 @@ def create_snapshot(coordinator: Coordinator, name: str, asked: Waiting = NOBODY
 def commit_present(
     coordinator: Coordinator, asked: Waiting = NOBODY, *, forced: bool = False
 ) -> Manifest:
-    """A checkpoint of what all shards hold, while workers stand still: the newest, where nothing was
-    learned since. Raises JobBusyError where shards turn out to stand apart, NoCheckpointError where
-    nothing was ever learned, OperationCancelledError.
+    """Return a checkpoint of the shards' current state. The workers must be paused.
+
+    Unless `forced`, reuses the newest checkpoint if nothing changed. Raises JobBusyError if the shards'
+    positions differ, NoCheckpointError if nothing was ever trained, or OperationCancelledError.
     """
     checkpoints = coordinator.checkpoints
     manifest = (
@@ -70,54 +70,55 @@ def commit_present(
         manifest = coordinator.job.store.checkpoints("a checkpoint").present()
     if not manifest.aligned:
         raise JobBusyError(
-            f"at epoch {manifest.at.epoch} the shards do not stand at one position yet; try again"
+            f"at epoch {manifest.at.epoch} the shards are not at the same stream position yet; try again"
         )
     return manifest
 
 
 def listed(store: CheckpointStore) -> list[Checkpoint]:
-    """Every checkpoint, oldest first. Raises StoreUnavailableError."""
+    """Return all checkpoints, oldest first. Raises StoreUnavailableError."""
     with store.reading() as catalog:
         return [checkpoint_of(point) for point in catalog.checkpoints()]
 
 
 def check_name(store: CheckpointStore, name: str) -> None:
-    """Refuse early a name that pin() would refuse. Raises SpecError, StoreUnavailableError."""
+    """Raise SpecError if a snapshot name is invalid, reserved or taken. Raises StoreUnavailableError."""
     if not is_snapshot_name(name):
         raise SpecError(
             f"a snapshot cannot be called {name!r}; use up to 100 letters, digits, dots and dashes"
         )
     if name == LAST_GOOD:
-        raise SpecError(f"{name!r} is the name that the guard gives; choose another name")
+        raise SpecError(
+            f"the snapshot name {name!r} is reserved for the guard; choose another name"
+        )
     with store.reading() as catalog:
         if name in catalog.survey().pins:
-            raise SpecError(f"there is a snapshot {name!r} already; choose another name")
+            raise SpecError(f"snapshot {name!r} already exists; choose another name")
 
 
 def pin(store: CheckpointStore, name: str, epoch: int, clock: Clock) -> Checkpoint:
-    """Keep under a name the checkpoint of an epoch, or the first after it.
+    """Pin the first checkpoint at or after an epoch under a name. Raises NoCheckpointError, StoreError.
 
-    The store merges epochs where it cannot keep up; the first checkpoint after an epoch then has
-    all it had, and more. Raises NoCheckpointError, StoreError.
+    A slow store merges epochs, so the epoch itself may have no checkpoint.
     """
     with store.reading() as catalog:
         at = next((point.at for point in catalog.checkpoints() if point.at.epoch >= epoch), None)
         if at is None:
             raise NoCheckpointError(
-                f"epoch {epoch} is not in store {store.url}; look at its status"
+                f"epoch {epoch} is not in store {store.url}; check the store's status"
             )
         pin_snapshot(catalog, name, at, now_us=clock.now_us())
         return _named(catalog, name)
 
 
 def await_checkpoint(coordinator: Coordinator, asked: Waiting) -> None:
-    """Have a checkpoint under way end before workers stand still: the store may be slow, or not answer."""
+    """Wait for a checkpoint in flight, so that workers are not paused while a slow store finishes it."""
     with coordinator.checkpoints.alone(asked):
         pass
 
 
 def await_upkeep(job: Job, store: CheckpointStore, asked: Waiting) -> None:
-    """Have a compaction under way end first: whoever holds upkeep up cannot be cancelled while it waits."""
+    """Wait for a running compaction. Unlike the wait to pause compaction, this one can be canceled."""
     by_s = job.clock.monotonic_s() + PAUSE_TIMEOUT_S
     while store.status().compacting and job.clock.monotonic_s() < by_s:
         asked.waits_for("a compaction of the store to end")
@@ -127,7 +128,6 @@ def await_upkeep(job: Job, store: CheckpointStore, asked: Waiting) -> None:
 
 
 def pruned(store: CheckpointStore, *, dry_run: bool) -> PruneReport:
-    """Delete what the plan does not keep. Raises StoreError, CorruptFileError."""
     found = store.prune(dry_run=dry_run)
     return PruneReport(
         dry_run=dry_run,
@@ -142,4 +142,4 @@ def _named(catalog: Catalog, name: str) -> Checkpoint:
     for point in catalog.checkpoints():
         if name in point.pinned_by:
             return checkpoint_of(point, name)
-    raise NoCheckpointError(f"the checkpoint of snapshot {name!r} has been deleted meanwhile")
+    raise NoCheckpointError(f"the checkpoint of snapshot {name!r} was deleted in the meantime")

@@ -1,4 +1,4 @@
-"""A webhook: tells somebody's server of an event, without anybody waiting for it."""
+"""Post events to a webhook in the background."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _TIMEOUT_S = 5.0
-# Seconds between two attempts; then the event is given up.
+# Seconds between attempts. After the last attempt, the event is dropped.
 _PAUSES_S = (1.0, 5.0, 25.0)
 _MOST_WAITING = 100
 
 
 class Webhook:
-    """Posts events as JSON, one after the other, in a thread of its own while there are any.
+    """A queue that posts JSON events in order from a background thread.
 
-    Of its URL only the host is ever told: the path of most is a secret. An attempt takes 5 s at most, and there
-    are four. Where many events wait, the oldest are given up.
+    Only the URL's host is logged, because the path is usually a secret. An event gets four attempts of up to
+    5 s. If the queue is full, the oldest events are dropped.
     """
 
     def __init__(self, url: str) -> None:
@@ -38,7 +38,6 @@ class Webhook:
         self._closed = threading.Event()
 
     def tell(self, event: Mapping[str, object]) -> None:
-        """Have an event posted. Returns at once."""
         with self._changing:
             self._waiting.append(json.dumps(event).encode())
             if self._is_sending or self._closed.is_set():
@@ -47,7 +46,7 @@ class Webhook:
         threading.Thread(target=self._send, name="webhook", daemon=True).start()
 
     def close(self, timeout_s: float) -> None:
-        """Wait so long at most until all was posted, and give up what is left."""
+        """Wait up to `timeout_s` for the queued events to be posted, and drop the rest."""
         with self._changing:
             self._changing.wait_for(lambda: not self._is_sending, timeout_s)
         self._closed.set()
@@ -69,11 +68,11 @@ class Webhook:
                 return
             if pause_s is None or self._closed.wait(pause_s):
                 break
-        logger.warning("%s was not told of an alarm: %s", self._host, fault)
+        logger.warning("could not post the guard's event to %s: %s", self._host, fault)
 
 
 def _attempt(url: str, event: bytes) -> str | None:
-    """Why it was not taken; None: it was."""
+    """Post an event once. Return the reason for a failure, or None."""
     request = urllib.request.Request(  # noqa: S310  # the job file allows http and https only
         url, event, {"Content-Type": "application/json", "User-Agent": "trilith"}
     )
@@ -81,7 +80,7 @@ def _attempt(url: str, event: bytes) -> str | None:
         with urllib.request.urlopen(request, timeout=_TIMEOUT_S):  # noqa: S310
             return None
     except urllib.error.HTTPError as error:
-        return f"it answers {error.code}"
+        return f"HTTP status {error.code}"
     except (OSError, ValueError) as error:
-        # The text of an error may repeat the URL.
+        # The error's message may contain the URL.
         return type(error).__name__

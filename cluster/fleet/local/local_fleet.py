@@ -1,4 +1,4 @@
-"""The fleet in this process: shard servers that are called directly, workers and replicas in threads."""
+"""The single-process fleet: shard servers are called directly, and workers and replicas are threads."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A replica reads its first base before training begins: one that is read later holds training up.
+# How long to wait for a replica's first base snapshot. Loading it after training starts would stall training.
 _FIRST_BASE_S = 60.0
 _JOIN_S = 30.0
 
 
 class LocalSeat:
-    """See cluster.coordinator.fleet.ShardSeat. Its server lives as long as the process."""
+    """An in-process cluster.coordinator.fleet.ShardSeat, whose server is never restarted."""
 
     def __init__(self, name: str, server: ShardServer) -> None:
         self.name = name
@@ -68,12 +68,12 @@ class LocalWorker:
 
     @property
     def process(self) -> str | None:
-        """As a fleet says it: None before the thread runs, and after."""
+        """The worker's process ID while its thread runs, else None."""
         thread = self._thread
         return self.loop.identity.process if thread is not None and thread.is_alive() else None
 
     def start(self, stop: threading.Event, on_end: threading.Condition) -> None:
-        """Learn until the coordinator says so, or stop is set. on_end: notified at the end."""
+        """Train until the coordinator says to exit or `stop` is set, then notify `on_end`."""
         self._stop = stop
         self._thread = threading.Thread(
             target=self._run,
@@ -84,7 +84,7 @@ class LocalWorker:
         self._thread.start()
 
     def join(self, timeout_s: float) -> bool:
-        """Wait until it has ended; False where it still is at something."""
+        """Wait for the thread to exit. Return False on timeout."""
         if self._thread is not None:
             self._thread.join(timeout_s)
         return self.process is None
@@ -100,11 +100,10 @@ class LocalWorker:
 
 
 class LocalFleet:
-    """See cluster.coordinator.fleet.Fleet. Nothing here dies by itself, so nothing is started again.
+    """An in-process cluster.coordinator.fleet.Fleet. Nothing fails separately, so nothing is restarted.
 
-    Workers and replicas learn and serve by the coordinator's plan. replicas: how many serve. on_batch:
-    sees every batch that a worker learned from. open_stream: what workers learn from; None: the plan's stream.
-    run() of the workers begins with start_workers(), once there is a coordinator. impressions: appends what replicas show, for those that are started later.
+    on_batch: Observes every trained batch. open_stream: Overrides the plan's stream.
+    impressions: Appends the replicas' impressions. Set it before starting them.
     """
 
     def __init__(
@@ -132,7 +131,7 @@ class LocalFleet:
         self._replicas: list[ReplicaProcess] = []
         self.impressions: AppendRecords | None = None
 
-    # As the coordinator sees it.
+    # The Fleet interface.
 
     def seats(self, shard: int) -> Sequence[LocalSeat]:
         seats = self._seats
@@ -146,7 +145,7 @@ class LocalFleet:
             self._seats.append(tuple(self._seat(name) for name in names))
 
     def room_for(self, shards: int) -> str | None:
-        """This process has them all."""
+        """Return None, because local shards need no cluster capacity."""
         del shards
         return None
 
@@ -158,7 +157,7 @@ class LocalFleet:
             seat.port.close()
 
     def let_go(self) -> None:
-        """Nothing is restarted in one process."""
+        """Do nothing, because nothing is restarted in one process."""
 
     def worker_process(self, worker: int) -> str | None:
         return self._workers[worker].process if worker < len(self._workers) else None
@@ -180,7 +179,7 @@ class LocalFleet:
         return run_in_place
 
     def absent(self) -> Mapping[str, str]:
-        """Nothing dies alone in one process."""
+        """Return nothing, because threads do not fail separately."""
         return {}
 
     def nudge(self) -> None:
@@ -192,37 +191,31 @@ class LocalFleet:
             self._changed.notify_all()
 
     def wait_for_change(self, timeout_s: float) -> bool:
-        """Processes neither come nor go here, but for workers that end with the job."""
+        """Wait for a worker to exit or for nudge(). Nothing else changes in one process."""
         with self._changed:
             return self._changed.wait(timeout_s)
 
-    # As whoever runs the job has it.
+    # The interface for the code that runs the job.
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """host:port of every replica's server."""
         return tuple(replica.address for replica in self._replicas)
 
     @property
     def worker_loops(self) -> list[WorkerLoop]:
-        """The workers, by number; none before they were started."""
         return [worker.loop for worker in self._workers]
 
     @property
     def replica_processes(self) -> list[ReplicaProcess]:
-        """The replicas, by number; none before they were started."""
         return list(self._replicas)
 
     @property
     def worker_error(self) -> BaseException | None:
-        """What a worker's thread has ended with, other than what it reported; None: nothing."""
+        """The unreported exception that ended a worker's thread, or None."""
         return next((one.error for one in self._workers if one.error is not None), None)
 
     def start_replicas(self, coordinator: Coordinator) -> None:
-        """Listen and follow, and wait a while until each has what the shards hold now.
-
-        Raises serving.errors.ServerStartError.
-        """
+        """Start the replicas and wait a limited time for their first weights. Raises ServerStartError."""
         plan = coordinator.plan
         access = DataAccess.draw(self._clock, encrypt=False) if plan.serve.parts > 1 else None
         for number in range(self._replica_count):
@@ -235,7 +228,7 @@ class LocalFleet:
                 checkpoints=None if plan.store is None else open_location(plan.store.url),
                 clock=self._clock,
                 node=self._node,
-                # Whoever ends the process gives notice, for all of them at once.
+                # The process's shutdown code gives the notice for all replicas at once.
                 notice_s=0.0,
                 any_port=False,
                 impressions=self.impressions,
@@ -251,11 +244,13 @@ class LocalFleet:
         coordinator: Coordinator,
         hand_over: Callable[[Plan, Coordination, Connect], list[ReplicaProcess]],
     ) -> None:
-        """In place of start_replicas(): those that have served while this process waited. Raises what hand_over does."""
+        """Take over the replicas that served while this process waited for the lease, instead of starting
+        any.
+        """
         self._replicas = hand_over(coordinator.plan, _UntilClosed(coordinator), self.reach)
 
     def start_workers(self, coordinator: Coordinator, stop: threading.Event) -> None:
-        """Learn, until the coordinator tells the workers to end, or stop is set."""
+        """Start the workers, which train until the coordinator says to exit or `stop` is set."""
         self._workers = [
             LocalWorker(
                 make_worker(
@@ -277,20 +272,19 @@ class LocalFleet:
             worker.start(stop, self._changed)
 
     def reach(self, leader: Leader, shards: int) -> LocalShard:
-        """The leader of one of so many shards. Raises ShardUnavailableError where it was retired."""
+        """Connect to a shard's leader. Raises ShardUnavailableError if it was retired."""
         return self._reach(leader.address, leader.shard, shards, leader.generation)
 
     def stop_workers(self) -> bool:
-        """Wait until workers that were told to end have; False where one is still at something."""
+        """Wait for the workers to exit. Return False on timeout."""
         ended = [worker.join(_JOIN_S) for worker in self._workers]
         return all(ended)
 
     def stop_replicas(self) -> None:
-        """End the replicas, within their grace."""
         stop_together(self._replicas)
 
     def close(self) -> None:
-        """End everything that is left; shards can still be hashed."""
+        """Stop the replicas and shard servers. Digests can still be computed afterward."""
         self.stop_replicas()
         for seats in self._seats:
             for seat in seats:
@@ -305,7 +299,7 @@ class LocalFleet:
             clock=self._clock,
             node=f"{self._node}, process {os.getpid()}",
             limits=self._limits,
-            # Whoever runs the job compiles, and says so.
+            # The code that runs the job compiles the kernels and reports that step.
             prepare=_nothing_to_compile,
         )
         server.address = name
@@ -322,9 +316,7 @@ class LocalFleet:
 
 
 class _UntilClosed:
-    """The coordinator as replicas of this process see it: they serve on after the end of the job, until
-    the process has no more use for them.
-    """
+    """A view of the coordinator that never tells replicas to stop, so they keep serving after training ends."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator

@@ -1,4 +1,4 @@
-"""A job in one process: put together over the local fleet, run to its end, and told of meanwhile."""
+"""Run a whole job in one process and report its progress."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 _PROGRESS_INTERVAL_S = 0.5
-# How often a stop is looked for; whatever else happens is noticed at once.
+# How often to check for a stop request. Other events are noticed at once.
 _POLL_S = 0.05
-# Reading a whole model from the store takes its time; whoever waits may press Ctrl-C.
+# Loading a large model can take long, and the user can press Ctrl-C.
 _WHOLE_S = 3_600.0
 
 
 class LocalRun:
-    """Learns from the plan's source and, if asked to, serves what it learned from its replicas.
+    """A single-process run that trains on the plan's source and optionally serves the model.
 
-    With a store it goes on where the store stands. One thread calls start_servers, run and close;
-    stop may be set from any other, or from a signal handler.
+    With a store, it resumes from the newest checkpoint. Call start_servers(), run() and close() from one
+    thread. The stop event may be set from any thread or a signal handler.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class LocalRun:
             plan = replace(plan, serve=replace(plan.serve, replicas=0))
         self._clock = clock
         self._on_progress = on_progress
-        start_tracing(plan.tracing, plan.name)  # before servers and clients are made
+        start_tracing(plan.tracing, plan.name)  # before servers and clients are created
         incidents = Incidents(clock)
         self._say = incidents.beside(say or _nobody)
         self.fleet = LocalFleet(
@@ -83,7 +83,7 @@ class LocalRun:
             open_stream=open_stream,
         )
         self._waiting = waiting if waiting and waiting.replicas else None
-        # A process that waited has seen to the ports of its servers.
+        # A process that waited for the lease already has its serving ports.
         own: tuple[Service, ...] = ("admin", "events") if waiting else ("admin", "events", "serve")
         self._ports = JobPorts(plan, *own)
         try:
@@ -96,7 +96,7 @@ class LocalRun:
         try:
             if prepare is not None:
                 prepare()
-                # A start may take minutes; who writes would be anybody's guess after one.
+                # prepare() may take minutes, so renew and check the lease.
                 with suppress(StoreUnavailableError):
                     self.coordinator.job.store.check()
             self.job = RunningJob(
@@ -121,27 +121,22 @@ class LocalRun:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """host:port of every server that was started."""
         return self.fleet.addresses
 
     @property
     def metrics(self) -> ProgressiveMetrics:
-        """Progressive validation of everything learned so far."""
         return self.job.metrics()
 
     @property
     def admin_address(self) -> str | None:
-        """host:port of the admin service; None before start_servers, and where the job has none."""
         return self.job.admin_address
 
     @property
     def page_url(self) -> str | None:
-        """Of the status page; None before start_servers, and where the job has none."""
         return self.job.page_url
 
     @property
     def events_address(self) -> str | None:
-        """host:port of the events service; None before start_servers, and where the job has none."""
         return None if self._loop is None else self._loop.address
 
     @property
@@ -149,13 +144,13 @@ class LocalRun:
         return self.job.target
 
     def start_servers(self) -> None:
-        """Restore the shards and listen: the admin service, the events service, and the replicas.
+        """Restore the shards, and start the admin service, the events service and the replicas.
 
-        Raises cluster.admin.errors.AdminStartError, ingest.errors.EventsStartError,
-        serving.errors.ServerStartError, StoreError; what was started is then stopped by close().
+        Raises AdminStartError, EventsStartError, ServerStartError or StoreError. Call close() in that case
+        too.
         """
         if self.fleet.replicas and self._loop is not None:
-            # First of all: events do not wait for a model that takes long to be read.
+            # Accept events first, because loading the model may take long.
             self._ports.release("events")
             self._loop.start()
             self.fleet.impressions = self._loop.append_impressions
@@ -164,7 +159,7 @@ class LocalRun:
         self.job.start_admin()
         if not self.fleet.replicas:
             return
-        # Where the shards go on under a new generation, replicas can follow from this epoch on.
+        # Seal an epoch of the new generation, from which the replicas can follow.
         self.coordinator.checkpoints.seal()
         if self._waiting is not None:
             self.fleet.adopt_replicas(self.coordinator, self._waiting.hand_over)
@@ -173,22 +168,22 @@ class LocalRun:
         self.fleet.start_replicas(self.coordinator)
 
     def leave(self, notice_s: float) -> None:
-        """End what others call, while learning goes on; from any thread. Whoever has the lease next finds ports and streams free.
+        """Free the ports and streams for the next lease holder, while training continues. Thread-safe.
 
-        1. servers say that they are not ready, and answer for notice_s more
-        2. they finish the calls under way, and write what they have shown
-        3. the events service and the joiner end
+        1. The servers report not ready, and keep serving for `notice_s`.
+        2. They finish the requests in flight and write their impressions.
+        3. The events service and the joiner stop.
         """
         stop_together(self.fleet.replica_processes, notice_s)  # 1, 2
         if self._loop is not None:
             self._loop.close()  # 3
 
     def run(self, stop: threading.Event | None = None, *, hold: bool = False) -> RunProgress:
-        """Learn until the stream ends or stop is set; with hold, go on serving until stop is set.
+        """Train until the stream ends or `stop` is set. With `hold`, keep serving until `stop` is set.
 
-        Raises ingest.errors.SourceError where the source cannot be read to its end (what came before
-        has been learned, published and saved), FencedError where another process has taken over the
-        store, UnsavedError where not all could be saved in the end, and what features and shards raise.
+        Raises SourceError if reading fails (earlier updates are published and saved), FencedError if another
+        process took the store, UnsavedError if the last checkpoint fails, and the errors of features and
+        shards.
         """
         stop = stop or threading.Event()
         self._start()
@@ -204,9 +199,9 @@ class LocalRun:
         return progress
 
     def hold(self, stop: threading.Event) -> None:
-        """After an error of the source, go on serving what was learned, and doing what is asked.
+        """After a source error, keep serving and accepting admin commands until `stop` is set.
 
-        Ends once stop is set. A source that breaks off again, after a rollback, is told of.
+        If the source fails again after a rollback, that is logged.
         """
         told = self.coordinator.failure
         while not stop.is_set():
@@ -223,11 +218,11 @@ class LocalRun:
         return self.job.progress(ended=self.coordinator.is_finished)
 
     def digest(self) -> str:
-        """A hash of the state of all shards: equal digests, equal models, bit for bit."""
+        """Return a hash of all shards' state. Equal digests mean bit-identical models."""
         return self.job.digest()
 
     def close(self) -> None:
-        """Stop servers and replicas, within their grace, and give up the store; may be called again."""
+        """Stop the servers and replicas gracefully, and release the store. Idempotent."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -248,7 +243,7 @@ class LocalRun:
         self.coordinator.wait_whole(_WHOLE_S)
 
     def _follow(self, stop: threading.Event, *, hold: bool) -> Exception | None:
-        """Tell how it goes until the stream ends, or stop is set; why it goes no further, if so."""
+        """Report progress until the stream ends or `stop` is set. Return a worker's error, if one fails."""
         while not stop.is_set():
             failure = self.coordinator.failure
             if failure is not None:
@@ -260,7 +255,7 @@ class LocalRun:
         return None
 
     def _pause(self) -> None:
-        """Tell how it goes, where it is time to; wait for news, or a little."""
+        """Report progress if it is due, then wait briefly for a heartbeat."""
         now_s = self._clock.monotonic_s()
         if self._on_progress is not None and now_s - self._told_s >= _PROGRESS_INTERVAL_S:
             self._told_s = now_s
@@ -277,7 +272,7 @@ class LocalRun:
         raise error
 
     def _finish(self, *, to_end: bool = False) -> RunProgress:
-        """End the job in order; everything is saved. to_end: see Coordinator.stop. Raises UnsavedError."""
+        """Stop the job gracefully and save it. See Coordinator.stop for `to_end`. Raises UnsavedError."""
         self.coordinator.job.lifecycle.woken.set()
         try:
             try:

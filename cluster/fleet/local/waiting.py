@@ -1,6 +1,6 @@
-"""A process that waits for its turn to learn: it serves the checkpoints of the one that has the store's lease meanwhile.
+"""Serve another process's checkpoints while waiting for the store's lease (docs/adr/0064).
 
-Its servers stay as they are when it takes the lease; only their weights come from its own shards then (docs/adr/0064).
+After taking the lease, the process keeps its servers and feeds them from its own shards.
 """
 
 from __future__ import annotations
@@ -61,17 +61,17 @@ if TYPE_CHECKING:
 
 _Run = TypeVar("_Run")
 
-# Between two looks at the lease, and at the checkpoints.
+# How often to check the lease, and for new checkpoints.
 _LEASE_S, _CHECKPOINT_S = 0.2, 1.0
-# The process before gives its ports up a moment after its lease.
+# The previous process frees its ports shortly after its lease.
 _PORTS_S = 15.0
 _NO_LEADERS = RoutingTable((0, 0), ())
 
 
 class WaitingProcess:
-    """The replicas of a job in this process, from before it learns. One thread's, but for heartbeats.
+    """A process that serves but does not train yet. Only replica_heartbeat() is thread-safe.
 
-    replicas: none until the store has a checkpoint.
+    `replicas` is empty until the store has a checkpoint.
     """
 
     def __init__(
@@ -85,7 +85,8 @@ class WaitingProcess:
             raise NoStoreError("waiting for another process")
         if plan.serve.parts > 1:
             raise SpecError(
-                "serve.parts is more than 1, and a process that waits holds all rows; leave one of the two out"
+                "a process that waits for the lease holds all embeddings, so it cannot use serve.parts "
+                "above 1; remove serve.parts, or do not wait"
             )
         self.replicas: list[ReplicaProcess] = []
         self._plan = plan
@@ -109,10 +110,10 @@ class WaitingProcess:
     def wait(
         self, take: Callable[[], _Run], stop: threading.Event, on_serving: Callable[[], None]
     ) -> _Run | None:
-        """Serve until the lease is free, and return what take() makes of it; None: stop was set first.
+        """Serve until the lease is free, then return take(). Return None if `stop` is set first.
 
-        on_serving: called once its servers listen. Raises what take() does but for StoreInUseError, IncompatibleModelError,
-        ServerStartError.
+        `on_serving` is called when the servers listen. Raises IncompatibleModelError, ServerStartError, and
+        the errors of take() except StoreInUseError.
         """
         look_s, free_since_s = 0.0, None
         while not stop.is_set():
@@ -127,26 +128,28 @@ class WaitingProcess:
                     return take()
                 free_since_s = None
                 if holder is not None:
-                    self._tell("lease", f"{holder} learns; this process waits for its turn")
+                    self._tell("lease", f"{holder} is training; this process waits for the lease")
             except StoreInUseError:
-                free_since_s = None  # another one that waits was faster
+                free_since_s = None  # another waiting process was faster
             except (AdminStartError, ServerStartError):
                 if free_since_s is None or now_s - free_since_s > _PORTS_S:
                     raise
             except StoreUnavailableError as error:
                 if not self.replicas:
                     raise
-                self._tell("lease", f"{error}; serving what was read until then")
+                self._tell("lease", f"{error}; serving the weights already loaded")
             stop.wait(_LEASE_S)
         return None
 
     def hand_over(
         self, plan: Plan, coordination: Coordination, connect: Connect
     ) -> list[ReplicaProcess]:
-        """The replicas, which now follow the shards of this process. plan: the coordinator's. Raises RunError."""
+        """Switch the replicas to this process's shards, and return them. Raises RunError if the model
+        changed.
+        """
         if plan.shards[0].model != self._plan.shards[0].model:
             raise RunError(
-                "the features of the store's model have changed while this process waited; start it again"
+                "the stored model's features changed while this process was waiting; restart the process"
             )
         self._fleet = coordination, connect
         for replica in self.replicas:
@@ -162,11 +165,11 @@ class WaitingProcess:
 
     def _connect(self, leader: Leader, shards: int) -> BlockSource:
         if self._fleet is None:
-            raise ShardUnavailableError(leader.address, "this process does not learn yet")
+            raise ShardUnavailableError(leader.address, "this process is not training yet")
         return self._fleet[1](leader, shards)
 
     def _look(self, stop: threading.Event, on_serving: Callable[[], None]) -> None:
-        """Serve what the job's own servers do, as far as the store tells."""
+        """Update the replicas from the store, to match what the job's own servers serve."""
         if not self.replicas:
             newest = Catalog(self._location).newest_whole()
             if newest is not None and newest.holds_all_shards and self._begin(newest, stop):
@@ -178,10 +181,10 @@ class WaitingProcess:
                 for follower in self._followers:
                     follower.catch_up()
         except PsError as error:
-            self._tell("weights", f"the weights stay as they are: {_why_stale(error)}")
+            self._tell("weights", f"keeping the current weights: {_why_stale(error)}")
 
     def _heeds_hold(self) -> bool:
-        """Serve the last good checkpoint from when the guard holds publishing; whether it does."""
+        """Load the last good checkpoint when the guard starts a hold, and return whether it is holding."""
         holds = is_held(self._location)
         if holds and not self._is_held:
             self._load(Catalog(self._location).named(LAST_GOOD))
@@ -191,7 +194,7 @@ class WaitingProcess:
         return holds
 
     def _begin(self, newest: Manifest, stop: threading.Event) -> bool:
-        """Make the replicas, and have them listen once they can answer; False: the checkpoint is damaged."""
+        """Create the replicas and listen once they are ready. Return False if the checkpoint is damaged."""
         plan = self._plan = self._plan.fitted(Learned(newest.description))
         self._read_models()
         for number in range(plan.serve.replicas):
@@ -200,12 +203,12 @@ class WaitingProcess:
             if not self._heeds_hold():
                 self._load(newest)
         except (CorruptFileError, FileMissingError) as error:
-            # Whoever has the lease makes another one, or goes on from an older one.
+            # The lease holder will write a new checkpoint or fall back to an older one.
             self._tell("weights", f"{error}; nothing is served until there is another checkpoint")
             stop_together(self.replicas)
             del self.replicas[:], self._followers[:]
             return False
-        # Nobody is answered by the job's own model where another one was promoted.
+        # If another model was promoted, wait for it, so that the job's own model serves no request.
         while any(map(self._awaits_live, self.replicas)) and not stop.wait(_LEASE_S / 4):
             pass
         for replica in self.replicas:
@@ -255,7 +258,7 @@ class WaitingProcess:
         return partial(relay.append_records, settings.stream)
 
     def _read_models(self) -> None:
-        """Take up the store's choice of models, whole or not at all: a replica is told of each choice once."""
+        """Load the store's list of served models, all or nothing, because a replica gets each version once."""
         plan = self._plan
         if plan.follow_model is None or plan.serve.processes > 1:
             return
@@ -267,13 +270,13 @@ class WaitingProcess:
                 replace(plan.follow_model(source), added=source.added) for source in record.sources
             ]
         except (PsError, ClusterError, ModelError) as error:
-            self._tell("models", f"the choice of models cannot be taken up yet: {error}")
+            self._tell("models", f"cannot load the list of served models yet: {error}")
             return
         live = record.live or plan.name
         self._models = ServedModels(record.version, live, dict(record.shares), tuple(followed))
 
     def _tell(self, topic: str, message: str) -> None:
-        """Once, until there is something else to say of the topic."""
+        """Log a message unless it repeats the last one on this topic."""
         if self._told.get(topic) != message:
             self._told[topic] = message
             self._say(message)
@@ -281,5 +284,5 @@ class WaitingProcess:
 
 def _why_stale(error: PsError) -> str:
     if isinstance(error, NoCheckpointError):
-        return "the process that learns has other features than this job file"
+        return "the training process uses different features than this job file"
     return str(error)

@@ -1,6 +1,6 @@
-"""What runs in the actors of a job: its own processes, made from the job as it was shipped.
+"""The actor classes of a job's processes, built from the shipped job.
 
-Each is made in the process of its actor, with its kernels compiled before it says hello.
+Each actor compiles its kernels before it responds to hello().
 """
 
 from __future__ import annotations
@@ -45,16 +45,17 @@ if TYPE_CHECKING:
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.loop import WorkerLoop
 
-# Longer than a client tries to send: then an error is about the records that were given last.
+# This exceeds the client's retry time, so an error always concerns the latest records.
 _FLUSH_S = 200.0
 
 
 @dataclass(slots=True)
 class JobActorFactory:
-    """See cluster.fleet.ray.ray_fleet.Crew. access: to the job's data services. store: its URL.
+    """The cluster.fleet.ray.ray_fleet.ActorFactory of a job. See names.replica_name for `run`.
 
-    events: where events are taken and joined; None: nowhere. run: see names.replica_name. learned: the coordinator's model, by which everybody
-    has the same features in the same slots. It is set before the first of the others is made.
+    access: The job's internal credentials. store: The store's URL. events: Where the events service runs.
+    learned: The coordinator's model, which fixes the feature slots. Set it before creating workers or
+        replicas.
     """
 
     job: Shipped
@@ -103,19 +104,21 @@ class JobActorFactory:
 
 
 class WorkingWorker(WorkerActor):
-    """A worker that reports from the start."""
+    """A worker actor that starts running when it is created."""
 
     def __init__(
         self, job: Shipped, learned: Learned, access: DataAccess, events_at: str | None, number: int
     ) -> None:
-        """Raises what resolving the job does, and SourceError where the stream is not there."""
+        """Raises the errors of resolving the job, and SourceError if the stream is missing."""
         settle(self)
         super().__init__(partial(_make_worker, job, learned, access, events_at, number))
         self.run()
 
 
 class ServingReplica(ReplicaActor):
-    """A replica that reports from the start. Where one of another run may answer on its ports, it listens once it is ready."""
+    """A replica actor that starts when created. If it shares ports with another replica, it listens once
+    ready.
+    """
 
     def __init__(
         self,
@@ -126,7 +129,7 @@ class ServingReplica(ReplicaActor):
         number: int,
         run: int,
     ) -> None:
-        """Raises what resolving the job does, and ServerStartError."""
+        """Raises the errors of resolving the job, and ServerStartError."""
         settle(self)
         self._plan = plan = job.plan(source=False).fitted(learned)
         self._claims = ExitStack()
@@ -142,7 +145,7 @@ class ServingReplica(ReplicaActor):
             self.run()
 
     def standing(self) -> dict[str, Any]:
-        """What a later run has to know, in plain values: it may be of another release."""
+        """Return the state that a replacing run needs, as plain values that any release can read."""
         process, serve = self._process, self._plan.serve
         return {
             "is_answering": process.is_answering,
@@ -157,7 +160,7 @@ class ServingReplica(ReplicaActor):
 
 
 def node() -> tuple[str, str]:
-    """This machine as people know it, and the address by which the cluster does."""
+    """Return this machine's display name and its address in the cluster."""
     address: str = ray.util.get_node_ip_address()
     return f"{socket.gethostname()} ({address})", address
 
@@ -208,7 +211,7 @@ def _make_replica(
 
 
 def _impressions(plan: Plan, events_at: str | None) -> AppendRecords | None:
-    """What appends to the stream of impressions, and returns once they are durable; None: they are not written."""
+    """Return a function that appends impressions durably, or None if the job does not log them."""
     settings = plan.serve.impressions
     if plan.open_topic is not None:
         return plan.open_topic()

@@ -1,4 +1,4 @@
-"""Making the actors of a job: named, detached, started again without end, each in its room."""
+"""Create, find and kill a job's Ray actors, which are named, detached and restarted without limit."""
 
 from __future__ import annotations
 
@@ -28,15 +28,14 @@ if TYPE_CHECKING:
 
     from ray.actor import ActorHandle
 
-# Threads of an actor: stay() keeps one; the rest for commands that take their time beside those that
-# must not wait for them.
+# Threads per actor. stay() occupies one, and the others keep slow commands from blocking fast ones.
 _THREADS = 16
-# Reports take milliseconds each, but for those that wait for an operation under way.
+# Heartbeats take milliseconds, except those that wait for an operation in flight.
 _COORDINATOR_THREADS = 64
-# Whoever waits for an actor that dies is told at once, and not after a second in which Ray finds out
-# why: a standby took over 1.8 s after a kill, 0.8 s with this.
+# Fail calls to a dead actor at once, instead of waiting a second for the cause. This cuts a standby's
+# takeover after a kill from 1.8 s to 0.8 s.
 _WATCHFUL = {"RAY_timeout_ms_task_wait_for_death_info": "20"}
-# Ray ignores the preferred machine of an actor that asks for nothing at all.
+# Ray ignores the preferred machine of an actor that requests no resources.
 _NEXT_TO_NOTHING = NeedsSection(num_cpus=0, memory_bytes=1 << 20)
 
 
@@ -48,10 +47,7 @@ def make_member(
     room: str,
     bundle: int,
 ) -> ActorHandle:
-    """The actor of that name, made where there is none, in a bundle of a placement group.
-
-    Raises ValueError where there is no such group.
-    """
+    """Get or create a named actor in a placement group's bundle. Raises ValueError if the group is missing."""
     strategy = PlacementGroupSchedulingStrategy(
         placement_group=find_room(room), placement_group_bundle_index=bundle
     )
@@ -61,10 +57,10 @@ def make_member(
 def make_coordinator(
     job: str, actor: type, args: tuple[Any, ...], needs: NeedsSection
 ) -> ActorHandle:
-    """Start the coordinator's actor on the machine of its room, which must have been granted.
+    """Start the coordinator's actor on the machine of its granted placement group. Raises ValueError.
 
-    If it needs only CPUs, the room holds them and the actor itself asks for none. So Ray restarts it at once when that machine
-    is lost, even if all others are full: without a coordinator, no standby takes over. Raises ValueError if there is no room.
+    If it needs only CPUs, the group holds them and the actor requests none. Ray can then restart it at once
+    on a full cluster, which matters because no standby takes over without a coordinator.
     """
     name = coordinator_name(job)
     strategy: object
@@ -79,18 +75,16 @@ def make_coordinator(
 def make_events(
     job: str, actor: type, args: tuple[Any, ...], needs: NeedsSection, node_id: str
 ) -> ActorHandle:
-    """The actor of the events service, made where there is none, on one machine and nowhere else."""
+    """Get or create the events service's actor, pinned to one machine."""
     strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
     return _make(actor, args, needs, events_name(job), _THREADS, strategy)
 
 
 def find_coordinator(job: str) -> ActorHandle | None:
-    """The coordinator's actor; None where there is none."""
     return find_actor(coordinator_name(job))
 
 
 def find_actor(name: str) -> ActorHandle | None:
-    """None where there is none of that name."""
     try:
         return ray.get_actor(name, namespace=NAMESPACE)
     except ValueError:
@@ -98,18 +92,17 @@ def find_actor(name: str) -> ActorHandle | None:
 
 
 def held_here(needs: NeedsSection) -> tuple[str, dict[str, float]]:
-    """What an actor of such needs holds, and the id of this machine: in plain values, which any release reads."""
+    """Return this machine's ID and an actor's resources, as plain values that any release can read."""
     return ray.get_runtime_context().get_node_id(), needs.bundle()
 
 
 def names_of(job: str) -> list[str]:
-    """The names of a job's actors that are there."""
     found = ray.util.list_named_actors()
     return sorted(name for name in found if belongs_to(job, name))
 
 
 def end(name: str) -> None:
-    """End an actor for good; where there is none: nothing."""
+    """Kill an actor permanently, if it exists."""
     try:
         ray.kill(ray.get_actor(name, namespace=NAMESPACE), no_restart=True)
     except ValueError:
@@ -117,9 +110,9 @@ def end(name: str) -> None:
 
 
 def end_hung(actor: ActorHandle, name: str) -> None:
-    """End a process that does not answer, and have Ray start another. Returns at once.
+    """Kill an unresponsive actor's process so that Ray restarts it. Does not block.
 
-    Ray takes six seconds to kill one that is stopped. A task on its machine takes less than one.
+    Ray takes six seconds to kill a stopped process, but a task on its machine takes less than one.
     """
     process = begun_actors().get(name)
     ray.kill(actor, no_restart=False)
@@ -130,7 +123,7 @@ def end_hung(actor: ActorHandle, name: str) -> None:
 
 @cache
 def _killer() -> Any:
-    # Within a function, so that it is sent as it is: importing this module would take the other process longer.
+    # A nested function is pickled by value, which saves the other process from importing this module.
     def kill(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
 
@@ -170,7 +163,5 @@ def _make(
 
 @cache
 def _remote_class(actor: type) -> Any:
-    """The class as Ray makes actors of it. Ray remembers for ever each that was made, and an actor is asked for anew
-    several times a second while its process is starting again.
-    """
+    """Return the Ray actor class. Cached, because Ray never frees one and restarts request it many times."""
     return ray.remote(actor)

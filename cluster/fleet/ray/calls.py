@@ -1,4 +1,4 @@
-"""Calls to actors: each with a deadline, and Ray's errors as ours."""
+"""Call actors with a deadline, and translate Ray's errors into Trilith's."""
 
 from __future__ import annotations
 
@@ -17,10 +17,9 @@ if TYPE_CHECKING:
 def call(
     where: str, handle: ActorHandle | None, method: str, deadline_s: float, *args: Any, **named: Any
 ) -> Any:
-    """Call a method of an actor and wait for what it returns. where: its name, for messages.
+    """Call an actor's method and return its result. `where` names the actor in error messages.
 
-    Raises ShardUnavailableError where there is no answer in time, or no process; an error that the
-    method itself raised as the one it was.
+    Raises ShardUnavailableError on a timeout or a missing process, and reraises the method's own error.
     """
     if handle is None:
         raise ShardUnavailableError(where, "its process has not been started yet")
@@ -32,11 +31,11 @@ def call(
 
 
 def answer_of(where: str, what: str, asked: ObjectRef, deadline_s: float) -> Any:
-    """Wait for what a call or a task returns. what: was asked for, for messages. Raises as call() does."""
+    """Wait for the result of a call or task, which error messages name `what`. Raises as call() does."""
     try:
         return ray.get(asked, timeout=deadline_s)
     except GetTimeoutError as error:
-        raise ShardUnavailableError(where, f"no answer to {what} in {deadline_s:g} s") from error
+        raise ShardUnavailableError(where, f"no response to {what} in {deadline_s:g} s") from error
     except RayTaskError as error:
         raise raised(error) from error
     except RayError as error:
@@ -44,7 +43,6 @@ def answer_of(where: str, what: str, asked: ObjectRef, deadline_s: float) -> Any
 
 
 def raised(error: RayTaskError) -> BaseException:
-    """What was raised in the other process."""
     cause: BaseException | None = error.cause
     if isinstance(cause, RayTaskError):
         return raised(cause)
@@ -52,7 +50,7 @@ def raised(error: RayTaskError) -> BaseException:
 
 
 def said(error: BaseException) -> str:
-    """What Ray says on one line: of its pages, the part that says why."""
+    """Return the one line of a Ray error that gives the reason."""
     if isinstance(error, RayTaskError):
         cause = raised(error)
         if isinstance(cause, PortableError):

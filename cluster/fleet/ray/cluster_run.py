@@ -1,4 +1,4 @@
-"""One run of a job on a cluster, as the command that follows it has it."""
+"""A command's handle on one run of a job on a Ray cluster."""
 
 from __future__ import annotations
 
@@ -32,17 +32,16 @@ _LOOK_S = 0.25
 _LOOK_DEADLINE_S = 10.0
 # Ray restarts a coordinator in seconds. After this long, a command that waits for the end of the stream gives up.
 _LOST_S = 180.0
-# Workers come to rest, everything is saved, replicas finish their calls, shards are hashed.
+# Time for workers to pause, the last checkpoint, replicas' last requests, and the digest.
 _FINISH_S = 600.0
 
 
 class ClusterRun:
-    """A job on a cluster that this process is connected to. One thread's.
+    """One run of a job on the connected cluster. Not thread-safe. See names.replica_name for `run`.
 
-    attached: it ran already. has_begun: it learns, or has; failed: it will not. ended_elsewhere: another
-    command has ended it in order, and ends its processes. say: told what a person
-    should know; step: what is being done before it learns. coordinator: the run's, and never that of a later one. run: see
-    names.replica_name.
+    attached: The job was already running. has_begun: Training has started. failed: It failed to start.
+    ended_elsewhere: Another command stopped the job gracefully and will remove its processes.
+    say, step: Receive messages for the user, and startup steps.
     """
 
     def __init__(
@@ -64,7 +63,7 @@ class ClusterRun:
         self._say = say
         self._step = step
         self._clock = clock
-        # The coordinator's process, and how many of its messages have been passed on.
+        # The coordinator's process ID, and how many of its messages have been passed on.
         self._heard: tuple[str | None, int] = (None, 0)
         self._told_serving: set[str] = set()
         self._told_http: set[str] = set()
@@ -83,12 +82,11 @@ class ClusterRun:
         *,
         hold: bool = False,
     ) -> JobGlance | None:
-        """Tell how it goes until the stream ends, or stop is set; with hold, until stop is set.
+        """Report progress until the stream ends (unless `hold`), `stop` is set, or another command stops the
+        job.
 
-        Ends as well where somebody else ends the job in order; finish() then has what it came to. Returns
-        the last look at it. Raises what the job failed with before it learned, RunError where
-        it has been ended by somebody else, ReplacedError where its end was missed and the job
-        is another command's by now. If the coordinator stays silent, raises RunError too, but with hold waits until stop is set.
+        Returns the last status. Raises the job's startup error, ReplacedError if another command took the job
+        over, or RunError if the coordinator is gone or, without `hold`, stays unresponsive.
         """
         glance: JobGlance | None = None
         lost_since_s: float | None = None
@@ -100,21 +98,21 @@ class ClusterRun:
                 self._check_there()
                 if not hold and lost_since_s is not None and now_s - lost_since_s >= _LOST_S:
                     raise RunError(
-                        f"the coordinator of {self.job.name} has not answered for {_LOST_S:g} s; check "
+                        f"the coordinator of {self.job.name} has not responded for {_LOST_S:g} s; check "
                         "the cluster (ray status), then run the same command again"
                     ) from error
                 if lost_since_s is None:
                     lost_since_s = now_s
                     so = (
-                        "; it is being replaced, and learning and serving go on"
+                        "; it is being replaced, while training and serving continue"
                         if self.has_begun
                         else " yet"
                     )
-                    self._say(f"{error.where} does not answer{so}")
+                    self._say(f"{error.where} does not respond{so}")
             else:
                 if lost_since_s is not None:
                     lost_since_s = None
-                    self._say("the coordinator answers again")
+                    self._say("the coordinator is responding again")
                 if self._result is not None:
                     return glance
                 if self._tell(glance, on_progress) and not hold:
@@ -124,7 +122,7 @@ class ClusterRun:
         return glance
 
     def finish(self, *, digest: bool = False) -> JobResult:
-        """End the job in order; what it came to. Raises RunError where it cannot be ended so."""
+        """Stop the job gracefully and return its result. Raises RunError if that fails."""
         if self._result is not None:
             return self._result
         try:
@@ -135,14 +133,14 @@ class ClusterRun:
                 _FINISH_S,
                 self._name,
                 digest=digest,
-                # Left out by default: the job may run an earlier release, which does not know it.
+                # Omitted by default, because the job may run an earlier release without this argument.
                 **({"to_end": True} if self._has_reached_end else {}),
             )
         except PsError as error:
             self._check_own()
             raise UnsavedError(
-                f"{self.job.name} could not be ended in order, and goes on from its newest restore "
-                f"point next time: {error}"
+                f"{self.job.name} could not be stopped cleanly, and will resume from its newest "
+                f"checkpoint next time: {error}"
             ) from error
         self.ended_elsewhere, self._has_finished = outcome.is_handed_over, True
         return outcome
@@ -151,8 +149,8 @@ class ClusterRun:
         """Leave the job running when this command ends."""
         self._is_detached = True
         self._say(
-            f"{self.job.name} keeps running: trilith stop ends it. The same command attaches to it again if its "
-            "coordinator is healthy; otherwise trilith serve --replace takes over from its replicas"
+            f"{self.job.name} keeps running; end it with trilith stop. Run the same command to attach "
+            "again if its coordinator is healthy; otherwise use trilith serve --replace"
         )
 
     def end_after(self, error: BaseException) -> None:
@@ -168,28 +166,28 @@ class ClusterRun:
         self.end()
 
     def end(self) -> None:
-        """End what is left of this run, unless it was detached or another command ends it. Raises RunError where some is left."""
+        """Remove this run's remaining actors, unless it is detached or another command does. Raises RunError."""
         name = self.job.name
         if self._is_detached or self.ended_elsewhere or self._is_superseded():
             return
-        # Who replaces a job leaves alone one that was finished.
+        # A replacing command does not touch a job that has finished.
         if not self._has_finished and is_being_replaced(name):
-            self._say(f"another command is replacing {name}; its processes are left to that one")
+            self._say(f"another command is replacing {name}, so its processes are left running")
             return
         if not self.attached:
-            self._step("ending the job's processes")
+            self._step("stopping the job's processes")
         end_run(name, self._run, self._say, self._clock)
 
     def _may_be_serving(self) -> bool:
         """Return whether clients may depend on a replica of this run. A silent one counts unless the job has never begun."""
         try:
             own = [one for one in find_replicas(self.job.name) if one.run == self._run]
-        except RayError:  # the head is away
+        except RayError:  # the head is unreachable
             return True
         return any(one.may_answer and (self.has_begun or one.standing is not None) for one in own)
 
     def _is_superseded(self) -> bool:
-        """Whether its coordinator is gone, and what there is of the job belongs to another run, or waits for one."""
+        """Return whether this run's coordinator is gone and another run owns, or will own, what is left."""
         name = self.job.name
         found = find_coordinator(name)
         if found is not None:
@@ -212,16 +210,17 @@ class ClusterRun:
         if glance.result is not None:
             self._result, self.ended_elsewhere = glance.result, True
             self._say(
-                f"{self.job.name} is being replaced by another command; its replicas answer until the new ones do"
+                f"{self.job.name} is being replaced by another command; its replicas keep serving until "
+                "the new ones are ready"
                 if glance.result.is_handed_over
-                else f"{self.job.name} was ended by somebody else (trilith stop, or another driver)"
+                else f"{self.job.name} was stopped by another command (trilith stop, or another driver)"
             )
             with suppress(PsError):
-                look()  # By that the coordinator knows that it need not wait for this process.
+                look()  # This tells the coordinator that it need not wait for this process.
         return glance
 
     def _check_there(self) -> None:
-        """Raise ReplacedError or RunError if Ray no longer has this run's coordinator. Without the head, nobody can tell."""
+        """Raise ReplacedError or RunError if this run's coordinator is gone. Needs a reachable head."""
         with suppress(RayError):
             self._check_own()
             if find_coordinator(self.job.name) is None:
@@ -231,7 +230,7 @@ class ClusterRun:
                 )
 
     def _tell(self, glance: JobGlance, on_progress: Callable[[RunProgress], None]) -> bool:
-        """Whether there is nothing more to wait for."""
+        """Pass on the job's messages and progress, and return whether the job has ended or failed."""
         for message in glance.said:
             self._say(message)
         before = self._heard[1] if self._heard[0] == glance.process else 0
@@ -250,14 +249,14 @@ class ClusterRun:
             self._say(f"ps-admin reaches this job at {glance.admin}")
         if glance.page is not None and glance.page != self._told_page:
             self._told_page = glance.page
-            self._say(f"see how it stands: {glance.page}")
+            self._say(f"status page: {glance.page}")
         if glance.events is not None and not self._told_events:
             self._told_events = True
-            self._say(f"taking events on {glance.events}")
-        # A new coordinator has not heard of the replicas yet.
+            self._say(f"accepting events on {glance.events}")
+        # A new coordinator has no replica heartbeats yet.
         if glance.http and set(glance.http) != self._told_http:
             self._told_http = set(glance.http)
-            self._say(f"answering HTTP at {', '.join(glance.http)}")
+            self._say(f"serving HTTP at {', '.join(glance.http)}")
         if glance.serving and set(glance.serving) != self._told_serving:
             self._told_serving = set(glance.serving)
             self._say(f"serving {self.job.name} on {', '.join(glance.serving)}")

@@ -1,4 +1,4 @@
-"""Connecting to a Ray cluster: a clear error within a deadline where none answers."""
+"""Connect to a Ray cluster, failing quickly with a clear error if it is unreachable."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 ANSWER_S = 10.0
 _AUTO = "auto"
 _CLIENT = "ray://"
-# What Ray's head, and its server for clients outside, answer without being asked for anything.
+# Methods of Ray's head and client server that accept an empty request.
 _PING_GCS = "/ray.rpc.NodeInfoGcsService/CheckAlive"
 _PING_CLIENT = "/ray.rpc.RayletDriver/ClusterInfo"
 _NOT_RAY = {grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL}
-# A name or an address that is there answers at once; the rest is for what comes after.
+# A reachable host accepts the TCP connection at once.
 _DIAL_S = 3.0
 
 
@@ -32,17 +32,15 @@ _DIAL_S = 3.0
 def connected(
     address: str, *, deadline_s: float = ANSWER_S, show_logs: bool = False
 ) -> Iterator[str]:
-    """Be connected to the cluster at an address, as a driver; nothing of Ray's is left afterwards.
+    """Connect to a Ray cluster as a driver, yield its host:port, and shut the connection down afterward.
 
-    Gives the host:port it is connected to.
-
-    address: auto (RAY_ADDRESS, or the cluster this machine belongs to), host:port, or ray://host:port
-    from outside. show_logs: print what the job's processes print. Raises ClusterUnreachableError
-    within about deadline_s, and RunError if the head stops answering during the block.
+    address: auto (RAY_ADDRESS, or this machine's cluster), host:port, or ray://host:port from outside.
+    show_logs: Print the output of the job's processes.
+    Raises ClusterUnreachableError within about `deadline_s`, and RunError if the head stops responding.
     """
     found = _address_of(address)
     _dial(found, deadline_s)
-    # Ray says on every start that it will leave GPUs alone some day.
+    # Suppress Ray's warning about a future change in how it handles GPUs.
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     import ray
     from ray.exceptions import GetTimeoutError, RpcError
@@ -62,25 +60,25 @@ def connected(
             yield found.removeprefix(_CLIENT)
     except (GetTimeoutError, RpcError) as error:
         raise RunError(
-            f"the head of the cluster at {found} stopped answering ({_first_line(error)}); start it again if it "
-            "has ended, and run the same command again"
+            f"the head of the cluster at {found} stopped responding ({_first_line(error)}); restart it "
+            "if it has exited, and run the same command again"
         ) from error
     finally:
         ray.shutdown()
 
 
 def uses_tls() -> bool:
-    """Whether Ray encrypts its own messages, as its processes read it."""
+    """Return whether RAY_USE_TLS makes Ray encrypt its own traffic."""
     return os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
 
 
 def _address_of(address: str) -> str:
-    """host:port or ray://host:port. Raises ClusterUnreachableError where there is nothing to find."""
+    """Resolve an address to host:port or ray://host:port. Raises ClusterUnreachableError."""
     if address != _AUTO:
         host, _, port = address.removeprefix(_CLIENT).rpartition(":")
         if not host or not port.isdigit():
             raise ClusterUnreachableError(
-                address, "it is no address; give auto, HOST:PORT or ray://HOST:PORT"
+                address, "this is not a valid address; use auto, HOST:PORT or ray://HOST:PORT"
             )
         return address
     given = os.environ.get("RAY_ADDRESS", "")
@@ -97,19 +95,19 @@ def _address_of(address: str) -> str:
 
 
 def _dial(address: str, deadline_s: float) -> None:
-    """See that something speaks gRPC there, which takes no process and no minute, as Ray's does."""
+    """Check that Ray's gRPC service is at the address. ray.init() would take a minute to fail."""
     host, _, port = address.removeprefix(_CLIENT).rpartition(":")
     for way in _ways(address, host):
         try:
             with socket.create_connection((way.strip("[]"), int(port)), min(_DIAL_S, deadline_s)):
                 pass
         except (OSError, OverflowError) as error:
-            what = "see that it runs, and that the port is right"
+            what = "check that the cluster is running and the port is correct"
             if way != host:
                 what = (
-                    f"Ray goes to {way} for {host}, where this cluster does not listen: set "
-                    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0 here as where it was started, which keeps "
-                    "it on loopback"
+                    f"Ray connects to {way} instead of {host}, but the cluster does not listen there; "
+                    "to stay on loopback, set RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0 both here and where "
+                    "the cluster was started"
                 )
             raise ClusterUnreachableError(address, f"{_first_line(error)}; {what}") from error
     if uses_tls():
@@ -124,18 +122,19 @@ def _dial(address: str, deadline_s: float) -> None:
         except grpc.RpcError as error:
             code = getattr(error, "code", lambda: None)()
             if code == grpc.StatusCode.DEADLINE_EXCEEDED:
-                why = f"something else than Ray listens there, or it is stuck: no word in {deadline_s:g} s"
+                why = (
+                    f"no response in {deadline_s:g} s; the service at that address is not Ray, or it is "
+                    "stuck"
+                )
             elif code in _NOT_RAY:
-                why = f"what listens there is not {_kind(address)}"
+                why = f"the service at that address is not {_kind(address)}"
             else:
-                return  # it is Ray, and has something to say of its own
+                return  # it is Ray, and ray.init() will report any problem
             raise ClusterUnreachableError(address, why) from error
 
 
 def _ways(address: str, host: str) -> list[str]:
-    """The host, and where Ray goes in its stead: its driver never takes loopback for an answer, and
-    tries for minutes.
-    """
+    """Return the host and the address that Ray substitutes for loopback, which it would retry for minutes."""
     if address.startswith(_CLIENT):
         return [host]
     meant = internals.meant_by(host)
@@ -145,9 +144,9 @@ def _ways(address: str, host: str) -> list[str]:
 def _kind(address: str) -> str:
     if address.startswith(_CLIENT):
         return (
-            "Ray's client server (port 10001 of the head); without ray:// give the head's port 6379"
+            "Ray's client server (port 10001 of the head); without ray://, use the head's port 6379"
         )
-    return "the head of a Ray cluster (its port is 6379 as a rule; from outside, ray://HOST:10001)"
+    return "the head of a Ray cluster (usually port 6379; from outside, use ray://HOST:10001)"
 
 
 def _plain(message: bytes) -> bytes:
@@ -156,5 +155,5 @@ def _plain(message: bytes) -> bytes:
 
 def _first_line(error: Exception) -> str:
     if isinstance(error, TimeoutError):
-        return "no answer in time"
+        return "the connection timed out"
     return (getattr(error, "strerror", None) or str(error)).strip().partition("\n")[0]

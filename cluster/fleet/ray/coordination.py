@@ -1,6 +1,6 @@
-"""The coordinator as workers and replicas reach it: by the name of its actor.
+"""The client through which workers and replicas reach the coordinator's actor by name.
 
-Nobody commands those who command. So whoever reports to a coordinator that hangs ends it, and Ray starts another.
+Nothing supervises the coordinator, so a client that finds it hung kills it, and Ray restarts it.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A report that is not answered by then is made up for by the next.
+# The deadline of a heartbeat. The next heartbeat makes up for a missed one.
 _REPORT_S = 2.5
 
 
 class ActorCoordination:
-    """See cluster.coordinator.orders.Coordination. One thread's."""
+    """A connection from a worker or replica to the coordinator's actor. Not thread-safe."""
 
     def __init__(self, job: str, clock: Clock, run: int = 0) -> None:
-        """run: of a replica, which the coordinator of no other run answers."""
+        """`run` is a replica's run number. Coordinators of other runs reject its heartbeats."""
         self._job = job
         self._run = run
         self._clock = clock
         self._handle: ActorHandle | None = None
-        # Which process has answered; None: this one has not yet. One that is starting is waited for.
+        # The coordinator process that has responded, if any. A starting process never counts as hung.
         self._process: ActorProcess | None = None
         self._patience = Patience()
         self._deltas = DeltaSender(partial(self._call, "worker_delta"))
@@ -60,7 +60,7 @@ class ActorCoordination:
             return self._call_current(method, *report)
         except RayError as error:
             raise JobBusyError(
-                f"the coordinator of {self._job} cannot be looked up: {said(error)}"
+                f"cannot look up the coordinator of {self._job}: {said(error)}"
             ) from error
 
     def _call_current(self, method: str, *report: object) -> Any:
@@ -68,14 +68,14 @@ class ActorCoordination:
             self._handle = find_coordinator(self._job)
         try:
             answer = call("the coordinator", self._handle, method, _REPORT_S, *report)
-        except JobBusyError:  # it answers, but is starting or has been replaced
+        except JobBusyError:  # it responds, but is starting or has been replaced
             self._note_answer()
             raise
         except ShardUnavailableError as error:
             self._note_silence(error)
-            self._handle = None  # perhaps there is another one by now
+            self._handle = None  # there may be a new coordinator by now
             raise JobBusyError(
-                f"the coordinator of {self._job} does not answer: {error.why}"
+                f"the coordinator of {self._job} does not respond: {error.why}"
             ) from error
         self._note_answer()
         return answer
@@ -88,17 +88,19 @@ class ActorCoordination:
         return begun_actors().get(coordinator_name(self._job))
 
     def _note_silence(self, error: ShardUnavailableError) -> None:
-        """It may be at a long operation, or this process was stopped itself: it hangs if it gives no sign of life either."""
+        """Kill the coordinator if it also misses a pulse. One timeout may be a slow operation or a local
+        pause.
+        """
         before, self._process = self._process, None
         if before is None or not isinstance(error.__cause__, GetTimeoutError):
-            return  # its process is gone, or the next has yet to answer
+            return  # the process is gone, or its successor has not responded yet
         longest_s = self._patience.seconds(self._clock.monotonic_s())
         try:
             call("the coordinator", self._handle, "pulse", longest_s - _REPORT_S)
         except ShardUnavailableError as silence:
             self._patience.spend(self._clock.monotonic_s())
             if isinstance(silence.__cause__, GetTimeoutError) and self._process_now() == before:
-                logger.warning("the coordinator of %s hangs; it is replaced", self._job)
+                logger.warning("the coordinator of %s is hung; restarting it", self._job)
                 end_hung(self._handle, coordinator_name(self._job))
         else:
             self._process = before

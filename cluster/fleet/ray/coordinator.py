@@ -1,4 +1,4 @@
-"""The actor of the coordinator: has the job's processes started, commands them, tells how it goes."""
+"""The coordinator's Ray actor, which starts and controls the job's processes and reports progress."""
 
 from __future__ import annotations
 
@@ -53,26 +53,27 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Kernels are compiled in every process; the first time on a machine that takes its time.
+# Time for each process to compile its kernels, which is slow the first time on a machine.
 _COMPILE_S = 240.0
-# Who runs already says so at once; who does not is waited for beside everything else.
+# Running processes respond within this time. A successor waits for the others in the background.
 _ADOPT_S = 3.0
 _SAY_S = 1.0
-# How often the shards are looked at for those who watch.
+# How often to fetch the shards' table statistics.
 _LOOK_S = 1.0
 _AGAIN_S = 2.0
 _LISTED_S, _LISTED_POLL_S = 60.0, 0.02
-# How long workers and replicas have to end in order: a replica finishes calls under way.
+# How long workers and replicas get to exit gracefully, including requests in flight.
 _END_S = 20.0
-# A thread that waits for the interpreter's lock wakes up this often, and in a large job a hundred threads wait.
+# A thread that waits for the GIL wakes up this often, and a large job has a hundred such threads.
 _SWITCH_INTERVAL_S = 0.01
 _MOST_SAID = 10_000
 
 
 class CoordinatorActor:
-    """For ray.remote, with many threads: every member may have a heartbeat under way.
+    """The coordinator as a Ray actor. It needs many threads, because all processes may send heartbeats at
+    once.
 
-    Where Ray starts it again it takes over from the store and from who runs.
+    If Ray restarts it, it takes over from the store and the running processes.
     """
 
     def __init__(
@@ -83,8 +84,9 @@ class CoordinatorActor:
         events: EventsPlace | None,
         run: int,
     ) -> None:
-        """access: to the job's data services. wanted: what a fresh start goes on from. events: where events are
-        taken and joined; None: nowhere. run: see names.replica_name. Raises what resolving the job does.
+        """Start the job in the background. Raises the errors of resolving the job.
+
+        `wanted` applies only to a fresh start. See JobActorFactory for the other arguments.
         """
         settle(self)
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
@@ -110,7 +112,7 @@ class CoordinatorActor:
         self._failure: Exception | None = None
         self._finishing = threading.Lock()
         self._result: JobResult | None = None
-        # When the progress must be computed again, and the latest one.
+        # The time at which the cached progress expires, and that progress.
         self._recent: tuple[float, _Progress] = 0.0, (None, {})
         self._followers = Followers(self._clock)
         self._deltas = DeltaReceiver(self.worker_heartbeat)
@@ -124,7 +126,7 @@ class CoordinatorActor:
         return self._factory.run
 
     def phase(self) -> str:
-        """starting, running, failed (to start), ended, or handed over."""
+        """Return "starting", "running", "failed" (to start), "ended" or "handed over"."""
         if self._is_handed_over:
             return "handed over"
         if self._result is not None or self._finishing.locked():
@@ -134,10 +136,10 @@ class CoordinatorActor:
         return "starting" if self._failure is None else "failed"
 
     def pulse(self) -> None:
-        """A sign of life."""
+        """Return at once, to show that the actor is responsive."""
 
     def hear(self, message: str) -> None:
-        """Have whoever follows the job know what another of its processes says."""
+        """Pass another process's message on to the commands that follow the job."""
         self._say(message)
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
@@ -147,18 +149,18 @@ class CoordinatorActor:
         return self._deltas.receive(request)
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat, run: int) -> DesiredReplicaState:
-        """Raises JobBusyError for a replica that is to go on as it is: of an earlier run, or of one that has handed over."""
+        """Handle a heartbeat. Raises JobBusyError for a replica of a superseded run, which must keep serving."""
         if run == self._factory.run:
             desired = self._in_charge().coordinator.replica_heartbeat(heartbeat)
-            # Not before: the answer may say stop by now.
+            # Check this last, because a handover in the meantime would make the response say stop.
             if not self._is_handed_over:
                 return desired
-        raise JobBusyError("the run of this replica has made way for another one")
+        raise JobBusyError("this replica's run has been replaced by a newer run")
 
     def look(self, process: str | None, seen: int, follower: str) -> JobGlance:
-        """How the job stands, with what was said since so many messages of this process, or all.
+        """Return the job's status, with the messages after the first `seen` (all, if `process` is outdated).
 
-        follower: who asks, again and again. Once the job has ended in order, each is told what it came to.
+        `follower` identifies the polling command, so that each command receives the job's final result.
         """
         self._followers.note(follower, ended=self._result is not None)
         running = self._running
@@ -195,12 +197,14 @@ class CoordinatorActor:
         return recent
 
     def finish(self, follower: str, *, digest: bool = False, to_end: bool = False) -> JobResult:
-        """End the job in order, and return its result, also on later calls. to_end: see Coordinator.stop."""
+        """Stop the job gracefully and return its result. Idempotent. See Coordinator.stop for `to_end`."""
         return self._finish(follower, digest=digest, hands_over=False, to_end=to_end)
 
     def hand_over(self) -> dict[str, Any] | None:
-        """As finish(), but replicas go on. In plain values, for any release: examples and unsaved; none of them where it
-        has never run. None: it was ended with its replicas.
+        """Stop the job but leave its replicas serving. Return None if they were already stopped.
+
+        The result has the plain values `examples` and `unsaved` for any release, or is empty if the job never
+        ran.
         """
         if self._running is None and self._failure is not None:
             self._is_handed_over = True
@@ -210,18 +214,19 @@ class CoordinatorActor:
         return told if result.is_handed_over else None
 
     def stay(self) -> None:
-        """Return once the job has ended in order."""
+        """Block until the job has stopped gracefully."""
         self._ended.wait()
 
     def _finish(
         self, follower: str, *, digest: bool, hands_over: bool, to_end: bool = False
     ) -> JobResult:
-        """End the job:
+        """Stop the job.
 
-        1. bring workers to a standstill, save, and tell workers and replicas to end
-        2. look at the shards as they stand now
-        3. wait until workers and replicas have ended, then end the events service, which they used
-        4. wait until all others who follow the job know: whoever asked ends this process next
+        1. Pause the workers, save, and tell workers and replicas to exit.
+        2. Read the shards' final state.
+        3. Wait for workers and replicas to exit, then stop the events service that they used.
+        4. Wait until the other following commands have the result, because the caller kills this process
+        next.
         """
         with self._finishing:
             if self._result is None:
@@ -233,7 +238,7 @@ class CoordinatorActor:
                     running.coordinator.stop(to_end=to_end)  # 1
                 except StoreError as error:
                     unsaved = str(error)
-                self._fleet.let_go()  # also if the coordinator had stopped before
+                self._fleet.let_go()  # needed even if the coordinator had already stopped
                 self._result = JobResult(  # 2
                     progress=running.result(ended=running.coordinator.is_finished),
                     metrics=running.metrics().to_dict(),
@@ -256,7 +261,7 @@ class CoordinatorActor:
         return self._running
 
     def _begin(self) -> None:
-        """Start; where this takes over from a coordinator before, until it succeeds."""
+        """Start the job. A successor retries until it succeeds."""
         while not self._ended.is_set():
             try:
                 self._start()
@@ -265,21 +270,20 @@ class CoordinatorActor:
                 if not self._is_successor or not isinstance(error, PsError | SourceError):
                     self._failure = _portable(error)
                     return
-                self._say(f"{error}; tried again")
+                self._say(f"{error}; retrying")
                 self._ended.wait(_AGAIN_S)
             else:
                 return
 
     def _start(self) -> None:
-        """Start the job, or take it over:
+        """Start the job, or take it over.
 
-        1. hold the port for operators, and acquire the store's lease, before anybody is started for
-           nothing
-        2. have the processes started, or find those that run; the events service first, by which the source
-           may be read
-        3. command them; wait until every shard is led
-        4. let operators in, and callers that ask where replicas are
-        5. have the replicas of earlier runs end, once those of this one answer
+        1. Reserve the admin ports and acquire the store's lease, so that no process is started needlessly.
+        2. Start the processes or find the running ones. The events service is first, as it may serve the
+        source.
+        3. Start coordinating, and wait until every shard has a leader.
+        4. Start the admin service and the status page.
+        5. Stop the replicas of earlier runs once this run's replicas serve.
         """
         ports = JobPorts(self._plan, "admin")  # 1
         try:
@@ -315,7 +319,7 @@ class CoordinatorActor:
                 self._wait_up(coordinator, limit_s + _COMPILE_S)
             self._step = "restoring the shards"
             coordinator.start()  # 3
-            # Else nobody seems to serve until they report again.
+            # Otherwise no replica would appear to be serving until its next heartbeat.
             for report in self._fleet.replica_reports:
                 coordinator.replica_heartbeat(report)
             self._running = running
@@ -342,28 +346,28 @@ class CoordinatorActor:
         return bool(found)
 
     def _wait_up(self, coordinator: Coordinator, limit_s: float) -> None:
-        """Raises ProcessStartError, and FencedError where somebody else has taken the store over."""
+        """Wait for all processes. Raises ProcessStartError, or FencedError if the store was taken over."""
         until_s = self._clock.monotonic_s() + limit_s
         everybody = len(self._fleet.members)
         while missing := self._fleet.wait_up(_SAY_S):
-            # A start may take minutes; who writes would be anybody's guess after one.
+            # Starting may take minutes, so renew and check the lease.
             with suppress(StoreUnavailableError):
                 coordinator.job.store.check()
             up = everybody - len(missing)
             self._step = f"starting processes and compiling kernels: {up} of {everybody} are up"
             for member in missing:
                 if member.is_broken:
-                    raise ProcessStartError(member.name, member.fault or "its process ended")
+                    raise ProcessStartError(member.name, member.fault or "its process exited")
             if self._clock.monotonic_s() >= until_s:
-                why = missing[0].fault or f"no sign of it in {limit_s:g} s"
+                why = missing[0].fault or f"no response in {limit_s:g} s"
                 raise ProcessStartError(missing[0].name, why)
 
     def _tell_idle(self) -> None:
         workers, partitions = self._fleet.workers, len(self._plan.source.partitions())
         if workers > partitions:
             self._say(
-                f"{workers} workers for {partitions} partition(s) of the stream: "
-                f"{workers - partitions} of them have nothing to do but stand in for others"
+                f"the job has {workers} workers for {partitions} stream partition(s), so "
+                f"{workers - partitions} of them stay idle as spares"
             )
 
     def _look_at_tables(self, running: RunningJob) -> None:
@@ -371,7 +375,7 @@ class CoordinatorActor:
             running.look()
 
     def _say(self, message: str) -> None:
-        """Once, however often in a row."""
+        """Log a message for the following commands, dropping consecutive repeats."""
         self._incidents.note(message)
         if self._said[-1:] != [message] and len(self._said) < _MOST_SAID:
             self._said.append(message)
@@ -397,7 +401,6 @@ def _failure_of(coordinator: Coordinator) -> Exception | None:
 
 
 def _portable(error: Exception) -> Exception:
-    """An error that survives being sent to whoever asks."""
     return (
         error
         if isinstance(error, PortableError)

@@ -1,4 +1,4 @@
-"""Ending the actors of a job and giving their room back: all, or all but what old replicas need."""
+"""Kill a job's actors and release its placement groups, optionally sparing old replicas."""
 
 from __future__ import annotations
 
@@ -27,39 +27,37 @@ _GONE_S = 20.0
 def end_all(
     job: str, clock: Clock, *, but: Sequence[FoundReplica] = (), keeps_events: bool = False
 ) -> None:
-    """End every actor of a job and give its room back. Raises RunError where some is left."""
+    """Kill a job's actors except `but`, and release their placement groups. Raises RunError if any remain."""
     kept = {one.name for one in but} | ({events_name(job)} if keeps_events else set())
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
     while names := [name for name in names_of(job) if name not in kept]:
-        # The coordinator first: it would have the others made anew.
+        # The coordinator sorts first, which keeps it from recreating the others.
         for name in names:
             end(name)
         if clock.monotonic_s() >= until_s:
-            raise RunError(
-                f"{', '.join(names)} could not be ended; look at them with: ray list actors"
-            )
+            raise RunError(f"could not stop {', '.join(names)}; inspect them with: ray list actors")
         pause.wait(_LOOK_S)
     last = max((one.number for one in but), default=-1)
     needed = {name for name, numbers in replica_rooms(job).items() if numbers.start <= last}
     rooms = [name for name in rooms_held(job) if name not in needed]
     release(job, rooms)
     if not wait_released(rooms, clock):
-        raise RunError(f"room of {job} is still reserved; look at it: ray list placement-groups")
+        raise RunError(
+            f"resources of {job} are still reserved; inspect them with: ray list placement-groups"
+        )
 
 
 def end_run(job: str, run: int, say: Callable[[str], None], clock: Clock) -> None:
-    """End one run of a job. Replicas that it has not taken over from stay, and so does what takes their events.
-
-    Raises as end_all() does.
-    """
+    """Kill one run of a job, sparing older replicas and their events service. Raises as end_all() does."""
     old = [one for one in find_replicas(job, but_run=run) if one.may_answer] if run else []
     keeps_events = bool(old) and _takes_events(job)
     end_all(job, clock, but=old, keeps_events=keeps_events)
     if old:
-        events = ", and events are taken" if keeps_events else ""
+        events = ", and events are still accepted" if keeps_events else ""
         say(
-            f"{len(old)} old replica(s) of {job} go on answering with the weights they have{events}, but nothing is "
-            "learned: trilith serve --replace takes over from them, trilith stop ends them"
+            f"{len(old)} old replica(s) of {job} keep serving their current weights{events}, but "
+            "training has stopped; replace them with trilith serve --replace, or stop them with "
+            "trilith stop"
         )
 
 

@@ -1,4 +1,4 @@
-"""The actor that closes the loop of a job on a cluster: it takes events, and joins them to examples."""
+"""The Ray actor that receives a job's events and joins them into examples."""
 
 from __future__ import annotations
 
@@ -28,17 +28,15 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class EventsHello:
-    """The process that answers."""
-
     process: str
     pid: int
 
 
 class EventsActor:
-    """For ray.remote. Killed at any moment and started again, it goes on where its folder stands."""
+    """The events service and joiner as a Ray actor. After a kill at any moment, it resumes from its folder."""
 
     def __init__(self, job: Shipped) -> None:
-        """Raises what resolving the job does."""
+        """Raises the errors of resolving the job."""
         settle(self)
         self._hello = EventsHello(uuid.uuid4().hex, os.getpid())
         self._ended = threading.Event()
@@ -52,36 +50,36 @@ class EventsActor:
             self._error = error
 
     def hello(self) -> EventsHello:
-        """Who is there. Raises EventsStartError where it cannot listen."""
+        """Return the process's identity. Raises EventsStartError if it could not listen."""
         if self._error is not None:
             raise self._error
         return self._hello
 
     def is_open(self) -> bool:
-        """Whether it has started, and not been stopped."""
+        """Return whether the service has started and has not been stopped."""
         return self._error is None and not self._ended.is_set()
 
     def held(self) -> tuple[str, dict[str, float]]:
         return held_here(self._needs)
 
     def joining(self) -> JoinStanding | None:
-        """How the joiner stands; None: nobody joins here."""
+        """Return the joiner's status, or None if there is no joiner."""
         return self._loop.joining
 
     def stay(self) -> None:
-        """Return once it has ended in order. If the process dies first, the call fails."""
+        """Block until a graceful stop. If the process dies first, the call fails."""
         self._ended.wait()
 
     def stop(self) -> None:
-        """Finish the calls under way, save what was joined, and end."""
+        """Finish the requests in flight, commit the joined examples, and stop."""
         self._loop.close()
         self._ended.set()
 
 
 def _say(job: str, message: str) -> None:
-    """Have whoever follows the job know."""
+    """Log a warning, and forward it to the commands that follow the job."""
     logger.warning("%s", message)
-    with suppress(RayError):  # the head is away
+    with suppress(RayError):  # the head is unreachable
         coordinator = find_coordinator(job)
         if coordinator is not None:
             coordinator.hear.remote(message)

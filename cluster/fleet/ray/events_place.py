@@ -1,6 +1,6 @@
-"""Where the streams of a job are: one machine of the cluster, whose disk has their folder.
+"""Find the cluster machine whose disk holds a job's event streams.
 
-The actor of the events service runs there and nowhere else, since another machine would begin new streams.
+The events actor is pinned to that machine, because on another machine it would start new streams.
 """
 
 from __future__ import annotations
@@ -30,26 +30,28 @@ _ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104  # compared, not bound
 
 
 class MachineGoneError(ValueError):
-    """The machine with a job's streams does not belong to the cluster at present."""
+    """The machine that holds a job's streams has left the cluster."""
 
     def __init__(self, machine: str) -> None:
         super().__init__(
-            f"{machine} is gone, which has the job's streams: no events are taken and nothing new is learned until "
-            "it belongs to the cluster again; what was learned is served on"
+            f"{machine}, which holds the job's streams, has left the cluster; serving continues, but no "
+            "events are accepted or trained on until it rejoins"
         )
 
 
 @dataclass(frozen=True, slots=True)
 class EventsPlace:
-    """machine: its name and address, which stay when it is started again. address: host:port of the events
-    service for the job's processes; None: there is none, and the machine only joins.
+    """The location of the events service.
+
+    machine: The machine's name and address, which survive a restart.
+    address: The service's host:port for the job's processes, or None if the machine only runs the joiner.
     """
 
     machine: str
     address: str | None
 
     def node_id(self) -> str:
-        """What Ray calls the machine at present. Raises MachineGoneError."""
+        """Return the machine's current Ray node ID. Raises MachineGoneError."""
         for node in _alive():
             if node_name(node) == self.machine:
                 found: str = node["NodeID"]
@@ -58,10 +60,9 @@ class EventsPlace:
 
 
 def find_place(plan: Plan, timeout_s: float) -> EventsPlace:
-    """The machine that has the streams; where none has, one with room for the service: this one if possible.
+    """Return the machine that has the streams, or else one with capacity, preferably this one.
 
-    Raises ClusterTooSmallError where there is no room in time, RunError where the machine with the streams cannot
-    run the service, or others could not reach it.
+    Raises ClusterTooSmallError, or RunError if the machine cannot run the service or would be unreachable.
     """
     needs, here = plan.cluster.resources.events, ray.get_runtime_context().get_node_id()
     chosen = latest(_written(_alive(), str(plan.streams)), here) or _with_room(
@@ -71,16 +72,17 @@ def find_place(plan: Plan, timeout_s: float) -> EventsPlace:
     offered = node["Resources"]
     if any(offered.get(name, 0.0) < amount for name, amount in needs.bundle().items()):
         raise RunError(
-            f"{node_name(node)} has the job's streams, in {plan.streams}, and not what the events service needs "
-            f"({resources_text(needs.bundle())}): lower cluster.resources.events, or take the folder to another machine"
+            f"{node_name(node)} holds the job's streams in {plan.streams}, but lacks the resources for "
+            f"the events service ({resources_text(needs.bundle())}); lower cluster.resources.events, or "
+            "move the folder to another machine"
         )
     return EventsPlace(node_name(node), _address(plan.events, node))
 
 
 def latest(written_s: Mapping[str, float | None], here: str) -> str | None:
-    """The machine whose streams were written last, and this one among equals; None: no machine has any.
+    """Return the machine whose streams were written last, preferring this one, or None if none has any.
 
-    written_s: by machine, when; None: it has none. What another machine has is a copy, or left of a test.
+    Older streams on other machines are copies or leftovers.
     """
     found = {node: at_s for node, at_s in written_s.items() if at_s is not None}
     return max(found, key=lambda node: (found[node], node == here), default=None)
@@ -92,8 +94,8 @@ def _address(events: EventsServiceSection | None, node: Mapping[str, Any]) -> st
     host = host_of(events.listen)
     if is_loopback(host) and len({one["NodeManagerAddress"] for one in _alive()}) > 1:
         raise RunError(
-            f"events.listen is {events.listen}, which only {node_name(node)} reaches, and the job's processes may be "
-            "on any machine: listen on 0.0.0.0, with events.tokens"
+            f"events.listen is {events.listen}, which is reachable only from {node_name(node)}, but the "
+            "job's processes may run on any machine; listen on 0.0.0.0 and set events.tokens"
         )
     if host in _ANY_ADDRESS:
         return joined(node["NodeManagerAddress"], int(events.listen.rpartition(":")[2]))
@@ -105,7 +107,7 @@ def _alive() -> list[Mapping[str, Any]]:
 
 
 def _written(nodes: Sequence[Mapping[str, Any]], folder: str) -> dict[str, float | None]:
-    """When each machine's streams were written last, by Ray's names for machines; None: it has none."""
+    """Return the last write time of the streams on each node, or None for nodes without streams."""
     ask = ray.remote(num_cpus=0, max_retries=0)(_last_write_s)
     asked = [
         ask.options(
@@ -117,7 +119,7 @@ def _written(nodes: Sequence[Mapping[str, Any]], folder: str) -> dict[str, float
         answers: list[float | None] = ray.get(asked, timeout=_ASK_S)
     except (RayError, GetTimeoutError) as error:
         raise RunError(
-            f"not every machine of the cluster could say whether it has {folder}: {first_line(error)}"
+            f"could not check every machine of the cluster for {folder}: {first_line(error)}"
         ) from error
     return {node["NodeID"]: at_s for node, at_s in zip(nodes, answers, strict=True)}
 
@@ -128,7 +130,7 @@ def _last_write_s(folder: str) -> float | None:
 
 
 def _with_room(needs: NeedsSection, here: str, timeout_s: float) -> str:
-    """A machine on which a process of such needs can run; an autoscaler may have to start it."""
+    """Return the ID of a node with these resources free, waiting for an autoscaler if necessary."""
     ask = ray.remote(max_retries=0)(_where).options(
         num_cpus=needs.num_cpus,
         memory=needs.memory_bytes,

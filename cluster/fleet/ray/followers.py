@@ -1,4 +1,4 @@
-"""The commands that follow a job on a cluster, and whether each knows that it has ended."""
+"""Track the commands that follow a job on a cluster, and whether each has seen it end."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
 
-# A command looks four times a second; one that has not for so long is gone.
+# A command polls four times a second. After this long without a poll, it counts as gone.
 _GONE_S = 2.0
 
 
 class Followers:
-    """Safe to use from several threads."""
+    """The commands that poll a job. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -22,7 +22,7 @@ class Followers:
         self._told: set[str] = set()
 
     def note(self, follower: str, *, ended: bool) -> None:
-        """Somebody looks. ended: the answer says that the job has ended; who looks again has read that."""
+        """Record a poll. A poll that follows a response with `ended` confirms that response."""
         with self._changed:
             if follower in self._told:
                 self._seen_s.pop(follower, None)
@@ -33,12 +33,12 @@ class Followers:
                 self._told.add(follower)
 
     def wait_told(self, *, but: str) -> None:
-        """Wait until all who follow know that the job has ended, but for one; or are gone."""
+        """Wait until every live follower except `but` has seen the job end."""
         with self._changed:
             self._changed.wait_for(lambda: self.are_told(but=but), _GONE_S)
 
     def are_told(self, *, but: str) -> bool:
-        """Whether all who follow know that the job has ended, but for one; or are gone."""
+        """Return whether every live follower except `but` has seen the job end."""
         since_s = self._clock.monotonic_s() - _GONE_S
         with self._changed:
             return all(seen_s <= since_s for who, seen_s in self._seen_s.items() if who != but)

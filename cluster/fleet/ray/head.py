@@ -1,4 +1,4 @@
-"""Watching the head of a cluster: if it stays away for too long, Ray ends a driver's process with a stack trace."""
+"""Watch the cluster's head, and exit cleanly before Ray kills the driver over a long outage."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _DIAL_S = 2.0
 _SAY_S = 5.0
 # How long Ray's processes wait for the head. cluster/ray.env raises it.
 _RECONNECT, _RECONNECT_DEFAULT_S = "RAY_gcs_rpc_server_reconnect_timeout_s", 60
-# The command ends after this share of that time, before Ray ends it.
+# The command exits after this fraction of that time, before Ray kills it.
 _WAITED_SHARE = 0.75
-# The run failed (cli.exit_codes); nothing that Ray is in the middle of can be waited for.
+# The exit code of a failed run (cli.exit_codes). Calls pending in Ray cannot be waited for.
 _EXIT = 1
 _SHOW_CURSOR = "\x1b[?25h"
 
@@ -44,10 +44,10 @@ def head_watched(
     say_s: float = _SAY_S,
     lost_s: float | None = None,
 ) -> Iterator[None]:
-    """Look, beside the block, whether anything listens at the head's host:port.
+    """Check in the background that the head's host:port accepts connections.
 
-    say: told where it does not for say_s, and where it does again. end: called once it has not for
-    lost_s, since whoever is in a call to Ray by then does not come back. By default, lost_s follows Ray's own timeout.
+    `say` reports an outage after `say_s`, and its end. `end` is called after `lost_s`, because Ray calls no
+    longer return by then. By default, `lost_s` follows Ray's own timeout.
     """
     limit_s = _WAITED_SHARE * _reconnect_timeout_s() if lost_s is None else lost_s
     stop = threading.Event()
@@ -60,19 +60,19 @@ def head_watched(
                 heard_s = now_s
                 if is_told:
                     is_told = False
-                    say(f"the head of the cluster at {address} answers again")
+                    say(f"the head of the cluster at {address} is responding again")
                 continue
             if now_s - heard_s >= limit_s:
                 say(
-                    f"the head of the cluster at {address} has not answered for {limit_s:g} s, so this command ends. "
-                    f"Replicas keep serving for as long as {_RECONNECT} allows on their machines. Start the "
-                    "head, and run the same command again"
+                    f"the head of the cluster at {address} has not responded for {limit_s:g} s, so this "
+                    f"command exits. Replicas keep serving for as long as {_RECONNECT} allows on their "
+                    "machines. Start the head, and run the same command again"
                 )
                 end()
                 return
             if now_s - heard_s >= say_s and not is_told:
                 is_told = True
-                say(f"the head of the cluster at {address} does not answer")
+                say(f"the head of the cluster at {address} does not respond")
 
     thread = threading.Thread(target=watch, name="head", daemon=True)
     thread.start()

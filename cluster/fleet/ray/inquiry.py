@@ -1,7 +1,7 @@
-"""What is asked of every machine of a cluster before anything is placed there.
+"""The preflight check that runs on every cluster machine before a job is placed.
 
-The function is sent as it is, by value: trilith may be missing there, or another version. So it
-imports what it needs inside, and answers in plain values.
+The function is pickled by value, because the machine may lack this version of trilith. It therefore imports
+inside its body and returns plain values.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from typing import Any
 
 
 def inquire(store: str) -> dict[str, Any]:
-    """Python, code and store as one machine has them; a fault in words where something is not there.
+    """Describe this machine's Python, code, and view of the store at the given URL.
 
-    store: its URL. Answers python, host, fingerprint, store (when its first writer came, in
-    microseconds; None: nothing is a store there), trilith_fault and store_fault (None: fine).
+    The `store` entry is the store's creation time in microseconds, or None if there is no store.
+    `trilith_fault` and `store_fault` are error messages or None.
     """
     import platform
     import socket
@@ -41,7 +41,7 @@ def inquire(store: str) -> dict[str, Any]:
         from trilith.ps.store.identity import read_identity
         from trilith.ps.store.opening import open_location
 
-        # The client of an object store takes seconds to import where a machine is busy.
+        # On a busy machine, an object store's client takes seconds to import.
         identity = read_identity(open_location(store, deadline_s=20.0))
         found["store"] = None if identity is None else identity.created_us
     except Exception as error:  # noqa: BLE001

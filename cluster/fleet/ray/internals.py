@@ -1,6 +1,6 @@
-"""What Ray knows or does and has no public way to ask for: its private parts, all in one place.
+"""All uses of Ray's private APIs.
 
-Where a release of Ray has moved one, a job does without it, and its log says so once.
+If a Ray release lacks one of them, the job continues without it and logs one warning.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 def _part(module: str, name: str, without: str) -> Any:
-    """A private part; None where this Ray has none. without: what a job lacks then."""
+    """Return a private Ray attribute. If it is missing, log the consequence `without` and return None."""
     try:
         return getattr(import_module(module), name)
     except (ImportError, AttributeError):
@@ -36,11 +36,11 @@ def _tell(part: str, without: str) -> None:
 
 
 def free_by_node() -> Mapping[str, Mapping[str, float]]:
-    """What each machine has free, by its id; all it has where Ray does not tell."""
+    """Return each node's free resources by ID, or its total resources if Ray does not report them."""
     free = _part(
         "ray._private.state",
         "available_resources_per_node",
-        "machines are taken for free while room is looked for",
+        "capacity checks assume that all machines are idle",
     )
     if free is None:
         import ray
@@ -51,18 +51,18 @@ def free_by_node() -> Mapping[str, Mapping[str, float]]:
 
 
 class ActorProcess(NamedTuple):
-    """The process of an actor. node_id: the machine that it runs on."""
+    """The node and PID of an actor's process."""
 
     node_id: str
     pid: int
 
 
 def begun_actors() -> Mapping[str, ActorProcess]:
-    """The actors whose process has been made and lives, whether it answers or not: by name, which process that is."""
+    """Return the process of each live named actor, whether or not it responds."""
     actors = _part(
         "ray._private.state",
         "actors",
-        "what hangs while the coordinator is replaced is found late",
+        "processes that hang while the coordinator is replaced are detected late",
     )
     if actors is None:
         return {}
@@ -80,7 +80,9 @@ def is_current_process() -> bool | None:
     """
     import ray
 
-    actors = _part("ray._private.state", "actors", "a coordinator that was given up may still act")
+    actors = _part(
+        "ray._private.state", "actors", "a coordinator that Ray has declared dead may still act"
+    )
     context = ray.get_runtime_context()
     own = context.get_actor_id()
     if actors is None or own is None:
@@ -105,25 +107,26 @@ def preferring(node_id: str) -> dict[str, str]:
 
 
 def actor_id(handle: object) -> object:
-    """What tells an actor from a later one of its name; it stays when Ray starts its process again."""
+    """Return an actor's ID, which survives restarts but differs from that of a later actor with its name."""
     found = getattr(handle, "_actor_id", None)
     if found is None:
         _tell(
-            "ActorHandle._actor_id", "a command that missed the end of its run may follow the next"
+            "ActorHandle._actor_id",
+            "a command that missed the end of its run may follow the next run",
         )
     return found
 
 
 def is_autoscaler_v2() -> bool:
-    """Whether machines are started and ended by the newer autoscaler, or may be."""
-    without = "more machines are waited for, whether they may come or not"
+    """Return whether the cluster uses, or may use, Ray's autoscaler v2."""
+    without = "the job waits for more machines even if the cluster cannot grow"
     is_new = _part("ray.autoscaler.v2.utils", "is_autoscaler_v2", without)
     return is_new is None or bool(is_new())
 
 
 def autoscaler_report() -> Mapping[str, Any] | None:
-    """What Ray's monitor says of the machines that it starts and ends; None: nothing."""
-    without = "no more machines are waited for"
+    """Return the autoscaling status from Ray's monitor, or None."""
+    without = "the job does not wait for an autoscaler to add machines"
     key = _part("ray._private.ray_constants", "DEBUG_AUTOSCALING_STATUS", without)
     value_of = _part("ray.experimental.internal_kv", "_internal_kv_get", without)
     found = None if key is None or value_of is None else value_of(key)
@@ -131,8 +134,8 @@ def autoscaler_report() -> Mapping[str, Any] | None:
 
 
 def address_here() -> str | None:
-    """Where the cluster is that runs on this machine; None: none does, or it is not known."""
-    without = "the address of a cluster on this machine has to be given"
+    """Return the address of the cluster on this machine, or None if there is none or it is unknown."""
+    without = "the address of a cluster on this machine must be given explicitly"
     read = _part("ray._private.utils", "read_ray_address", without)
     if read is None:
         return None
@@ -141,19 +144,22 @@ def address_here() -> str | None:
 
 
 def meant_by(host: str) -> str:
-    """The address to which Ray goes for a host."""
-    without = "a cluster that listens elsewhere than Ray looks is waited for in vain"
+    """Return the address that Ray actually connects to for a host."""
+    without = "connecting may hang if the cluster listens only on loopback"
     resolve = _part("ray._private.services", "resolve_ip_for_localhost", without)
     return host if resolve is None else str(resolve(host))
 
 
 @contextmanager
 def hushed() -> Iterator[None]:
-    """Without Ray's page on every process that ended, which it prints even where no logs are wanted, and
-    has no setting for: the coordinator says what it means for the job.
+    """Suppress Ray's long message about each dead process, for which it has no setting.
+
+    The coordinator reports such failures itself.
     """
     name = "print_to_stdstream"
-    printer = _part("ray._private.worker", name, "Ray prints a page for each process that ends")
+    printer = _part(
+        "ray._private.worker", name, "Ray prints a long message for each process that exits"
+    )
     if printer is None:
         yield
         return

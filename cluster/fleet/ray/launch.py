@@ -1,4 +1,4 @@
-"""Starting a job on a cluster, finding one that runs there or taking its place, and stopping it."""
+"""Start, attach to, replace or stop a job on a Ray cluster."""
 
 from __future__ import annotations
 
@@ -44,18 +44,16 @@ def running(
     show_logs: bool = False,
     replace: bool = False,
 ) -> Iterator[ClusterRun]:
-    """Have a job run on the cluster at an address, and end what is left of it when the block ends.
+    """Run a job on a cluster, and remove its remaining actors on exit unless another command does.
 
-    Where another command has ended the job meanwhile, that one ends the rest.
+    1. Connect.
+    2. With `replace`, replace whatever exists of the job.
+    3. Otherwise, attach if the identical job is already running.
+    4. Otherwise, check every machine, reserve resources and start the job.
 
-    1. connect
-    2. with replace, where anything of the job is there, take its place
-    3. else, where this very job runs there already, attach to it, and start nothing
-    4. else start it, once every machine was seen to be able to take part and has given it room
-
-    If a step fails, the processes that this call started are ended. If the block fails, see ClusterRun.end_after. If this
-    process is killed, the job goes on. Raises
-    ClusterUnreachableError, JobRunningError, NotReplacedError, UnfitNodesError, ClusterTooSmallError, StoreError.
+    A failed step stops the processes that this call started. For errors in the block, see
+    ClusterRun.end_after. If this process is killed, the job keeps running. Raises ClusterUnreachableError,
+    JobRunningError, NotReplacedError, UnfitNodesError, ClusterTooSmallError, StoreError.
     """
     clock = SystemClock()
     step(f"connecting to {address}")
@@ -80,9 +78,9 @@ def running(
 
 @contextmanager
 def stopping(name: str, address: str) -> Iterator[Callable[[], JobResult | None]]:
-    """A job that runs on a cluster, to be ended: by the callable in order, by the block's end anyway.
+    """Yield a function that stops a job gracefully, and kill whatever is left of the job on exit.
 
-    The callable returns None where there were only leftovers of it. Raises ClusterUnreachableError,
+    The function returns None if the job has no coordinator. Raises ClusterUnreachableError,
     JobNotRunningError, UnsavedError.
     """
     clock = SystemClock()
@@ -111,7 +109,7 @@ def stopping(name: str, address: str) -> Iterator[Callable[[], JobResult | None]
 
 @dataclass(frozen=True, slots=True)
 class _Launch:
-    """The ways to a run of a job, for who is connected."""
+    """The three ways to get a run of a job on the connected cluster: attach, start and replace."""
 
     job: Shipped
     wanted: ResumeSpec
@@ -120,7 +118,7 @@ class _Launch:
     clock: Clock
 
     def attach(self) -> ClusterRun | None:
-        """The run of this very job; None: there is none. Raises JobRunningError where another of its name runs."""
+        """Return the run of this job, or None. Raises JobRunningError if a different job has its name."""
         from trilith.cluster.fleet.ray.actors import find_coordinator
         from trilith.cluster.fleet.ray.calls import call
         from trilith.cluster.fleet.ray.replacing import is_being_replaced
@@ -133,7 +131,7 @@ class _Launch:
             return None
 
         def ask(method: str, otherwise: object = None) -> Any:
-            """otherwise: for a release that has no such method."""
+            """Call the coordinator, or return `otherwise` if its release lacks the method."""
             return (
                 call("the coordinator", handle, method, _ASK_S)
                 if hasattr(handle, method)
@@ -142,36 +140,38 @@ class _Launch:
 
         try:
             if ask("phase") == "handed over":
-                return None  # to a command that was killed
+                return None  # to a command that was then killed
             difference, run = ask("job").difference(self.job), ask("run", 0)
         except ShardUnavailableError as error:
-            raise JobRunningError(name, f"its coordinator does not answer ({error.why})") from error
+            raise JobRunningError(
+                name, f"its coordinator does not respond ({error.why})"
+            ) from error
         if difference is None and (self.wanted.epoch is not None or self.wanted.reset):
-            difference = "goes on from where it stands; --from and --reset are for a start"
+            difference = "--from and --reset apply only when a job starts"
         if difference is not None:
             raise JobRunningError(name, difference)
-        self.say(f"{name} runs on this cluster already: attached to it; Ctrl-C stops it")
+        self.say(f"{name} is already running on this cluster; attached to it. Ctrl-C stops the job")
         return self._following(handle, run, attached=True)
 
     def start(self) -> ClusterRun:
-        """Start a job:
+        """Start a job.
 
-        1. end what a driver has left that was killed before there was a coordinator, or whose new run failed
-        2. see that every machine can take part
-        3. start its processes
+        1. Remove the leftovers of a killed driver or a failed run.
+        2. Check that every machine can run the job.
+        3. Start the job's processes.
         """
         plan = self.job.plan(source=False)
         _clear(plan.name, self.say, self.clock)  # 1
         return self._begin(plan, *self._look_around(plan), run=0)  # 2, 3
 
     def replace(self) -> ClusterRun:
-        """Take the place of what there is of a job:
+        """Replace a job with zero serving downtime.
 
-        1. see that every machine can take part, and that the job fits its source, its store and the cluster
-        2. end the old run in order, but for its replicas
-        3. start the processes of the new one, whose coordinator ends those replicas once its own answer
+        1. Check every machine, and that the job is compatible with its source, its store and the cluster.
+        2. Stop the old run gracefully, except for its replicas.
+        3. Start the new run, whose coordinator stops the old replicas once its own replicas serve.
 
-        Whichever step this process is killed in, the old replicas answer, and the same command goes on.
+        If this process is killed at any step, the old replicas keep serving, and the command can be repeated.
         """
         from trilith.cluster.fleet.ray.ending import end_all
         from trilith.cluster.fleet.ray.replacing import alone, check, hand_over
@@ -181,27 +181,29 @@ class _Launch:
             try:
                 stack.enter_context(alone(plan.name))
                 nodes, events = self._look_around(plan)  # 1
-                self.step("seeing whether the job fits its source, its store and the cluster")
+                self.step("checking the job against its source, its store and the cluster")
                 check(self.job, plan, self.wanted, events, self.say)
             except BaseException:
-                self.say(f"nothing of {plan.name} was stopped")
+                self.say(f"no process of {plan.name} was stopped")
                 raise
-            self.step("ending the old run, but for its replicas")
+            self.step("stopping the old run, except for its replicas")
             old = hand_over(plan.name, self.say)  # 2
             end_all(plan.name, self.clock, but=old)
             run = max((one.run + 1 for one in old), default=0)
             return self._begin(plan, nodes, events, run=run)  # 3
 
     def _look_around(self, plan: Plan) -> tuple[int, EventsPlace | None]:
-        """How many machines there are, and where events are to be taken. Raises what check_nodes() and find_place() do."""
+        """Return the node count and the events service's location. Raises as check_nodes() and find_place()
+        do.
+        """
         from trilith.cluster.fleet.ray.events_place import find_place
         from trilith.cluster.fleet.ray.probe import check_nodes
 
         if plan.store is None:
             raise RunError(
-                "on a cluster a job needs a store; add store: {url: ...} to the job file"
+                "a job on a cluster needs a checkpoint store; add store: {url: ...} to the job file"
             )
-        self.step("asking every machine for its code, its Python and the store")
+        self.step("checking the code, Python version and store access of every machine")
         nodes = check_nodes(plan.store.url, self.clock)
         if not plan.closes_loop:
             return nodes, None
@@ -209,11 +211,11 @@ class _Launch:
         return nodes, find_place(plan, plan.cluster.start_timeout_s)
 
     def _begin(self, plan: Plan, nodes: int, events: EventsPlace | None, *, run: int) -> ClusterRun:
-        """Start the processes of a run, or leave none of them:
+        """Start the processes of a run, and leave none running on failure.
 
-        1. where events are taken or joined, start that on the machine with their folder
-        2. reserve room for the coordinator, and only then for all other processes, which could fill this machine
-        3. start the coordinator, which starts the rest, and looks after all
+        1. Start the events service, if the job has one, on the machine that holds its streams.
+        2. Reserve resources for the coordinator before the other processes, which could fill this machine.
+        3. Start the coordinator, which starts and supervises the rest.
         """
         from trilith.cluster.fleet.ray.actors import make_coordinator
         from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
@@ -233,7 +235,7 @@ class _Launch:
             if events is not None:
                 self._start_events(plan, events)  # 1
                 num_cpus += cluster.resources.events.num_cpus
-            self.step(f"reserving room on {nodes} machine(s)")
+            self.step(f"reserving resources on {nodes} machine(s)")
             others = rooms_of(name, cluster, replica_rooms(name))
             for rooms in ([coordinator_room(name, cluster)], others):  # 2
                 reserve(rooms, cluster.start_timeout_s, self.say, clock, num_cpus=num_cpus)
@@ -244,13 +246,12 @@ class _Launch:
                 name, CoordinatorActor, given, cluster.resources.coordinator
             )  # 3
         except BaseException:
-            self.step("ending the job's processes")
+            self.step("stopping the job's processes")
             end_run(name, run, self.say, clock)
             raise
         return self._following(handle, run, attached=False)
 
     def _start_events(self, plan: Plan, place: EventsPlace) -> None:
-        """Have events taken and joined. Raises EventsStartError, ProcessStartError."""
         from trilith.cluster.fleet.ray.actors import make_events
         from trilith.cluster.fleet.ray.calls import call
         from trilith.cluster.fleet.ray.events_actor import EventsActor
@@ -278,16 +279,17 @@ class _Launch:
 
 
 def _clear(job: str, say: Callable[[str], None], clock: Clock) -> None:
-    """End all that is there of a job; replicas that still answer, in order. Raises RunError where some is left."""
+    """Remove everything left of a job, stopping serving replicas gracefully. Raises RunError if any remains."""
     from trilith.cluster.fleet.ray.actors import end
     from trilith.cluster.fleet.ray.ending import end_all
     from trilith.cluster.fleet.ray.names import coordinator_name
     from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire
 
-    end(coordinator_name(job))  # it would have replicas made anew
+    end(coordinator_name(job))  # it would recreate the replicas
     if answering := [one for one in find_replicas(job) if one.may_answer]:
         say(
-            f"ending {len(answering)} old replica(s); with --replace they would answer until the new ones do"
+            f"stopping {len(answering)} old replica(s); with --replace they would keep serving until "
+            "the new ones are ready"
         )
         retire(answering)
     end_all(job, clock)

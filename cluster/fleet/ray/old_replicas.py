@@ -1,4 +1,4 @@
-"""The replicas of earlier runs of a job, which answer with the weights they have until those of a later run do."""
+"""The replicas of a job's earlier runs, which keep serving their weights until the new replicas are ready."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A busy replica answers within that: it has threads for it.
+# Even a busy replica responds within this time, because it has spare threads.
 _ASK_S = 10.0
 _LOOK_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class FoundReplica:
-    """The actor of a replica. standing: see ServingReplica.standing; None: it does not answer, or its release has no such word."""
+    """A replica's actor and its ServingReplica.standing, which is None if it is unresponsive or too old."""
 
     name: str
     number: int
@@ -44,14 +44,14 @@ class FoundReplica:
 
     @property
     def may_answer(self) -> bool:
-        """Whether users may depend on it."""
+        """Whether clients may depend on this replica."""
         if self.standing is None:
             return hasattr(self.handle, "standing")
         return bool(self.standing["is_answering"])
 
 
 def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]:
-    """The replicas of a job, as they stand now."""
+    """Return a job's replicas and their current state, optionally excluding one run."""
     actors = [
         (name, *found, handle)
         for name in names_of(job)
@@ -66,12 +66,12 @@ def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]
 
 
 def leave_behind(replicas: Sequence[FoundReplica]) -> None:
-    """Have them report to nobody from now on, and keep the weights they have."""
+    """Tell replicas to stop sending heartbeats and keep their current weights."""
     _answers({one.name: one.handle.stay_behind.remote() for one in replicas}, _ASK_S)
 
 
 def retire(replicas: Sequence[FoundReplica]) -> None:
-    """End replicas for good; those that answer in order, all at once: each gives notice, and finishes its calls."""
+    """Kill replicas, after the responsive ones have given notice and finished their requests in parallel."""
     limits_s = [one.standing["stop_s"] for one in replicas if one.standing is not None]
     stopping = {one.name: one.handle.stop.remote() for one in replicas if one.standing is not None}
     _answers(stopping, max(limits_s, default=0.0))
@@ -80,7 +80,7 @@ def retire(replicas: Sequence[FoundReplica]) -> None:
 
 
 class TakeOver:
-    """The coordinator's part: ends the replicas of earlier runs once all of its own answer users. run: its own."""
+    """The coordinator's task that stops the replicas of earlier runs once all replicas of `run` serve."""
 
     def __init__(self, job: str, run: int, clock: Clock, say: Callable[[str], None]) -> None:
         self._name = job
@@ -91,20 +91,20 @@ class TakeOver:
         self._retiring = threading.Lock()
 
     def start(self, job: Job) -> None:
-        """Returns at once."""
+        """Start the takeover in the background."""
         if self._run:
             threading.Thread(
                 target=self._take_over, args=(job,), name="take-over", daemon=True
             ).start()
 
     def close(self) -> None:
-        """Old replicas stay from now on; those that have begun to end are waited for."""
+        """Cancel the takeover, waiting for old replicas that are already stopping."""
         with self._retiring:
             self._closed.set()
 
     def _take_over(self, job: Job) -> None:
         if not find_replicas(self._name, but_run=self._run):
-            return  # a coordinator before this one has seen to it
+            return  # an earlier coordinator has already done it
         self._wait_answering(job)
         with self._retiring:
             if self._closed.is_set():
@@ -113,10 +113,10 @@ class TakeOver:
             retire(old)
             rooms = replica_rooms(self._name).items()
             release(self._name, [name for name, of in rooms if of.start >= job.fleet.replicas])
-        self._say(f"the new replicas have taken over, and {len(old)} old one(s) have ended")
+        self._say(f"the new replicas have taken over, and {len(old)} old replica(s) have stopped")
 
     def _wait_answering(self, job: Job) -> None:
-        """Until close() at most. People are told once of each replica that is late, or will not listen."""
+        """Wait until all new replicas serve or close() is called. Log each late or failing replica once."""
         late_s = self._clock.monotonic_s() + job.plan.cluster.start_timeout_s
         told: set[int] = set()
         while not self._closed.wait(_LOOK_S):
@@ -131,13 +131,11 @@ class TakeOver:
                 if (status and status.ready and fault) or self._clock.monotonic_s() >= late_s:
                     told.add(number)
                     why = f" ({fault})" if fault else ""
-                    self._say(
-                        f"replica-{number} is not ready{why}; the old replicas go on answering"
-                    )
+                    self._say(f"replica-{number} is not ready{why}; the old replicas keep serving")
 
 
 def _answers(asked: Mapping[str, ObjectRef], deadline_s: float) -> dict[str, Any]:
-    """By the name of its actor, what each call has returned in time; the others are logged."""
+    """Return the results that arrive in time, by actor name, and log the other calls."""
     if asked:
         ray.wait([*asked.values()], num_returns=len(asked), timeout=deadline_s)
     answers = {}
@@ -145,5 +143,5 @@ def _answers(asked: Mapping[str, ObjectRef], deadline_s: float) -> dict[str, Any
         try:
             answers[name] = ray.get(call, timeout=_LOOK_S)
         except RayError as error:
-            logger.warning("%s does not answer: %s", name, said(error))
+            logger.warning("%s does not respond: %s", name, said(error))
     return answers

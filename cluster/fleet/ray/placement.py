@@ -1,4 +1,4 @@
-"""Room for a job's processes: placement groups, waited for within a deadline, and given back."""
+"""Reserve and release the Ray placement groups of a job's processes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.job.operator_sections import Apart, ClusterSection, NeedsSection
 
 _STRATEGY: dict[Apart, str] = {"required": "STRICT_SPREAD", "preferred": "SPREAD"}
-# Ray refuses a bundle of nothing.
+# Ray rejects an empty bundle.
 _NEXT_TO_NOTHING = {"CPU": 0.001}
 _SAY_AFTER_S = 2.0
 _ROUND_S = 0.5
@@ -48,9 +48,9 @@ _LOOK_S = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """One placement group: a bundle for each process. what: who they are, for people.
+    """A placement group to request, with one bundle per process. `what` names the processes in messages.
 
-    preferred_node: the ID of the machine that gets all bundles if it has the capacity.
+    `preferred_node` is the ID of the machine that gets all bundles if it has the capacity.
     """
 
     name: str
@@ -66,21 +66,19 @@ class Room:
 
     def __str__(self) -> str:
         each = " each" if self.processes > 1 else ""
-        apart = (
-            ", on machines of their own" if self.apart == "required" and self.processes > 1 else ""
-        )
+        apart = ", on separate machines" if self.apart == "required" and self.processes > 1 else ""
         return f"{self.what}: {self.processes} × {resources_text(self.needs.bundle())}{each}{apart}"
 
 
 def coordinator_room(job: str, plan: ClusterSection) -> Room:
-    """Return the coordinator's room. It prefers this machine, where the user can reach ports on loopback."""
+    """Return the coordinator's group. It prefers this machine, where the user can reach loopback ports."""
     here = ray.get_runtime_context().get_node_id()
     needs = plan.resources.coordinator
     return Room(coordinator_name(job), "the coordinator", needs, 1, "preferred", here)
 
 
 def shard_room(job: str, plan: ClusterSection, shard: int) -> Room:
-    """For all seats of one shard."""
+    """Return the group for all instances of one shard."""
     return Room(
         shard_group_name(job, shard),
         f"shard {shard}" + (" and its standby" if plan.standbys else ""),
@@ -91,9 +89,9 @@ def shard_room(job: str, plan: ClusterSection, shard: int) -> Room:
 
 
 def rooms_of(job: str, plan: ClusterSection, kept: Mapping[str, range] | None = None) -> list[Room]:
-    """All that a job begins with, but for the coordinator's. plan.replicas: not None.
+    """Return the groups that a job starts with, except the coordinator's. `plan.replicas` must be set.
 
-    kept: see replica_rooms(); replicas of these numbers need none.
+    `kept` is the result of replica_rooms(). Those replicas need no new group.
     """
     rooms = [shard_room(job, plan, shard) for shard in range(plan.shards)]
     rooms.append(
@@ -109,7 +107,7 @@ def rooms_of(job: str, plan: ClusterSection, kept: Mapping[str, range] | None = 
 
 
 def replica_rooms(job: str) -> dict[str, range]:
-    """The rooms that a job holds for replicas: by name, the numbers of those in its bundles."""
+    """Return the job's existing replica groups by name, each with the replica numbers that it holds."""
     return {
         group["name"]: range(first, first + len(group["bundles"]))
         for group in placement_group_table().values()
@@ -119,7 +117,7 @@ def replica_rooms(job: str) -> dict[str, range]:
 
 
 def is_as_wanted(room: Room) -> bool:
-    """Whether the placement group of that name, if there is one, has such bundles, as far apart; however many."""
+    """Return False if an existing group of this name has other resources per bundle or another strategy."""
     return all(
         (group["bundles"][0], group["strategy"]) == (room.bundles[0], _STRATEGY[room.apart])
         for group in placement_group_table().values()
@@ -128,7 +126,7 @@ def is_as_wanted(room: Room) -> bool:
 
 
 def has_room(name: str) -> bool:
-    """Whether there is a placement group of that name, granted or not."""
+    """Return whether a placement group of this name exists, even if it is still pending."""
     return name in _names()
 
 
@@ -141,12 +139,10 @@ def reserve(
     num_cpus: float | None = None,
     on_wait: Callable[[Sequence[Room]], None] | None = None,
 ) -> None:
-    """Have all rooms, or none of those that are new. say: told where it takes a while.
+    """Create the missing groups and wait for them, all or nothing. Raises ClusterTooSmallError.
 
-    num_cpus: what the whole job needs, where it is to start: for the error. on_wait: told again and again which
-    rooms are missing; what it raises ends the wait.
-
-    Raises ClusterTooSmallError.
+    `num_cpus` is the whole job's need, for the error message. `on_wait` is called repeatedly with the pending
+    groups, and may raise to end the wait.
     """
     clock = clock or SystemClock()
     there = _names()
@@ -192,7 +188,6 @@ def _wait(
     num_cpus: float | None,
     on_wait: Callable[[Sequence[Room]], None] | None,
 ) -> None:
-    """Wait until all have been granted. Raises ClusterTooSmallError."""
     began_s = clock.monotonic_s()
     waiting, told = list(groups), False
     while waiting:
@@ -203,28 +198,27 @@ def _wait(
         if waited_s >= _SAY_AFTER_S and not told:
             told = True
             names = ", ".join(room.what for room, _ in waiting)
-            say(f"waiting up to {timeout_s:g} s for room for {names}")
+            say(f"waiting up to {timeout_s:g} s for resources for {names}")
         if on_wait is not None:
             on_wait([room for room, _ in waiting])
-        # In order: each wait is for the first that is still missing.
+        # Wait for the groups in order.
         if waiting[0][1].wait(min(_ROUND_S, timeout_s - waited_s)):
             waiting.pop(0)
 
 
 def find_room(name: str) -> PlacementGroup:
-    """A placement group by its name. Raises ValueError where there is none."""
     group: PlacementGroup = get_placement_group(name)
     return group
 
 
 def node_of(room: str) -> str:
-    """Return the ID of the machine that has the first bundle of a granted room. Raises ValueError if there is no such room."""
+    """Return the ID of the node with a granted group's first bundle. Raises ValueError if there is no group."""
     node_id: str = placement_group_table(find_room(room))["bundles_to_node_id"][0]
     return node_id
 
 
 def release(job: str, names: Sequence[str] | None = None) -> None:
-    """Give back rooms of a job: those named, or all."""
+    """Remove the named placement groups of a job, or all of them."""
     for name in _names():
         if belongs_to(job, name) and (names is None or name in names):
             with suppress(ValueError):
@@ -232,7 +226,7 @@ def release(job: str, names: Sequence[str] | None = None) -> None:
 
 
 def wait_released(names: Sequence[str], clock: Clock) -> bool:
-    """Wait until none of these rooms is left; whether that came in time."""
+    """Wait until these groups are gone. Return False on timeout."""
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
     while _names().intersection(names):
         if clock.monotonic_s() >= until_s:
@@ -242,12 +236,11 @@ def wait_released(names: Sequence[str], clock: Clock) -> bool:
 
 
 def rooms_held(job: str) -> list[str]:
-    """The names of a job's placement groups that are there."""
     return sorted(name for name in _names() if belongs_to(job, name))
 
 
 def free_resources() -> list[str]:
-    """What each machine has free, a line each."""
+    """Describe each machine's free resources, one line per machine."""
     free = free_by_node()
     return sorted(
         f"{node_name(node)} has {resources_text(free.get(node['NodeID'], {}))}"
@@ -257,7 +250,6 @@ def free_resources() -> list[str]:
 
 
 def resources_text(resources: Mapping[str, float]) -> str:
-    """Resources as people read them."""
     parts = []
     for name, amount in sorted(resources.items()):
         if name.startswith(("node:", "object_store_memory", "bundle_group")) or "_group_" in name:

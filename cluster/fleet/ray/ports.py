@@ -1,4 +1,4 @@
-"""A shard's process as the coordinator commands it, by calls to the actor that it is in."""
+"""The coordinator's ShardPort for a shard that runs in a Ray actor."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# A process that does not say hello in this time is as good as gone.
+# A process that does not respond to hello() within this time counts as unavailable.
 _HELLO_S = 3.0
-# What has to be looked at, or told, beside training.
+# The deadline of quick queries and commands.
 _LOOK_S = 15.0
-# Sealing gathers the rows of an epoch; leading waits for what is under way.
+# Sealing gathers an epoch's rows, and leading waits for calls in flight.
 _TURN_S = 60.0
-# Writing what was sealed, at the pace of the store.
+# Writing the sealed blocks depends on the store's speed.
 _SAVE_S = 120.0
 # Reading a whole shard from the store.
 _READ_S = 1_800.0
 
 
 class ActorPort:
-    """See ps.server.port.ShardPort. handle: the actor now, None before there is one."""
+    """A ps.server.port.ShardPort that calls an actor. `handle` returns the current actor, if there is one."""
 
     def __init__(self, where: str, handle: Callable[[], ActorHandle | None]) -> None:
         self._where = where
@@ -102,6 +102,5 @@ class ActorPort:
         *args: P.args,
         **named: P.kwargs,
     ) -> R:
-        """The actor has every method of a port, under the same name."""
         answer: R = call(self._where, self._handle(), method.__name__, deadline_s, *args, **named)
         return answer

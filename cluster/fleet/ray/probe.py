@@ -1,4 +1,4 @@
-"""Asking every machine of a cluster whether it can take part: code, Python, and the store."""
+"""Check that every cluster machine has the right code and Python version, and can reach the store."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _PROBE_S = 30.0
 
 
 def check_nodes(store: str, clock: Clock) -> int:
-    """Ask all machines at once; how many there are. Makes the store one, where it is none yet.
+    """Check all machines in parallel and return their number. Initializes the store if it is new.
 
-    Needs a connection. Raises UnfitNodesError, naming every machine at fault; what this machine's own
-    view of the store raises: StoreError, SpecError.
+    Raises UnfitNodesError for all failing machines, or StoreError or SpecError for this machine's store
+    access.
     """
     import ray
     from ray import cloudpickle
@@ -45,7 +45,7 @@ def check_nodes(store: str, clock: Clock) -> int:
     finally:
         cloudpickle.unregister_pickle_by_value(inquiry)
     faults = [
-        NodeFault(node_name(asked[ref]), f"no answer in {_PROBE_S:g} s; see that it is alive")
+        NodeFault(node_name(asked[ref]), f"no response in {_PROBE_S:g} s; check that it is alive")
         for ref in late
     ]
     for ref in late:
@@ -55,7 +55,7 @@ def check_nodes(store: str, clock: Clock) -> int:
         try:
             answer = ray.get(ref, timeout=_PROBE_S)
         except (RayError, GetTimeoutError) as error:
-            faults.append(NodeFault(name, f"cannot be asked: {first_line(error)}"))
+            faults.append(NodeFault(name, f"cannot be checked: {first_line(error)}"))
             continue
         faults += [NodeFault(name, fault) for fault in _faults(answer, store, created_us)]
     if faults:
@@ -64,14 +64,13 @@ def check_nodes(store: str, clock: Clock) -> int:
 
 
 def node_name(node: Mapping[str, Any]) -> str:
-    """A machine as people know it: its name and its address. node: one of ray.nodes()."""
     name, address = node.get("NodeName") or "", node["NodeManagerAddress"]
     host = node.get("NodeManagerHostname") or address
     return f"{name if name and name != address else host} ({address})"
 
 
 def first_line(error: BaseException) -> str:
-    """What Ray says, without its pages of traces."""
+    """Return the first line of an error message, without Ray's traces."""
     lines = [line for line in str(error).splitlines() if line.strip()]
     return lines[0].strip() if lines else type(error).__name__
 
@@ -86,18 +85,26 @@ def _identity(store: str, clock: Clock) -> int | None:
 def _faults(answer: Mapping[str, Any], store: str, created_us: int | None) -> list[str]:
     python = platform.python_version()
     if answer["python"].split(".")[:2] != python.split(".")[:2]:
-        return [f"runs Python {answer['python']}, this machine {python}; install the same there"]
+        return [
+            (
+                f"runs Python {answer['python']}, but this machine runs {python}; install the same version "
+                "there"
+            )
+        ]
     if answer["trilith_fault"] is not None:
         return [f"trilith cannot be loaded ({answer['trilith_fault']}); install the wheel there"]
     if answer["fingerprint"] != code_fingerprint():
         other, own = describe(answer["fingerprint"]), describe(code_fingerprint())
         return [
-            f"has other code: {other}; here it is {own}. Install the same wheel on every machine"
+            (
+                f"runs different code: {other}, but this machine runs {own}. Install the same wheel on "
+                "every machine"
+            )
         ]
     if answer["store_fault"] is not None:
         return [f"cannot read the store {store} ({answer['store_fault']})"]
     if answer["store"] != created_us:
         found = "nothing" if answer["store"] is None else "another store"
-        advice = "name a shared folder, or a URL that means the same everywhere"
+        advice = "use a shared folder, or a URL that every machine can reach"
         return [f"finds {found} at {store}, where this machine has the job's store; {advice}"]
     return []

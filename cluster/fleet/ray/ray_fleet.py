@@ -1,4 +1,4 @@
-"""The fleet on Ray: an actor for each seat of a shard, each worker and each replica."""
+"""The Ray fleet, with one actor per shard instance, worker and replica."""
 
 from __future__ import annotations
 
@@ -46,33 +46,27 @@ if TYPE_CHECKING:
     from trilith.job.operator_sections import ClusterSection
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
-# For a page that is looked at again soon.
+# A short deadline for the joiner's status, because the status page polls again soon.
 _JOINED_S = 1.0
-# How soon a wait for processes notices that it was cancelled.
+# How often a wait for processes checks for cancellation.
 _ROUND_S = 0.5
 
 
 class ActorFactory(Protocol):
-    """What runs in the actors: by member, a class and what it is made with, both sent there.
+    """The provider of each actor's class and constructor arguments.
 
-    Each has hello(), whose answer has `process`, and stay(), which returns once it ended in order.
+    Every actor has hello(), whose result has `process`, and stay(), which returns after a graceful stop.
     """
 
-    def shard(self, seat: str) -> tuple[type, tuple[Any, ...]]:
-        """One process of a shard."""
-        ...
+    def shard(self, seat: str) -> tuple[type, tuple[Any, ...]]: ...
 
-    def worker(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        """A worker."""
-        ...
+    def worker(self, number: int) -> tuple[type, tuple[Any, ...]]: ...
 
-    def replica(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        """A replica."""
-        ...
+    def replica(self, number: int) -> tuple[type, tuple[Any, ...]]: ...
 
     @property
     def run(self) -> int:
-        """See names.replica_name."""
+        """The run number. See names.replica_name."""
         ...
 
     @property
@@ -82,16 +76,16 @@ class ActorFactory(Protocol):
 
     @property
     def events(self) -> EventsPlace | None:
-        """Where events are taken and joined; None: nowhere."""
+        """The location of the events service, or None if the job has none."""
         ...
 
     def make_events(self, place: EventsPlace) -> ActorHandle:
-        """The actor that does. Raises MachineGoneError."""
+        """Get or create the events actor. Raises MachineGoneError."""
         ...
 
 
 class ActorSeat:
-    """See cluster.coordinator.fleet.ShardSeat."""
+    """A cluster.coordinator.fleet.ShardSeat that is backed by a Ray actor."""
 
     def __init__(self, member: Member) -> None:
         self.member = member
@@ -111,10 +105,10 @@ class ActorSeat:
 
 
 class RayFleet:
-    """See cluster.coordinator.fleet.Fleet. Rooms for what the plan says have been reserved.
+    """A cluster.coordinator.fleet.Fleet on Ray. The plan's placement groups must already be reserved.
 
-    plan.replicas: not None. Where the job was spread over another number of shards since it began, its
-    rooms say so. say: told who has gone, and who is back.
+    `plan.replicas` must be set. After a resharding, the existing groups determine the shard count. `say`
+    reports processes that die or return.
     """
 
     def __init__(
@@ -149,44 +143,44 @@ class RayFleet:
         self._events = self._events_member()
 
     def start_events(self) -> None:
-        """Have events taken and joined from now on, where the job wants that. Again: no effect."""
+        """Start and supervise the events actor, if the job has one. Idempotent."""
         if self._events and not self._watch.is_running:
             self._watch.add(self._events)
             self._watch.start()
 
     def joining(self) -> JoinStanding | None:
-        """How the joiner stands; None: there is none, or it does not answer."""
+        """Return the joiner's status, or None if there is no joiner or it does not respond."""
         for member in self._events:
             if self._watch.fault_of(member) is not None:
-                continue  # it would be waited for in vain
+                continue  # the call would only time out
             with suppress(PsError):
                 found: JoinStanding | None = call(member.name, member.handle, "joining", _JOINED_S)
                 return found
         return None
 
     def end_events(self, timeout_s: float) -> None:
-        """End that in order, once nobody else of the job needs it."""
+        """Stop the events actor gracefully. Call this when no other process needs it."""
         for member in self._events:
             with suppress(PsError):
                 call(member.name, member.handle, "stop", timeout_s)
 
     def start(self) -> None:
-        """Have everybody started, or find who runs already; returns before they are up."""
+        """Start all actors or find the running ones. Returns before they are up."""
         self._add_shards(max(self._plan.shards, _shards_held(self._job)))
         self._watch.add([*self._workers, *self._replicas])
         if not self._watch.is_running:
             self._watch.start()
 
     def close(self) -> None:
-        """Look after them no more; they go on."""
+        """Stop supervising the actors, which keep running."""
         self._watch.close()
 
     def let_go(self) -> None:
-        """The job ends: whoever ends from now on is not missed."""
+        """Stop restarting and reporting actors that exit, because the job is ending."""
         self._watch.let_go()
 
     def wait_ended(self, timeout_s: float, *, but_replicas: bool = False) -> bool:
-        """Wait until workers and replicas have ended; False: not all have in time."""
+        """Wait for workers and replicas to exit. Return False on timeout."""
         replicas = [] if but_replicas else self._replicas
         return self._watch.wait_down([*self._workers, *replicas], timeout_s)
 
@@ -196,16 +190,16 @@ class RayFleet:
         return [*self._events, *seats, *self._workers, *self._replicas]
 
     def wait_up(self, timeout_s: float) -> list[Member]:
-        """Wait until everybody is up; those who are not."""
+        """Wait until all actors are up, and return those that are not."""
         return self._watch.wait_up(self.members, timeout_s)
 
     def take_over(self, timeout_s: float) -> None:
-        """Find those who run since before this coordinator; whoever does not answer in time is missed."""
+        """Find the actors of the previous coordinator. Those that do not respond in time count as down."""
         self._watch.miss(self.wait_up(timeout_s))
 
     @property
     def replica_reports(self) -> list[ReplicaHeartbeat]:
-        """How the replicas that are up stood when they answered last."""
+        """The latest hello() response of each live replica."""
         return [one.greeting for one in self._replicas if one.process is not None]
 
     def seats(self, shard: int) -> Sequence[ActorSeat]:
@@ -224,7 +218,7 @@ class RayFleet:
 
             def on_wait(missing: Sequence[Room]) -> None:
                 now = f"{free_text()}; {awaited}" if awaited else free_text()
-                asked.waits_for(f"room for {wanted_text(missing)}", now)
+                asked.waits_for(f"resources for {wanted_text(missing)}", now)
 
             try:
                 reserve(rooms, deadline_s, _nobody, self._clock, on_wait=on_wait)
@@ -235,9 +229,9 @@ class RayFleet:
         try:
             while missing := self._watch.wait_up(members, _ROUND_S):
                 if self._clock.monotonic_s() >= until_s or self._watch.is_closed:
-                    raise JobBusyError(  # as any other end of the wait
-                        f"resharding to {shards} shards: {_told(missing)} within {deadline_s:g} s; nothing "
-                        "was changed: look at the cluster, and try again"
+                    raise JobBusyError(  # the same error as other failed waits
+                        f"resharding to {shards} shards: {_told(missing)} within {deadline_s:g} s; "
+                        "nothing was changed. Check the cluster and try again"
                     )
                 asked.waits_for(f"{', '.join(one.name for one in missing)} to start")
         except PsError:
@@ -275,18 +269,17 @@ class RayFleet:
         return RayTasks(self._job, self._crew.store, self._clock, lambda: self._watch.is_closed)
 
     def absent(self) -> Mapping[str, str]:
-        """Who is being started for the first time is not missed."""
+        """Return why each failed actor is down. An actor's first start does not count."""
         faults = ((one.name, self._watch.fault_of(one)) for one in self.members)
         return {name: fault for name, fault in faults if fault is not None}
 
     def nudge(self) -> None:
-        """Processes elsewhere send heartbeats often enough."""
+        """Do nothing, because the regular heartbeats are frequent enough."""
 
     def wait_for_change(self, timeout_s: float) -> bool:
         return self._watch.wait_for_change(timeout_s)
 
     def _rooms_to(self, shards: int) -> list[Room]:
-        """What so many shards need beside what there is."""
         there = set(rooms_held(self._job))
         rooms = [
             shard_room(self._job, self._plan, shard) for shard in range(len(self._seats), shards)
@@ -341,7 +334,9 @@ class RayFleet:
             self._watch.add([seat.member for seat in seats])
 
     def _replica(self, number: int, rooms: Mapping[str, range]) -> Member:
-        """In a later run it shares the bundle, and so the machine, of the one before it, which may hold all that is there."""
+        """Describe a replica's actor. In a replacing run, it shares its predecessor's bundle and requests no
+        CPU.
+        """
         job, run = self._job, self._crew.run
         places = (
             (room, numbers.index(number)) for room, numbers in rooms.items() if number in numbers
@@ -366,16 +361,14 @@ class RayFleet:
 
 
 def _shards_held(job: str) -> int:
-    """How many shards a job has rooms for."""
     pattern = re.compile(re.escape(job) + r"\.shard-(\d+)")
     found = (pattern.fullmatch(name) for name in rooms_held(job))
     return max((int(match[1]) + 1 for match in found if match), default=0)
 
 
 def _told(missing: Sequence[Member]) -> str:
-    """Who is not up, and why, as far as is known."""
     return "; ".join(
-        f"{member.name} did not come up" + (f" ({member.fault})" if member.fault else "")
+        f"{member.name} did not start" + (f" ({member.fault})" if member.fault else "")
         for member in missing
     )
 

@@ -1,4 +1,4 @@
-"""Making way for a new run of a job, while the replicas of the old one go on answering (docs/adr/0066)."""
+"""Prepare to replace a running job while its replicas keep serving (docs/adr/0066)."""
 
 from __future__ import annotations
 
@@ -38,27 +38,30 @@ if TYPE_CHECKING:
 _ASK_S = 10.0
 # Opening a source may list a bucket, or wait for a broker.
 _TRY_S = 300.0
-# Workers come to rest, and everything is saved.
+# Time for the workers to pause and for the last checkpoint.
 _HAND_OVER_S = 600.0
-_WITH_A_GAP = "stop it (trilith stop) and start it, which leaves users without answers meanwhile"
+_WITH_A_GAP = "stop it (trilith stop) and start it again, which interrupts serving"
 _NOT_NOW = {
-    "starting": "it is still starting; try again once it learns, or end that start with Ctrl-C",
-    "ended": "it is being stopped; try again, or have trilith stop end what is left of it",
+    "starting": "it is still starting; try again once it is training, or abort that start with Ctrl-C",
+    "ended": "it is being stopped; try again, or run trilith stop to remove what is left of it",
 }
 
 
 @contextmanager
 def alone(job: str) -> Iterator[None]:
-    """Be the one command that replaces a job, until the block or this process ends. Raises NotReplacedError.
+    """Hold the cluster-wide lock for replacing a job. Raises NotReplacedError.
 
-    A placement group has a name that only one can have, goes with its driver, and takes no process.
+    The lock is a placement group, because its name is unique, it dies with its driver, and it needs no
+    process.
     """
     try:
         group = placement_group([{"memory": 1}], name=replacing_name(job))
     except ray.exceptions.RayError as error:
         if not is_being_replaced(job):
             raise
-        raise NotReplacedError(job, "another command is replacing it; wait for that") from error
+        raise NotReplacedError(
+            job, "another command is replacing it; wait for that command to finish"
+        ) from error
     try:
         yield
     finally:
@@ -66,7 +69,7 @@ def alone(job: str) -> Iterator[None]:
 
 
 def is_being_replaced(job: str) -> bool:
-    """Whether some command is within alone()."""
+    """Return whether a command holds the lock for replacing the job."""
     return has_room(replacing_name(job))
 
 
@@ -77,32 +80,34 @@ def check(
     events: EventsPlace | None,
     say: Callable[[str], None],
 ) -> None:
-    """See that a new run can take over from what is there of a job; nothing is changed. plan: the new one's.
+    """Check, without changing anything, that a new run with this plan can replace the job.
 
-    Raises NotReplacedError, and what a start raises for a source or a store that does not fit.
+    Raises NotReplacedError, or the startup error for an incompatible source or store.
     """
     _check_coordinator(job.name)
     old = [one for one in find_replicas(job.name) if one.may_answer]
     why = _obstacle(plan, old) if old else None
     if why is not None:
         raise NotReplacedError(job.name, why)
-    # Where the source is read: this machine may not have it.
+    # Run the check where the source is read, because this machine may not have it.
     node_id = ray.get_runtime_context().get_node_id() if events is None else events.node_id()
     there = NodeAffinitySchedulingStrategy(node_id, soft=events is None)
     task = ray.remote(num_cpus=0, max_retries=0)(_try_out).options(scheduling_strategy=there)
-    answer_of("the cluster", "a look at source and store", task.remote(job, wanted), _TRY_S)
+    answer_of(
+        "the cluster", "the check of the source and the store", task.remote(job, wanted), _TRY_S
+    )
     _check_room(plan, events, replica_rooms(plan.name) if old else {}, say)
     if old and not is_as_wanted(rooms_of(plan.name, plan.cluster)[-1]):
         say(
-            "the new replicas take the room of the old ones: cluster.resources.replica and cluster.replicas_apart "
-            "hold for them from the next stop and start"
+            "the new replicas reuse the old replicas' resources, so changes to "
+            "cluster.resources.replica and cluster.replicas_apart apply only after a stop and start"
         )
 
 
 def hand_over(job: str, say: Callable[[str], None]) -> list[FoundReplica]:
-    """End the run of a job in order, but for its replicas; those of all runs that go on answering.
+    """Stop a job's run gracefully, and return the replicas of all runs that keep serving.
 
-    The other actors are left to be ended. Raises NotReplacedError.
+    The caller must kill the other actors. Raises NotReplacedError.
     """
     handle = find_coordinator(job)
     if handle is not None:
@@ -114,7 +119,8 @@ def hand_over(job: str, say: Callable[[str], None]) -> list[FoundReplica]:
             raise NotReplacedError(job, _NOT_NOW["ended"])
         if ended.get("unsaved") is not None:
             say(
-                f"the new run goes on from the newest checkpoint, and learns again what came after: {ended['unsaved']}"
+                "the new run resumes from the newest checkpoint and retrains on later records: "
+                f"{ended['unsaved']}"
             )
         elif ended:
             say(f"the old run has ended after {ended['examples']:,} examples, all saved")
@@ -138,17 +144,19 @@ def _check_coordinator(job: str) -> None:
 
 
 def _obstacle(plan: Plan, old: Sequence[FoundReplica]) -> str | None:
-    """Why the replicas of a plan cannot take over from these; None: they can."""
+    """Return why the plan's replicas cannot take over from the old ones, or None if they can."""
     replicas = plan.cluster.replicas or 0
     if not replicas:
-        return f"the new run has no replicas, and the old one does; give it some, or {_WITH_A_GAP}"
+        return f"the old run has replicas but the new run has none; add replicas, or {_WITH_A_GAP}"
     for key, new in (("parts", plan.serve.parts), ("processes", plan.serve.processes)):
         if max([new, *(one.standing[key] for one in old if one.standing is not None)]) > 1:
-            return f"with serve.{key}, in the old run or the new one, replicas cannot take over from others; {_WITH_A_GAP}"
+            return (
+                f"replicas cannot be replaced if either run sets serve.{key} above 1; {_WITH_A_GAP}"
+            )
     placed = max((numbers.stop for numbers in replica_rooms(plan.name).values()), default=0)
     if plan.cluster.replicas_apart == "required" and replicas > placed:
         return (
-            "replicas that are added cannot be kept from the machines of the others; set cluster.replicas_apart to "
+            "added replicas cannot be guaranteed separate machines; set cluster.replicas_apart to "
             f"preferred, or {_WITH_A_GAP}"
         )
     return None
@@ -174,13 +182,16 @@ def _check_room(
     if not missing:
         return
     has = "; ".join(resources_text(one) for one in free.values())
-    why = f"even with the room of the old run there is none for {wanted_text(missing)} (machines would have free: {has})"
+    why = (
+        f"even after the old run stops, there are no resources for {wanted_text(missing)} (free per "
+        f"machine: {has})"
+    )
     if not may_grow():
         raise NotReplacedError(
             job,
             f"{why}; add machines, or lower cluster.resources or the numbers of shards, standbys, workers and replicas",
         )
-    say(f"{why}; nothing is learned until the cluster's autoscaler has added machines")
+    say(f"{why}; training pauses until the cluster's autoscaler has added machines")
 
 
 def _held_beside(job: str) -> list[Any]:

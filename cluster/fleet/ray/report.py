@@ -1,4 +1,4 @@
-"""A job on a cluster at a glance, and what it came to: what its coordinator tells whoever asks."""
+"""The status and the final result that a coordinator's actor returns to commands."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class JobGlance:
-    """The job now. process: of the coordinator. step: what is being done before it learns; None: it
-    learns. said: what a person should know, from the number that was asked for. progress: None before
-    it learns. ended: the end of the stream. failure: why it goes no further. serving: addresses of
-    replicas that are there; http: their URLs; admin, events: of those services. page: URL of the status page. stages: seconds that workers have spent, by what on (worker.stages).
-    result: what the job came to, once somebody has ended it in order.
+    """The current status of a job on a cluster.
+
+    process: The coordinator's process ID. said: The new messages for the user.
+    step: The current startup step. It is None once training runs, and `progress` is None until then.
+    ended: The stream has ended. result: Set after a graceful stop.
+    serving, http, admin, events, page: The addresses of the replicas and services.
+    stages: The workers' seconds per stage (worker.stages).
     """
 
     process: str
@@ -38,9 +40,10 @@ class JobGlance:
 
 @dataclass(frozen=True, slots=True)
 class JobResult:
-    """What the job came to. metrics: ProgressiveMetrics.to_dict(). digest: as RunningJob.digest(), None
-    where it was not asked for. unsaved: why the store does not have it all; None: it has. is_handed_over: to a new run, for which its
-    replicas go on answering.
+    """The final result of a job.
+
+    metrics: ProgressiveMetrics.to_dict(). digest: RunningJob.digest(), if requested.
+    unsaved: Why the last checkpoint is incomplete, if it is. is_handed_over: A new run replaces this one.
     """
 
     progress: RunProgress
@@ -51,7 +54,7 @@ class JobResult:
 
 
 def stages_of(workers: Iterable[WorkerHeartbeat]) -> dict[str, float]:
-    """What all workers have spent their time on, in seconds."""
+    """Return the seconds per stage, summed over all workers."""
     spent_s: dict[str, float] = {}
     for worker in workers:
         for stage, seconds in worker.stages.items():

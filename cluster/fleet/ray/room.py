@@ -1,4 +1,4 @@
-"""Whether more shards, or a new run, find room on the cluster: now, once somebody else gives it back, or never."""
+"""Determine whether the cluster has capacity for more shards or a new run: now, later or never."""
 
 from __future__ import annotations
 
@@ -20,51 +20,53 @@ if TYPE_CHECKING:
 
     from trilith.job.operator_sections import NeedsSection
 
-# Ray counts in ten thousandths.
+# Ray counts resources in units of this size.
 _GRAIN = 1e-4
-# A machine that Ray's autoscaler did not start, by the name of its kind.
+# The node type prefix of machines that the autoscaler did not start.
 _BY_HAND = "node_"
 _LISTED = 5
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """One machine of the cluster. held: by the job itself, which keeps it."""
+    """The resources of one cluster machine. `held` is the part that the job itself holds."""
 
     total: Mapping[str, float]
     free: Mapping[str, float]
     held: Mapping[str, float] = field(default_factory=dict)
 
     def left_to_others(self) -> dict[str, float]:
-        """What would be free if nobody but the job were there."""
+        """Return the resources that would be free if only this job ran on the machine."""
         return {name: amount - self.held.get(name, 0.0) for name, amount in self.total.items()}
 
 
 def fits(rooms: Sequence[Room], free: Sequence[Mapping[str, float]]) -> bool:
-    """Whether machines with so much free have room for all. rooms: alike, but for their names."""
+    """Return whether the groups, which must differ only in name, fit into each machine's free resources."""
     if not rooms:
         return True
     first = rooms[0]
     each = [_times(machine, first.bundles[0]) for machine in free]
     if first.apart == "required":
-        # A machine has at most one process of each room.
+        # A machine holds at most one process of each group.
         each = [min(times, len(rooms)) for times in each]
     return sum(each) >= len(rooms) * first.processes
 
 
 def find(rooms: Sequence[Room], machines: Sequence[Machine], *, may_grow: bool) -> str | None:
-    """What is to be waited for until there is room; "": nothing. None: there never will be."""
+    """Describe what could free capacity for the groups. Return "" if they fit now, or None if they never
+    will.
+    """
     if fits(rooms, [machine.free for machine in machines]):
         return ""
     if may_grow:
         return "the cluster's autoscaler may add machines"
     if fits(rooms, [machine.left_to_others() for machine in machines]):
-        return "others hold what is missing, and may give it back"
+        return "other jobs hold the missing resources and may release them"
     return None
 
 
 def machines_for(job: str, beside: Sequence[tuple[str, NeedsSection]]) -> list[Machine]:
-    """The cluster as it is. beside: see room_text()."""
+    """Return the current resources of all live machines. See room_text() for `beside`."""
     free = free_by_node()
     held = _held(job, [(node_id, needs.bundle()) for node_id, needs in beside])
     return [
@@ -77,7 +79,10 @@ def machines_for(job: str, beside: Sequence[tuple[str, NeedsSection]]) -> list[M
 def free_once_ended(
     job: str, beside: Sequence[tuple[str, Mapping[str, float]]], but: Collection[str]
 ) -> dict[str, dict[str, float]]:
-    """What each machine, by its id, has free once a job has ended. beside: what that holds outside of its rooms. but: rooms that stay."""
+    """Return each node's free resources after a job stops, except for its groups named in `but`.
+
+    `beside` lists what the job holds outside its placement groups.
+    """
     free, held = free_by_node(), _held(job, beside, but)
     found: dict[str, dict[str, float]] = {}
     for node in ray.nodes():
@@ -95,9 +100,9 @@ def lacking(
     beside: Sequence[tuple[str | None, str, NeedsSection]],
     free: Mapping[str, Mapping[str, float]],
 ) -> list[Room]:
-    """Who finds no room, where the largest choose first, and each the machine with most to spare.
+    """Return the groups that do not fit if the most demanding go first, each to the emptiest machine.
 
-    beside: single processes: the machine that each must be on (None: any), who it is, and its needs. free: by machine.
+    `beside` lists single processes as (required node or None, description, resources).
     """
     left = {node: dict(amounts) for node, amounts in free.items()}
     wishes = [(node, Room("", what, needs, 1, "preferred")) for node, what, needs in beside]
@@ -131,15 +136,15 @@ def lacking(
 
 
 def may_grow() -> bool:
-    """Whether an autoscaler looks after the cluster, by what it reported last."""
+    """Return whether the cluster has an autoscaler, according to its latest report."""
     if is_autoscaler_v2():
-        return True  # its reports do not tell machines that somebody started
+        return True  # its reports do not distinguish manually started machines
     found = autoscaler_report()
     return found is not None and scales(found)
 
 
 def scales(status: Mapping[str, Any]) -> bool:
-    """Whether a report of Ray's monitor is of an autoscaler, and not of machines that somebody started."""
+    """Return whether a report of Ray's monitor shows machines that an autoscaler started."""
     report = status.get("autoscaler_report") or {}
     kinds = [
         *report.get("active_nodes", {}),
@@ -151,36 +156,34 @@ def scales(status: Mapping[str, Any]) -> bool:
 def awaited_for(
     job: str, rooms: Sequence[Room], beside: Sequence[tuple[str, NeedsSection]]
 ) -> str | None:
-    """See find(), for the cluster as it is; beside: see room_text()."""
+    """Run find() on the current cluster. See room_text() for `beside`."""
     return find(rooms, machines_for(job, beside), may_grow=may_grow())
 
 
 def room_text(job: str, rooms: Sequence[Room], beside: Sequence[tuple[str, NeedsSection]]) -> str:
-    """Whether a job has room for more shards now, or has to wait for it.
+    """Describe whether more shards fit now or must wait. Raises JobBusyError if they never will fit.
 
-    beside: what the job holds outside of its rooms, by Ray's names for machines. Raises JobBusyError where there never
-    will be room.
+    `beside` lists what the job holds outside its placement groups, with the node IDs.
     """
     wanted = wanted_text(rooms)
     awaited = awaited_for(job, rooms, beside)
     if awaited is None:
         raise JobBusyError(
-            f"the cluster has no room for more shards, so nothing was changed; wanted: {wanted}; {free_text()}. Add "
-            "machines, or start the job again with less for each process (cluster.resources) or fewer standbys"
+            f"the cluster has no capacity for more shards, so nothing was changed; needed: {wanted}; "
+            f"{free_text()}. Add machines, or restart the job with lower cluster.resources or fewer "
+            "standbys"
         )
     if awaited:
-        return f"there is no room yet for {wanted}; {free_text()}; {awaited}"
-    return f"there is room for {wanted}"
+        return f"there is no capacity yet for {wanted}; {free_text()}; {awaited}"
+    return f"there is capacity for {wanted}"
 
 
 def wanted_text(rooms: Sequence[Room]) -> str:
-    """What is wanted, on one line."""
     more = f"; {len(rooms) - _LISTED} more such" if len(rooms) > _LISTED else ""
     return "; ".join(map(str, rooms[:_LISTED])) + more
 
 
 def free_text() -> str:
-    """What each machine has free, on one line."""
     lines = free_resources()
     more = f"; {len(lines) - _LISTED} more" if len(lines) > _LISTED else ""
     return "free: " + "; ".join(lines[:_LISTED]) + more
@@ -189,7 +192,6 @@ def free_text() -> str:
 def _held(
     job: str, beside: Sequence[tuple[str, Mapping[str, float]]], but: Collection[str] = ()
 ) -> defaultdict[str, Counter[str]]:
-    """What a job holds, by machine."""
     held = defaultdict[str, Counter[str]](Counter)
     for node_id, bundle in beside:
         held[node_id].update(bundle)
@@ -206,7 +208,6 @@ def _held(
 
 
 def _times(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:
-    """How often a bundle fits."""
     return min(
         math.floor((free.get(name, 0.0) + _GRAIN) / amount) for name, amount in bundle.items()
     )

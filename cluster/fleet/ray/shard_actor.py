@@ -1,6 +1,4 @@
-"""The process of a shard in its seat. It imports what a shard needs, and no more: until it is there
-again after a failure, nobody learns.
-"""
+"""The actor of a shard instance. It imports as little as possible, because its restart stalls training."""
 
 from __future__ import annotations
 
@@ -20,19 +18,18 @@ if TYPE_CHECKING:
 
 
 class JobShardActor(ShardActor):
-    """A process of a shard, ready to be told what to hold."""
+    """A shard server's actor, which starts empty."""
 
     def __init__(self, spec: ShardActorSpec, holds: ShardSpec) -> None:
-        """holds: a shard like the one it will be told to hold: what that takes is compiled."""
+        """Compile the kernels for a shard like `holds`, then start the server."""
         settle(self)
         warm_up(holds)
         super().__init__(spec)
 
 
 def settle(actor: object) -> None:
-    """Set the process of an actor up: its name, turns of its threads, and what it logs."""
-    # Ray calls a process after the class of its actor, and all of a job's shards would look the same in ps:
-    # ray::clicks.shard-0.1, not ray::JobShardActor.
+    """Set up an actor's process: its name, thread switch interval and logging."""
+    # Ray names a process after its actor class. Make ps show ray::clicks.shard-0.1, not ray::JobShardActor.
     type(actor).__name__ = ray.get_runtime_context().get_actor_name() or type(actor).__name__
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     configure_logging()

@@ -1,4 +1,4 @@
-"""A job on its way to other machines: the text of its file, and what it needs to mean the same there."""
+"""A job in a form that can be sent to other machines: its file's text and the context to resolve it."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 
 
 class Shipped(Protocol):
-    """What can be pickled, and gives the same plan on every machine."""
+    """A picklable job that resolves to the same plan on every machine."""
 
     @property
     def name(self) -> str:
-        """Of the job."""
+        """The job's name."""
         ...
 
     def plan(self, *, source: bool, events_at: str | None = None) -> Plan:
@@ -38,17 +38,17 @@ class Shipped(Protocol):
         ...
 
     def difference(self, other: Shipped) -> str | None:
-        """In words, why this is not the same job as another of that name; None: it is."""
+        """Describe how this job differs from another of the same name, or return None if they are equal."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class JobText:
-    """A job file, as whoever started the job had it.
+    """A job file's text, with the options and environment of the command that started the job.
 
-    file, folder: its name, and where its relative paths begin, there and everywhere. environment: the
-    variables it speaks of. keep_going: however many records cannot be used. store, init_from: URLs instead of the file's. serve: whether replicas are wanted even
-    where the cluster section names none. base: the job that learns the base; None: there is none.
+    folder: The base of relative paths on every machine. environment: The variables that the text uses.
+    store, init_from: URLs that override the file's. keep_going: Allow any number of invalid records.
+    serve: Start replicas even if the cluster section sets none. base: The job that trains the base model.
     """
 
     name: str
@@ -76,7 +76,7 @@ class JobText:
         serve: bool = False,
         keep_going: bool = False,
     ) -> JobText:
-        """Of a file of this machine. Raises JobFileError for what cannot run on a cluster."""
+        """Read a local job file. Raises JobFileError if the job cannot run on a cluster."""
         from trilith.job import load_job
 
         job = load_job(job_file)
@@ -126,16 +126,16 @@ class JobText:
 
     def difference(self, other: Shipped) -> str | None:
         if not isinstance(other, JobText):
-            return "it is of another kind"
+            return "it is a different kind of job"
         if self.text != other.text:
-            return f"its job file ({other.file}) reads otherwise"
+            return f"its job file differs from {other.file}"
         if replace(self, file="") != replace(other, file=""):
-            return "it was started with other options, or other values of environment variables"
+            return "it was started with different options or environment variables"
         return None
 
 
 def _from_here(url: str | None) -> str | None:
-    """A path from the working directory means the same on every machine; a URL does."""
+    """Make a local path absolute, so that it means the same on every machine. URLs are unchanged."""
     if not url or "://" in url:
         return url
     return os.path.normpath(local_path(url, Path.cwd()))

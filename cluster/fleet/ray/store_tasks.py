@@ -1,4 +1,4 @@
-"""Store tasks as Ray tasks: all shards at once, each on a machine of its shard, retried if lost (ADR 0075)."""
+"""Run store tasks as parallel Ray tasks, each on a machine of its shard, with retries (ADR 0075)."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class _Heartbeat(NamedTuple):
 
 @dataclass(slots=True)
 class _Attempt(Generic[R]):
-    """One run of a task. heartbeats: Ray's generator of them. heard_s: when the last one came."""
+    """One attempt at a task, with Ray's generator of its heartbeats and the time of the last one."""
 
     task: StoreTask[R]
     number: int
@@ -73,13 +73,13 @@ class _Attempt(Generic[R]):
 
 
 class _LostError(Exception):
-    """An attempt failed in a way that another one, on another machine, may not."""
+    """An attempt failed, but a retry on another machine may succeed."""
 
 
 class RayTasks:
     """A ps.store.tasks.RunTasks on a Ray cluster. Thread-safe.
 
-    url: of the store, as shards get it. is_closed: whether the coordinator has stopped; its tasks are then cancelled.
+    `url` is the store's URL as the shards get it. Tasks are canceled when `is_closed` returns True.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class RayTasks:
         tasks: Sequence[StoreTask[R]],
         on_written: OnWritten | None = None,
     ) -> list[R]:
-        """Run the tasks at once. Raises StoreUnavailableError if all attempts at one are lost."""
+        """Run the tasks in parallel. Raises StoreUnavailableError if every attempt at a task fails."""
         expected = _Expected(self._url, read_identity(location), code_fingerprint())
         attention = Attention(self._clock)
         attempts: list[_Attempt[R]] = []
@@ -178,7 +178,7 @@ def _cancel(attempt: _Attempt[R]) -> None:
 
 @cache
 def _remote() -> Any:
-    """Return the Ray task. It asks for no CPU, because the job's placement groups may hold them all."""
+    """Return the Ray task. It requests no CPU, because the job's placement groups may hold them all."""
     return ray.remote(num_cpus=0, max_retries=0)(_run)
 
 
@@ -204,7 +204,7 @@ def _open(expected: _Expected, task: StoreTask[R]) -> Location:
     if code_fingerprint() != expected.fingerprint:
         raise CodeMismatchError(str(task), node, expected.fingerprint, code_fingerprint())
     location = open_location(expected.url)
-    # Otherwise the files that it misses would be taken for damage of the checkpoint.
+    # Otherwise missing files would be mistaken for a damaged checkpoint.
     if read_identity(location) != expected.identity:
-        raise StoreUnavailableError(f"node {node} does not find the job's store at {location.url}")
+        raise StoreUnavailableError(f"node {node} cannot find the job's store at {location.url}")
     return location

@@ -1,9 +1,8 @@
-"""Watching actors: who is up, who has gone, and that what has gone comes back.
+"""Supervise a job's actors, and restart those that die or hang.
 
-Of every actor one call is pending that only its end answers (stay), so that the end of a process is
-known at once, whoever killed it. Ray starts it again; what Ray has given up is made anew.
-
-A process that hangs has not ended: it is asked for a sign of life every second, and killed where it gives none.
+Each actor has a pending stay() call, which fails as soon as its process dies. Ray restarts the process, and
+this module recreates actors that Ray has given up on. Each process is also pinged every second, and killed if
+it stops responding.
 """
 
 from __future__ import annotations
@@ -31,63 +30,63 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How long a round waits for news; also how soon a member that is added is looked at.
+# How long a round waits for events. This also bounds the delay until a new actor is noticed.
 _ROUND_S = 0.1
-# Ray needs over a second to start a process again; until then it answers at once that there is none.
+# Ray needs over a second to restart a process, and calls fail immediately until then.
 _AGAIN_S = 0.1
-# What failed while it was made is likely to fail again.
+# An actor whose constructor failed is likely to fail again.
 _ANEW_S = 2.0
 _CLOSE_S = 10.0
-# How often each is asked how it stands, and after how many seconds without an answer it hangs. A busy process answers:
-# it has threads for that.
+# The ping interval, and the silence after which a process counts as hung. A busy process still responds,
+# because it has spare threads.
 _PULSE_S, HUNG_S = 1.0, 5.0
-# Beyond so many members, each is asked less often. Workers and failed seals report a silent shard sooner.
+# With more actors, each is pinged less often. Workers and failed seals report a silent shard sooner.
 _PULSES_PER_S = 48
 # Rounds get longer beyond 64 members. The death of a process still ends a round at once.
 _VISITS_PER_S = 640
-# After so long people are told that it does not answer.
+# After this long, the status reports the process as unresponsive.
 _LATE_S = 2.0
-# One that has never answered may be waiting for room, or compile kernels, which takes minutes the first time on a machine.
+# A new process may be waiting for resources or compiling kernels, which first takes minutes.
 _BEGIN_S = 300.0
-# One that hung, was replaced and hangs again may only be short of processor time, and starting it takes more of that: it has
-# four times as long at most, and less again after so many seconds.
+# A process that hangs again after a restart may only lack CPU, which restarts make worse. Its timeout doubles
+# up to twice, and resets after a calm period.
 _MOST_DOUBLED, _CALM_S = 2, 120.0
 _LONGEST_S = 60.0
-# Another process is there by then, unless there is no room for it.
+# A replacement process is up within this time, unless the cluster lacks capacity.
 _BACK_S = 60.0
 
 
 @dataclass(slots=True)
 class Patience:
-    """How long a process may be silent until it counts as hung: longer each time it was replaced lately, and so many
-    times as long as others are silent too, since then their machine is short of time.
+    """The adaptive timeout after which a silent process counts as hung.
+
+    It grows with recent restarts, and with the number of silent processes, which suggests overloaded
+    machines.
     """
 
     times: int = 0
     last_s: float = float("-inf")
 
     def seconds(self, now_s: float, silent: int = 1) -> float:
-        """now_s: by a clock that only goes while somebody listens. silent: how many do not answer now."""
+        """Return the timeout if `silent` processes are silent. `now_s` excludes pauses of this process."""
         if now_s - self.last_s > _CALM_S:
             self.times = 0
         doubled = min(self.times, _MOST_DOUBLED)
         return min(HUNG_S * 2.0**doubled * max(silent, 1), _LONGEST_S)
 
     def spend(self, now_s: float) -> None:
-        """The process is replaced."""
+        """Record that the process is being restarted."""
         self.times, self.last_s = self.times + 1, now_s
 
 
 @dataclass(eq=False)
 class Member:
-    """One actor, over all its processes. actor: its name. make: finds the actor, or makes it; may be called again.
+    """One supervised actor, across its restarts. Times are on the watcher's pause-aware clock.
 
-    handle: the actor, None before there is one. process: of the one that is up, as it says itself;
-    None while it is down or starting. fault: why it is not up, as far as that is known; is_broken: Ray
-    has given it up, as where it failed while it was made, or it cannot be made anew. greeting: what it answered to hello.
-    missed_s: it was up, and is not since then; has_hung: nor did it end by itself. asked_s: when hello_call was made;
-    begun_s: since when its process is known to have begun, though it has not answered: all in seconds of the watch's
-    attention. The rest is the watch's own.
+    actor: Its Ray name. make: Gets or creates the actor. process: The live process's ID, else None.
+    fault: Why it is down, if known. is_broken: Ray gave up on it, or it cannot be recreated.
+    greeting: Its latest hello() response. missed_s: When it went down. has_hung: It was killed as hung.
+    asked_s: When hello_call was sent. begun_s: Since when its process is known to run without responding.
     """
 
     name: str
@@ -109,10 +108,7 @@ class Member:
 
 
 class Watch:
-    """The thread that watches members. Everything else may be called from any thread.
-
-    say: told who has gone, and who is back.
-    """
+    """A background thread that supervises actors. `say` reports those that die or return. Thread-safe."""
 
     def __init__(self, clock: Clock, say: Callable[[str], None]) -> None:
         self._clock = clock
@@ -128,7 +124,6 @@ class Watch:
 
     @property
     def is_closed(self) -> bool:
-        """Whether close() was called: nobody comes up any more, as far as this knows."""
         return self._closed
 
     @property
@@ -140,12 +135,12 @@ class Watch:
         self._thread.start()
 
     def let_go(self) -> None:
-        """From now on, whoever ends has ended: nobody is started again, but by Ray."""
+        """Stop restarting actors that exit. Ray may still restart them."""
         with self._changed:
             self._ending = True
 
     def close(self) -> None:
-        """Watch no more; what runs goes on."""
+        """Stop supervising. The actors keep running."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -153,35 +148,34 @@ class Watch:
             self._thread.join(_CLOSE_S)
 
     def add(self, members: Sequence[Member]) -> None:
-        """Have them run from now on."""
+        """Start and supervise these actors."""
         with self._changed:
             self._members += members
 
     def remove(self, members: Sequence[Member]) -> None:
-        """Look after them no more: what becomes of them is the caller's business."""
+        """Stop supervising these actors, without killing them."""
         with self._changed:
             self._members = [one for one in self._members if one not in members]
 
     def miss(self, members: Sequence[Member]) -> None:
-        """They were up before anybody watched: those that are not up are missed from now on."""
+        """Mark those of these previously started actors that are not up as down."""
         with self._changed:
             for member in members:
                 if member.process is None and member.missed_s is None:
                     member.missed_s = self._looked_s
 
     def fault_of(self, member: Member) -> str | None:
-        """Why a member that was up is away; None: it is not. One that is late to answer may hang."""
+        """Return why an actor that was up is now down or slow to respond, or None."""
         if member.missed_s is not None:
             return _why_missed(member, self._looked_s - member.missed_s)
         late_s = self._looked_s - member.asked_s
         if member.process is None or member.hello_call is None or late_s < _LATE_S:
             return None
-        return f"no answer for {late_s:.0f} s"
+        return f"no response for {late_s:.0f} s"
 
     def wait_for_change(self, timeout_s: float) -> bool:
-        """Wait until a process has come or gone since the last call; False where none did in time.
-
-        One thread's.
+        """Wait until a process has started or exited since the last call, or return False. For one thread
+        only.
         """
         with self._changed:
             self._changed.wait_for(lambda: self._changes != self._seen or self._closed, timeout_s)
@@ -189,7 +183,7 @@ class Watch:
             return changed
 
     def wait_up(self, members: Sequence[Member], timeout_s: float) -> list[Member]:
-        """Wait until all are up; those that are not."""
+        """Wait until all these actors are up, and return those that are not."""
         with self._changed:
             self._changed.wait_for(
                 lambda: self._closed or all(one.process is not None for one in members), timeout_s
@@ -197,7 +191,7 @@ class Watch:
             return [one for one in members if one.process is None]
 
     def wait_down(self, members: Sequence[Member], timeout_s: float) -> bool:
-        """Wait until none of them is up; False where one still is."""
+        """Wait until all these actors are down. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(
                 lambda: self._closed or all(one.process is None for one in members), timeout_s
@@ -210,8 +204,8 @@ class Watch:
             try:
                 self._round(members)
             except Exception:
-                # Ray between two states, or the cluster going down: the next round sees it anew.
-                logger.exception("watching goes on")
+                # Ray is in a transient state or shutting down, so retry in the next round.
+                logger.exception("checking the job's actors failed; retrying")
                 self._pause()
 
     def _round(self, members: Sequence[Member]) -> None:
@@ -244,12 +238,13 @@ class Watch:
         if not news:
             self._pause()
             return
-        # A round costs time for every member, so a pulse does not end it. All responses are collected afterwards.
+        # A round costs time for every actor, so a ping response does not end it. Responses are collected
+        # after it.
         round_s = max(_ROUND_S, min(len(members) / _VISITS_PER_S, _PULSE_S / 2))
         ray.wait(news, num_returns=1, timeout=round_s, fetch_local=False)
         ready, _ = ray.wait([*pending], num_returns=len(pending), timeout=0, fetch_local=False)
         for ref in ready:
-            # If a member has gone, its other call no longer counts.
+            # If an actor has died, its other call no longer counts.
             if ref in (pending[ref].stay_call, pending[ref].hello_call):
                 self._answered(pending[ref], ref)
 
@@ -258,10 +253,10 @@ class Watch:
             self._changed.wait_for(lambda: self._closed, _ROUND_S)
 
     def _begin(self, member: Member, looked_s: float) -> None:
-        """Have the actor there; ask it to stay, then who it is: the two are answered by one process."""
+        """Get or create the actor, then call stay() before hello(), so that one process receives both."""
         try:
             member.handle = member.make()
-            # In ps, Ray names a process after the call that began last, and this one does not end.
+            # In ps, Ray names a process after its latest call, and this call never returns.
             member.stay_call = member.handle.stay.options(name=member.actor).remote()
             member.hello_call, member.asked_s = member.handle.hello.remote(), looked_s
         except (RayError, ValueError) as error:
@@ -269,18 +264,16 @@ class Watch:
             self._gone(member, error, _ANEW_S)
 
     def _begin_anew(self, member: Member, looked_s: float) -> None:
-        """Have another process for one that has never answered: it may hang since it began."""
+        """Restart a process that has never responded, because it may have hung while starting."""
         if self._ending or member.handle is None or not is_current_process():
             return
-        self._say(f"{member.name} has not begun after {_BEGIN_S:g} s; it is started again")
+        self._say(f"{member.name} has not started after {_BEGIN_S:g} s; restarting it")
         self._end_process(member)
-        # What waits for its first process may be answered by the next, or fail.
+        # The pending call may or may not reach the next process, so send a new one.
         member.hello_call, member.asked_s = member.handle.hello.remote(), looked_s
 
     def _find_begun(self, members: Sequence[Member], looked_s: float) -> None:
-        """Look which processes have begun among those that have not answered yet: they hang, and did before there was this
-        watch.
-        """
+        """Find processes that run but have never responded. They may have hung before this watcher started."""
         unheard = [one for one in members if one.process is None and one.hello_call is not None]
         if not unheard or looked_s - self._asked_ray_s < _PULSE_S:
             return
@@ -291,7 +284,7 @@ class Watch:
             member.begun_s = (member.begun_s or looked_s) if is_late else None
 
     def _feel_pulse(self, member: Member, looked_s: float, every_s: float) -> None:
-        """Ask one that is up whether it still is, or give it up where it has not answered."""
+        """Ping a live actor, or restart it if its last ping has timed out."""
         silent_s = looked_s - member.asked_s
         if member.hello_call is None and silent_s >= every_s and member.handle is not None:
             member.hello_call, member.asked_s = member.handle.hello.remote(), looked_s
@@ -299,21 +292,21 @@ class Watch:
             self._give_up_silent(member, member.asked_s, looked_s)
 
     def _give_up_silent(self, member: Member, since_s: float, looked_s: float) -> None:
-        """Have a process replaced that has been silent for so long that it hangs."""
+        """Restart a process if it has been silent for longer than its timeout."""
         longest_s = member.patience.seconds(looked_s, self._silent)
         if self._ending or looked_s - since_s < longest_s:
             return
-        # This waits while the head cannot be reached. By then the member may have answered, or this process may turn out
-        # to be the one that was cut off.
+        # This blocks while the head is unreachable. By then the actor may have responded, or this process may
+        # turn out to be the one that was cut off.
         if not is_current_process() or _has_answered(member):
             return
         member.patience.spend(looked_s)
         with self._changed:
-            member.process, member.fault = None, f"no answer for {longest_s:g} s"
+            member.process, member.fault = None, f"no response for {longest_s:g} s"
             self._tell()
         member.missed_s, member.has_hung = looked_s, True
         member.hello_call = member.begun_s = None
-        self._say(f"{member.name} hangs, without an answer for {longest_s:g} s; it is replaced")
+        self._say(f"{member.name} is hung (no response for {longest_s:g} s); restarting it")
         if member.handle is not None:
             end_hung(member.handle, member.actor)
 
@@ -321,7 +314,7 @@ class Watch:
         try:
             answer = ray.get(ref, timeout=0)
         except RayTaskError as error:
-            # It runs, and has failed all the same: another process has to begin anew.
+            # The process runs but the call failed, so restart it.
             self._gone(member, error, _ANEW_S)
             member.is_broken = member.missed_s is not None
             self._end_process(member)
@@ -332,7 +325,7 @@ class Watch:
             self._gone(member, error, _ANEW_S if for_good else _AGAIN_S)
             return
         if ref == member.stay_call:
-            self._gone(member, None, _ANEW_S)  # ended in order
+            self._gone(member, None, _ANEW_S)  # it stopped gracefully
             self._end_process(member)
             return
         member.hello_call = member.begun_s = None
@@ -347,7 +340,6 @@ class Watch:
             self._say(f"{member.name} is up again")
 
     def _end_process(self, member: Member) -> None:
-        """Have Ray start its actor again."""
         if member.handle is not None and not self._ending:
             ray.kill(member.handle, no_restart=False)
 
@@ -364,7 +356,7 @@ class Watch:
         if has_gone:
             member.missed_s = self._looked_s
             why = f" ({fault})" if isinstance(error, RayTaskError) else ""
-            self._say(f"{member.name} has ended{why}; it is started again")
+            self._say(f"{member.name} has exited{why}; restarting it")
 
     def _tell(self) -> None:
         self._changes += 1
@@ -378,16 +370,18 @@ def _has_answered(member: Member) -> bool:
 
 def _why_missed(member: Member, away_s: float) -> str:
     if member.is_broken and member.fault:
-        return f"it cannot be started again: {member.fault}"
+        return f"it cannot be restarted: {member.fault}"
     if member.begun_s is not None:
-        return "its process does not answer"
-    what = "it hung" if member.has_hung else "its process has ended"
+        return "its process does not respond"
+    what = "it hung" if member.has_hung else "its process exited"
     if away_s < _BACK_S:
-        return f"{what}, and is started again"
-    return f"{what}, and has not come back for {away_s:.0f} s: see whether the cluster has room for it (ray status)"
+        return f"{what}, and is being restarted"
+    return (
+        f"{what}, and has been down for {away_s:.0f} s; check that the cluster has capacity for it (ray "
+        "status)"
+    )
 
 
 def _process_of(greeting: Any) -> str:
-    """Of a host's status, a report, or a worker's hello."""
     process: str = getattr(greeting, "identity", greeting).process
     return process
