@@ -1,4 +1,4 @@
-"""Names for the array types that cross module borders."""
+"""Type aliases for NumPy arrays."""
 
 from __future__ import annotations
 
@@ -15,5 +15,5 @@ F32 = npt.NDArray[np.float32]
 F64 = npt.NDArray[np.float64]
 Bool = npt.NDArray[np.bool_]
 
-# A whole number as kernels pass it around: numba knows one kind, the type checker two.
+# An integer in a kernel. Numba treats these two types as one, but the type checker does not.
 Int = int | np.int64

@@ -1,4 +1,4 @@
-"""The one place that reads the machine's clocks; everything else is handed a Clock."""
+"""The Clock interface and its implementations. No other module reads the system clocks directly."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Wall time for stamps and staleness, monotonic time for intervals."""
+    """A source of wall time, for timestamps and staleness, and of monotonic time, for intervals."""
 
     def now_us(self) -> int:
-        """Wall time in microseconds since the Unix epoch."""
+        """Return the wall time in microseconds since the Unix epoch."""
         ...
 
     def monotonic_s(self) -> float:
-        """Seconds that never run backwards, from an arbitrary origin."""
+        """Return monotonic time in seconds, from an arbitrary origin."""
         ...
 
 
 def thread_processor_s() -> float:
-    """Seconds of processor that the calling thread has taken."""
+    """Return the CPU time that the calling thread has used, in seconds."""
     return time.thread_time()
 
 
 class SystemClock:
-    """The machine's own clocks."""
+    """A Clock that reads the system's wall and monotonic clocks."""
 
     def now_us(self) -> int:
         return time.time_ns() // 1_000
@@ -36,18 +36,16 @@ class SystemClock:
 
 @dataclass
 class ManualClock:
-    """A clock that moves only when told to; for tests and for replays."""
+    """A Clock that is advanced explicitly, for tests and replays."""
 
     time_us: int = 0
 
     def now_us(self) -> int:
-        """The time it was set to, in microseconds."""
         return self.time_us
 
     def monotonic_s(self) -> float:
-        """The same time, in seconds."""
         return self.time_us / 1e6
 
     def advance_s(self, seconds: float) -> None:
-        """Move both readings forward."""
+        """Advance both the wall time and the monotonic time."""
         self.time_us += int(seconds * 1e6)

@@ -1,4 +1,4 @@
-"""The tree of errors of the parameter server; each carries its facts and says what to do."""
+"""The exceptions of the parameter server. Each keeps its details as attributes."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from trilith.base.redaction import redacted
 
 
 class PortableError(Exception):
-    """An error that can be pickled with its facts, whatever its __init__ takes.
+    """An exception that can be pickled with its attributes, whatever the signature of its __init__.
 
-    Its text never has the credentials of a URL, whoever wrote it.
+    Credentials in URLs are always redacted from its message.
     """
 
     def __str__(self) -> str:
         return redacted(super().__str__())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Class, message and facts, set again without going through __init__."""
+        """Pickle the class, message and attributes, so that unpickling bypasses __init__."""
         return _revived, (type(self), self.args), self.__dict__
 
 
@@ -26,11 +26,11 @@ def _revived(kind: type[PortableError], args: tuple[object, ...]) -> PortableErr
 
 
 class PsError(PortableError):
-    """Anything the parameter server refuses or fails to do."""
+    """The base class of all parameter server errors."""
 
 
 class SpecError(PsError):
-    """A specification that cannot work; the message says what to change."""
+    """A specification is invalid. The message explains what to change."""
 
 
 class UnknownTableError(PsError):
@@ -39,27 +39,27 @@ class UnknownTableError(PsError):
     def __init__(self, table: str, known: list[str]) -> None:
         self.table = table
         self.known = known
-        super().__init__(f"no table {table!r} here; this shard has {', '.join(known) or 'none'}")
+        super().__init__(f"unknown table {table!r}; this shard has {', '.join(known) or 'none'}")
 
 
 class ShapeError(PsError):
-    """An array of the wrong shape or dtype; nothing was applied."""
+    """An array has the wrong shape or dtype. No update was applied."""
 
 
 class NonFiniteGradientError(PsError):
-    """A push carried a NaN, an infinity or an absurdly large number; nothing was applied."""
+    """A push contains a NaN, infinite or excessively large gradient. No update was applied."""
 
     def __init__(self, where: str, limit: float) -> None:
         self.where = where
         self.limit = limit
         super().__init__(
-            f"gradient for {where} is not finite or exceeds {limit:g}; the push was dropped whole. "
-            "Lower the learning rate or look for bad input in this span."
+            f"the gradient for {where} is not finite or exceeds {limit:g}, so the whole push was "
+            "dropped. Lower the learning rate or check this batch for bad input."
         )
 
 
 class TableFullError(PsError):
-    """A table reached capacity_rows and may not evict; nothing was applied."""
+    """A table reached capacity_rows and eviction is disabled. No update was applied."""
 
     def __init__(self, table: str, capacity_rows: int) -> None:
         self.table = table
@@ -71,7 +71,7 @@ class TableFullError(PsError):
 
 
 class PositionGapError(PsError):
-    """A push begins inside or beyond what the shard expects next; nothing was applied."""
+    """A push does not start at the stream offset that the shard expects. No update was applied."""
 
     def __init__(self, partition: str, expected: int, begin: int, end: int) -> None:
         self.partition = partition
@@ -79,83 +79,83 @@ class PositionGapError(PsError):
         self.begin = begin
         self.end = end
         super().__init__(
-            f"push [{begin}, {end}) of partition {partition!r} does not fit: this shard has applied "
-            f"up to {expected}; cut batches at the positions the shards report"
+            f"the push for offsets [{begin}, {end}) of partition {partition!r} does not start at this "
+            f"shard's position, {expected}; split batches at the positions that the shards report"
         )
 
 
 class StaleGenerationError(PsError):
-    """A push from a worker that no longer owns its partition; nothing was applied."""
+    """A push came from a worker that no longer owns the partition. No update was applied."""
 
     def __init__(self, partition: str, current: int, sent: int) -> None:
         self.partition = partition
         self.current = current
         self.sent = sent
         super().__init__(
-            f"partition {partition!r} is owned at generation {current}, the push is of {sent}; "
-            "this worker has been replaced and must stop"
+            f"partition {partition!r} is owned by generation {current}, but the push is from generation "
+            f"{sent}; this worker has been replaced and must stop"
         )
 
 
 class BlockError(PsError):
-    """A block that cannot be applied or read."""
+    """A block of model updates cannot be read or applied."""
 
 
 class BlockGapError(BlockError):
-    """A block that does not follow the reader's cursor: read a base block, then go on."""
+    """A block does not directly follow the reader's cursor. The reader must reload a base snapshot."""
 
     def __init__(self, shard: int, expected: int, found: int) -> None:
         self.shard = shard
         self.expected = expected
         self.found = found
         super().__init__(
-            f"shard {shard}: expected epoch {expected}, found {found}; start again from a base block"
+            f"shard {shard}: expected the block of epoch {expected} but found epoch {found}; reload "
+            "from a base snapshot"
         )
 
 
 class ForeignBlockError(BlockError):
-    """A block of another model, shard or generation."""
+    """A block belongs to a different model, shard or generation."""
 
 
 class CorruptBlockError(BlockError):
-    """Bytes that are not a whole, unaltered block."""
+    """A serialized block is truncated or corrupt."""
 
 
 class StoreError(PsError):
-    """A block store that cannot be read or written."""
+    """The checkpoint store cannot be read or written."""
 
 
 class StoreUnavailableError(StoreError):
-    """The store did not do what was asked, or not in time; nothing half-written will be read."""
+    """A checkpoint store operation failed or timed out. Partial writes are never visible to readers."""
 
 
 class StoreInUseError(StoreError):
-    """Another process writes to the store."""
+    """Another process is writing to the checkpoint store."""
 
     def __init__(self, url: str, holder: str) -> None:
         self.url = url
         self.holder = holder
         super().__init__(
-            f"store {url} is being written by {holder}; stop that process, or give this job a store "
-            "of its own"
+            f"store {url} is in use by {holder}; stop that process, or give this job its own store"
         )
 
 
 class FencedError(StoreError):
-    """A writer of a later generation has taken over: this one must stop."""
+    """A newer writer has taken over the checkpoint store, so this process must stop."""
 
     def __init__(self, url: str, own: int, newest: int) -> None:
         self.url = url
         self.own = own
         self.newest = newest
         super().__init__(
-            f"store {url} has been taken over at generation {newest}, this process writes at "
-            f"{own}; it has been replaced and must stop"
+            f"store {url} was taken over by a writer of generation {newest}; this process (generation "
+            f"{own}) has been replaced and must stop"
         )
 
 
 class FileMissingError(StoreError):
-    """A file of a store that is not there."""
+    """A file is missing from the checkpoint store."""
 
     def __init__(self, url: str, name: str) -> None:
         self.url = url
@@ -164,18 +164,18 @@ class FileMissingError(StoreError):
 
 
 class ForeignFileError(StoreError):
-    """A whole file of a store, of a version of its format that this program does not read."""
+    """A file in the checkpoint store is intact, but this release cannot read its format version."""
 
     def __init__(self, name: str, found: int, known: int) -> None:
         self.name = name
         super().__init__(
-            f"{name} is of format version {found}, this program reads version {known}; read it with "
-            "the release that wrote it"
+            f"{name} has format version {found}, but this release reads version {known}; use the "
+            "release that wrote the file"
         )
 
 
 class CorruptFileError(StoreError):
-    """A file of a store that is not whole: cut short, altered, or another file under its name."""
+    """A file in the checkpoint store is truncated, corrupt, or not the file that its name indicates."""
 
     def __init__(self, name: str, fault: str) -> None:
         self.name = name
@@ -184,13 +184,13 @@ class CorruptFileError(StoreError):
 
 
 class NoCheckpointError(StoreError):
-    """No checkpoint of the store, or not the one asked for, can be read whole."""
+    """The store has no readable checkpoint, or the requested checkpoint cannot be read."""
 
 
 class IncompatibleModelError(StoreError):
-    """Features, tables or dense variables of the job mean something else than those of the store.
+    """The job's features, tables or dense variables are incompatible with those in the checkpoint store.
 
-    differences: one line each.
+    differences: One line of text per incompatibility.
     """
 
     def __init__(self, url: str, differences: list[str]) -> None:
@@ -198,96 +198,98 @@ class IncompatibleModelError(StoreError):
         self.differences = differences
         listed = "\n".join(f"  - {difference}" for difference in differences)
         super().__init__(
-            f"the job no longer matches store {url}:\n{listed}\nchange the job back, give it another "
-            "store, give a feature that changed another name, or name what may begin afresh (trilith "
-            "train --reset NAME)"
+            f"the job no longer matches store {url}:\n{listed}\nrevert the change, use another store, "
+            "rename the changed feature, or reset it (trilith train --reset NAME)"
         )
 
 
 class SealInProgressError(PsError):
-    """An epoch is being sealed; gather() it to its end first."""
+    """An epoch is still being sealed. Call gather() until it finishes."""
 
 
 class JobBusyError(PsError):
-    """The job did not come to a moment between two batches within the deadline."""
+    """The job could not be paused between two batches before the deadline."""
 
 
 class OperationCancelledError(JobBusyError):
-    """An operation was cancelled while it only waited; nothing was changed."""
+    """An operation was canceled while it was waiting to start. Nothing was changed."""
 
 
 class NoStoreError(PsError):
-    """The job has no block store, so there is nothing to save to or go back to."""
+    """An operation needs a checkpoint store, but the job has none."""
 
     def __init__(self, asked: str) -> None:
         self.asked = asked
         super().__init__(
-            f"{asked} needs a block store, and this job has none; add store: {{url: ...}} to the job "
-            "file, or run it with --store URL"
+            f"{asked} needs a checkpoint store, but this job has none; add store: {{url: ...}} to the "
+            "job file, or run the job with --store URL"
         )
 
 
 class ShardUnavailableError(PsError):
-    """A shard's process did not answer, or not in time; what was asked may have taken effect."""
+    """A shard process did not respond in time. The request may or may not have taken effect."""
 
     def __init__(self, where: str, why: str) -> None:
         self.where = where
         self.why = why
         super().__init__(
-            f"{where} does not answer ({why}); it is being replaced, or cannot be reached from here"
+            f"{where} is not responding ({why}); it is either being replaced or unreachable from here"
         )
 
 
 class NotLeadingError(PsError):
-    """A process was asked for what only the leader of that shard does: look at the routing table again."""
+    """A request for a shard's leader reached another process. Refresh the routing table."""
 
     def __init__(self, where: str, asked: str, holds: str) -> None:
         self.where = where
         self.asked = asked
         self.holds = holds
         super().__init__(
-            f"{where} was asked for {asked}, and {holds}; look up who leads that shard now"
+            f"{where} rejected a request for {asked} because {holds}; look up the current leader of the "
+            "shard"
         )
 
 
 class StaleTermError(PsError):
-    """A command of a coordinator that has been replaced; nothing was done."""
+    """A command came from a coordinator that has been replaced. The command was ignored."""
 
     def __init__(self, current: int, sent: int) -> None:
         self.current = current
         self.sent = sent
         super().__init__(
-            f"a command of term {sent}, the coordinator's is {current} by now; whoever sent it has "
-            "been replaced and must stop"
+            f"rejected a command from coordinator term {sent}, because the current term is {current}; "
+            "the sender has been replaced and must stop"
         )
 
 
 class CorruptMessageError(PsError):
-    """Bytes between processes that are not a whole, unaltered message of this version."""
+    """A message between processes is truncated, corrupt or from another protocol version."""
 
 
 class TokenRefusedError(PsError):
-    """A process does not accept the token of whoever called it."""
+    """A process rejected the caller's authentication token."""
 
     def __init__(self, where: str) -> None:
         self.where = where
         super().__init__(
-            f"{where} refuses the token; only processes of one job may call each other, so this one "
-            "was started for another, or the address is another job's by now"
+            f"{where} rejected the token; only processes of the same job may connect, so either the "
+            "caller belongs to another job or another job now uses this address"
         )
 
 
 class ShardFaultError(PsError):
-    """A shard's process failed at what it was asked, by a fault of its own."""
+    """A request failed because of an internal error in the shard's process."""
 
     def __init__(self, asked: str, fault: str) -> None:
         self.asked = asked
         self.fault = fault
-        super().__init__(f"{asked} failed within the shard's process ({fault}); see its log")
+        super().__init__(
+            f"{asked} failed inside the shard's process ({fault}); see that process's log"
+        )
 
 
 class CodeMismatchError(PsError):
-    """A process of the job runs other code than the rest, and is not used."""
+    """A process runs a different code version than the rest of the job, so the job does not use it."""
 
     def __init__(self, where: str, node: str, own: str, found: str) -> None:
         self.where = where
@@ -295,6 +297,6 @@ class CodeMismatchError(PsError):
         self.own = own
         self.found = found
         super().__init__(
-            f"{where} on node {node} runs {found}, the job runs {own}; install the same version of "
-            "trilith there, under the same Python, and start that node again"
+            f"{where} on node {node} runs {found}, but the job runs {own}; install the same versions of "
+            "trilith and Python on that node, and restart it"
         )

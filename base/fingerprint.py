@@ -1,4 +1,4 @@
-"""Which code a process runs: processes of one job must all run the same."""
+"""A fingerprint of the running code, used to check that all processes of a job run the same version."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ if TYPE_CHECKING:
 
 @cache
 def code_fingerprint() -> str:
-    """Version, Python and a hash of the sources, as of the first call: `0.2.0 py3.11 6f0e…`.
+    """Return the Trilith version, Python version and source hash, such as `0.2.0 py3.11 6f0e…`.
 
-    Two processes with one fingerprint run the same lines of this project under the same Python x.y.
+    The result is cached. Equal fingerprints mean identical Trilith sources under the same Python x.y.
     """
     python = f"py{sys.version_info.major}.{sys.version_info.minor}"
     return f"{_version()} {python} {sources_hash(PACKAGE_ROOT)}"
 
 
 def sources_hash(root: Path) -> str:
-    """16 hex digits over the names and bytes of every .py file of the packages under a folder."""
+    """Hash the paths and contents of the packages' .py files under `root` to 16 hex digits."""
     digest = xxhash.xxh3_64()
     for package in sorted(root.iterdir()):
         for path in sorted(package.rglob("*.py")):
             source = path.read_bytes()
-            # The length, so that no name and no bytes can pass for other ones.
+            # Include the length, so that the boundary between paths and contents is unambiguous.
             digest.update(f"{path.relative_to(root).as_posix()}\0{len(source)}\0".encode())
             digest.update(source)
     return digest.hexdigest()
 
 
 def describe(fingerprint: str) -> str:
-    """A fingerprint in words, for people who compare two: version, Python, and which sources."""
+    """Format a code fingerprint for an error message."""
     found, python, sources = fingerprint.split(" ")
     return f"trilith {found} on Python {python.removeprefix('py')}, sources {sources}"
 
 
 def _version() -> str:
-    """Without what tells builds apart: a clone and a copy of it build the same sources as two versions."""
+    """Return the version without its build suffix, which can differ between copies of one source tree."""
     try:
         return ".".join(version("trilith").split(".")[:3])
     except PackageNotFoundError:  # from a checkout that was never installed

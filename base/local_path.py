@@ -1,4 +1,4 @@
-"""Paths as people write them, and why one of them can lead nowhere."""
+"""Expand and validate file paths given by users."""
 
 from __future__ import annotations
 
@@ -6,37 +6,37 @@ from pathlib import Path
 
 from trilith.base.errors import SpecError
 
-# Linux takes no longer ones (PATH_MAX), in bytes.
+# Linux's limit on path length (PATH_MAX), in bytes.
 _LONGEST = 4_095
-# Of a path in a message.
+# How many characters of a path an error message shows.
 _SHOWN = 60
 
 
 def local_path(text: str, folder: Path | None = None) -> Path:
-    """The path that a text names: ~ is the home folder, ~NAME that of another user.
+    """Expand ~ and ~USER in a path, and resolve a relative path against `folder`.
 
-    folder: where a relative path starts. Nothing is read. Raises SpecError for a text that no file can have as its
-    path, with the reason.
+    No file is accessed. Raises SpecError if the string cannot be a valid path.
     """
     if not text:
-        raise SpecError("an empty path names nothing; name a file or a folder")
+        raise SpecError("the path is empty; give the path of a file or folder")
     if "\0" in text:
-        raise SpecError(f"path {text[:_SHOWN]!r} has a zero byte, which no path can have")
+        raise SpecError(f"path {text[:_SHOWN]!r} contains a NUL byte, which is not allowed")
     try:
         size = len(text.encode())
         found = Path(text).expanduser()
     except UnicodeEncodeError as error:
         raise SpecError(
-            f"path {text[:_SHOWN]!r} has bytes that are not UTF-8; give the file or folder another name"
+            f"path {text[:_SHOWN]!r} is not valid UTF-8; rename the file or folder"
         ) from error
     except RuntimeError as error:
         home = text.partition("/")[0]
         raise SpecError(
-            f"path {text[:_SHOWN]} cannot be found: this machine knows no home folder {home[:_SHOWN]}; write the "
-            "whole path"
+            f"cannot expand path {text[:_SHOWN]}: the home folder {home[:_SHOWN]} is unknown on this "
+            "machine; use an absolute path"
         ) from error
     if size > _LONGEST:
         raise SpecError(
-            f"path {text[:_SHOWN]}… has {size:,} bytes, and no path more than {_LONGEST:,}; name a shorter one"
+            f"path {text[:_SHOWN]}… is {size:,} bytes long, but the limit is {_LONGEST:,}; use a "
+            "shorter path"
         )
     return found if folder is None else folder / found

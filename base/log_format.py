@@ -1,4 +1,4 @@
-"""What processes log: lines for people, or JSON for programs where the environment says TRILITH_LOG=json."""
+"""Log formatting: plain text by default, or JSON lines if TRILITH_LOG=json."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _FOR_PEOPLE = "%(levelname)s %(name)s: %(message)s"
 
 
 def is_json() -> bool:
-    """Whether programs read what is logged."""
+    """Return whether TRILITH_LOG selects JSON logs."""
     return os.environ.get(VARIABLE, "").lower() == "json"
 
 
 class JsonFormatter(logging.Formatter):
-    """A record as one JSON object: at, level, logger, message; exception, where there is one."""
+    """A log formatter that writes JSON objects with at, level, logger, message and optionally exception."""
 
     def format(self, record: logging.LogRecord) -> str:
         error = None if record.exc_info is None else self.formatException(record.exc_info)
@@ -32,7 +32,7 @@ class JsonFormatter(logging.Formatter):
 
 
 def json_line(level: str, message: str, *, at_s: float, **more: object) -> str:
-    """One line, without its end. at_s: since 1970."""
+    """Format a log entry as JSON without a trailing newline. at_s is a Unix timestamp."""
     at = datetime.fromtimestamp(at_s, UTC).isoformat(timespec="milliseconds")
     told = {"at": at, "level": level, "message": message, **more}
     return json.dumps(told, ensure_ascii=False, default=str)

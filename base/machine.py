@@ -1,7 +1,7 @@
-"""What this process may use of its machine: what its affinity and its control groups leave of the hardware.
+"""Detect the CPUs and memory available to this process, given its affinity and cgroup limits.
 
-In a container the kernel still shows every processor and all memory; the limits are files of control groups, of
-version 2 or 1. A group is held to the limits of those around it as well.
+A container sees all of the host's CPUs and memory, so limits are read from cgroup v1 or v2 files. The limits
+of parent groups apply too.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ _ROOT = Path("/")
 
 
 def processors(root: Path = _ROOT, affinity: int | None = None) -> int:
-    """How many processors this process can keep busy, at least one; a part of one counts as one.
+    """Return the number of CPUs that this process can use, rounded up and at least 1.
 
-    root: the folder with proc and sys. affinity: how many it may run on; None: as the kernel says.
+    root: The folder that contains proc and sys. affinity: Overrides the size of the CPU affinity mask.
     """
     if affinity is None:
         known = hasattr(os, "sched_getaffinity")
@@ -31,16 +31,16 @@ def processors(root: Path = _ROOT, affinity: int | None = None) -> int:
             *_words(group / "cpu.cfs_quota_us"),
             *_words(group / "cpu.cfs_period_us"),
         ]
-        # No limit is written as max, or as -1.
+        # "max" or -1 means unlimited.
         if len(quota) == 2 and quota[0].isdecimal() and int(quota[1]):
             allowed = min(allowed, int(quota[0]) / int(quota[1]))
     return max(1, math.ceil(allowed))
 
 
 def free_memory_share(root: Path = _ROOT) -> float:
-    """The share of the memory that this process may use which nobody uses yet; 1 where the system does not say.
+    """Return the free fraction of the memory that this process may use, or 1 if it is unknown.
 
-    Of several limits the one that is reached first counts. Files in the page cache are free.
+    The tightest limit applies. The page cache counts as free.
     """
     machine = _figures(root / "proc/meminfo")
     total = machine.get("MemTotal:", 0)
@@ -48,7 +48,7 @@ def free_memory_share(root: Path = _ROOT) -> float:
     for group in _groups(root, "memory"):
         limit = _words(group / "memory.max") or _words(group / "memory.limit_in_bytes")
         used = _words(group / "memory.current") or _words(group / "memory.usage_in_bytes")
-        # Version 1 writes no limit as a number beyond any machine's memory.
+        # cgroup v1 reports "unlimited" as a number larger than any machine's memory.
         if not (used and limit and limit[0].isdecimal() and 0 < int(limit[0]) < total << 10):
             continue
         of_group = _figures(group / "memory.stat")
@@ -58,7 +58,7 @@ def free_memory_share(root: Path = _ROOT) -> float:
 
 
 def thread_names(root: Path = _ROOT) -> dict[int, str]:
-    """The threads of this process by their ids, but for those that end meanwhile; none where the system does not say."""
+    """Return this process's thread names by thread ID, or an empty dict if /proc is unavailable."""
     tasks = root / "proc/self/task"
     if not tasks.is_dir():
         return {}
@@ -67,21 +67,21 @@ def thread_names(root: Path = _ROOT) -> dict[int, str]:
 
 
 def _groups(root: Path, controller: str) -> Iterator[Path]:
-    """The folders of the control groups that hold this process, from its own to the outermost that it can see."""
+    """Yield the folders of this process's cgroups, from the innermost to the outermost."""
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
-        # A container often sees its own group as the outermost, whatever the name says.
+        # A container often sees its own group as the root, regardless of the group's name.
         inside = PurePosixPath(name.strip("/"))
-        # Version 2 has one tree, version 1 one for each controller or for several together.
+        # cgroup v2 has one tree. v1 has one per controller or group of controllers.
         for tree in {controllers and controller, controllers}:
             for group in (inside, *inside.parents):
                 yield root / "sys/fs/cgroup" / tree / group
 
 
 def _figures(file: Path) -> dict[str, int]:
-    """Lines of a name and a number."""
+    """Parse a file whose lines each hold a name and a number."""
     lines = (line.split() for line in _text(file).splitlines())
     return {words[0]: int(words[1]) for words in lines if len(words) > 1 and words[1].isdecimal()}
 
@@ -91,7 +91,7 @@ def _words(file: Path) -> list[str]:
 
 
 def _text(file: Path) -> str:
-    """A file of the kernel; empty where there is none, or it may not be read."""
+    """Read a kernel file, or return "" if it is missing or unreadable."""
     try:
         return file.read_text(encoding="ascii", errors="replace")
     except OSError:

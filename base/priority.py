@@ -1,35 +1,32 @@
-"""Who gives way to whom, where threads want more cores than there are."""
+"""Lower the CPU priority of background threads, so that more urgent work runs first."""
 
 from __future__ import annotations
 
 import os
 import sys
 
-# Enough that a thread which wakes up does not push one that trains off its core, and still a tenth of
-# a core where there is none to spare.
+# High enough that a waking thread does not preempt training. It still gets a tenth of a busy core.
 _SAVING = 10
-# A third of what one that answers gets.
+# Training gets a third of the CPU share of a thread that serves requests.
 _LEARNING = 5
 
 
 def run_behind_training() -> None:
-    """Have the calling thread, and those it starts, give way to those that train: it saves.
+    """Lower the priority of this thread and its future children below training, for saving checkpoints.
 
-    A thread that writes waits for the disk many times a second, and each time it wakes up the kernel
-    gives it the core it was on last, whoever is there now.
+    A writer waits for the disk many times per second, and would otherwise preempt training on each wake-up.
     """
     _give_way(_SAVING)
 
 
 def run_behind_answers() -> None:
-    """Have the calling thread, and those it starts, give way to shards, replicas and coordinator.
+    """Lower the priority of this thread and its future children below shards, replicas and coordinator.
 
-    Training takes all it can get. Beside it, whoever answers, or takes the place of one that died,
-    should not wait for its turn.
+    Training uses all the CPU that it can get, which must not delay requests or failover.
     """
     _give_way(_LEARNING)
 
 
 def _give_way(niceness: int) -> None:
-    if sys.platform.startswith("linux"):  # where niceness is a thread's own
+    if sys.platform.startswith("linux"):  # only Linux has per-thread niceness
         os.nice(niceness)

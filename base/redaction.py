@@ -1,7 +1,7 @@
-"""Secrets in texts for people: the one place that knows how a URL is printed.
+"""Redact secrets from messages and logs.
 
-A URL may carry a user and a password, or a signature in its query. Whatever is printed, logged or
-sent as a message goes through here; whoever opens the URL has it as it is.
+A URL may contain a user name, a password or a signed query. Every printed, logged or transmitted message
+passes through this module. Code that opens a URL uses the original.
 """
 
 from __future__ import annotations
@@ -10,18 +10,17 @@ import re
 from urllib.parse import unquote
 
 HIDDEN = "***"
-# What is wrong with it, for a message that begins with its name.
-ALMOST_A_URL = "has a user before an @, but no :// behind its scheme; add it"
+# An error text that is appended to the name of the malformed value.
+ALMOST_A_URL = "has a user name before an @, but no :// after its scheme; add ://"
 
-# Texts may be long and come from strangers: every pattern is bounded, or anchored, so that the time is
-# proportional to their length.
+# Input may be long and untrusted, so every pattern is bounded or anchored to run in linear time.
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*:/{1,3})(.*)", re.DOTALL)
-# As a path, it would be created, and be named in every message with the password in it.
+# A mistyped URL would be created as a local path, and its password would appear in messages.
 _ALMOST_A_URL = re.compile(r"(s3a?|gs|gcs|az|abfss?|adl|https?|s?ftp|hdfs)(:(?!//)|//)")
-# Without the signs of the sentence around it.
+# Excludes the punctuation of the surrounding sentence.
 _URL_IN_TEXT = re.compile(r"""[A-Za-z][A-Za-z0-9+.-]{0,20}:/{1,3}[^\s'"<>]*[^\s'"<>.,;:!?)}\]]""")
 _PARAMETER = re.compile(r"([?&;][^=&;?]*=)([^&;]*)")
-# Or as help texts write it.
+# Help texts use the placeholder PORT.
 _PORT = re.compile(r"[0-9]{0,5}|PORT")
 _WEB = ("http:", "https:")
 _SECRET_NAME = re.compile(
@@ -32,15 +31,14 @@ _ASSIGNED = re.compile(
     rf"""((?:{_SECRET_NAME.pattern})[\w-]{{0,40}}["']?(?:\s{{0,9}}[:=]\s{{0,9}}|\s))(.+)""",
     re.IGNORECASE | re.DOTALL,
 )
-# Shorter texts are no secrets, and occur everywhere.
+# Shorter strings are not treated as secrets, because they occur everywhere.
 _LEAST_SECRET = 4
 
 
 def printable_url(url: str) -> str:
-    """A URL without its user, password and the values of its query; any other text as it is.
+    """Redact a URL's user name, password and query values. Return any other string unchanged.
 
-    Rather too much is hidden than too little: a password may hold any sign, also / and @, and the @
-    behind it may have been forgotten.
+    This errs toward hiding too much, because a password may contain / or @, and the final @ may be missing.
     """
     found = _URL.fullmatch(url)
     if found is None:
@@ -58,47 +56,47 @@ def printable_url(url: str) -> str:
             return f"{scheme}{host}:{HIDDEN}"
     if not mark:
         return f"{scheme}{place}"
-    if "=" not in query:  # of a path, ? is a sign of a pattern
+    if "=" not in query:  # in a path, ? is a glob wildcard
         query = HIDDEN if scheme.lower().startswith(_WEB) else query
         return f"{scheme}{place}?{query}"
     return scheme + place + _PARAMETER.sub(rf"\1{HIDDEN}", f"?{query}")
 
 
 def redacted(text: str, *secrets: str) -> str:
-    """A text with every URL in it as printable_url() has it, and without the given secrets."""
+    """Redact the credentials of every URL in a string, and all occurrences of the given secrets."""
     for secret in sorted(secrets, key=len, reverse=True):
         text = text.replace(secret, HIDDEN)
     return _URL_IN_TEXT.sub(lambda url: printable_url(url[0]), text)
 
 
 def redacted_value(text: str) -> str:
-    """A text that somebody has written into a file: also without what follows the name of a secret.
+    """Redact a value from a configuration file, including any text after a word such as "token".
 
-    So that a token whose key is mistyped is not printed with it.
+    This keeps a secret out of error messages even if its key was mistyped.
     """
     return _ASSIGNED.sub(rf"\g<1>{HIDDEN}", redacted(printable_url(text)))
 
 
 def is_almost_a_url(text: str) -> bool:
-    """Whether a text was meant as a URL with credentials, and lacks the :// that makes it one."""
+    """Return whether a string looks like a URL with credentials that lacks its "://"."""
     scheme = _ALMOST_A_URL.match(text)
     return scheme is not None and ":" in text[scheme.end() :].rpartition("@")[0]
 
 
 def is_secret(name: str) -> bool:
-    """Whether a key or a variable of this name is likely to hold a secret."""
+    """Return whether a key or environment variable with this name is likely to hold a secret."""
     return _SECRET_NAME.search(name) is not None
 
 
 def secrets_of(url: str) -> tuple[str, ...]:
-    """The parts of a URL that printable_url() hides, as a library may repeat them in a message."""
+    """Return the parts of a URL that printable_url() hides, in case a library repeats them in a message."""
     shown = printable_url(url)
     if shown == url:
         return ()
     _, _, rest = url.partition("://")
     user = rest.rpartition("@")[0]
     parts = {user, *user.split(":"), *(value for _, value in _PARAMETER.findall(url))}
-    if shown.endswith(HIDDEN):  # without the @, or without a name in the query
+    if shown.endswith(HIDDEN):  # the @ is missing, or the query has no parameter name
         parts |= {rest.partition(sign)[2] for sign in ":?"}
     parts |= {unquote(part) for part in parts}
     return tuple(part for part in parts if len(part) >= _LEAST_SECRET)

@@ -1,10 +1,10 @@
-"""Sections of a job file: frozen classes, each declared beside the part that goes by it.
+"""Declare sections of the job file as frozen dataclasses, next to the code that uses them.
 
-A setting is written down once: its name and type here in Python, the key that a job file has for it, its meaning, an
-example, and its bounds. job has pydantic check by them what a file holds; whoever makes a section in Python
-answers for its values. pydantic is loaded only where a job file is read: most processes of a job are not.
+Each setting is declared once, with its name, type, job-file key, description, examples and bounds. job
+validates job files against these with pydantic; sections built in Python are not validated. Only processes
+that read a job file load pydantic.
 
-pydantic reads the types of keys, so a module imports them for good, not for type checkers alone.
+Import the types of keys at run time, not under TYPE_CHECKING, because pydantic inspects them.
 """
 
 import dataclasses
@@ -19,7 +19,7 @@ from trilith.base.units import DURATION_PATTERN, SIZE_PATTERN, parse_duration, p
 
 _S = TypeVar("_S")
 
-# Beyond these a number is a slip of the pen: microseconds and bytes are kept in 64 bits.
+# Larger values are surely mistakes, and microseconds and bytes must fit in 64 bits.
 _LONGEST_S = 100 * 365 * 86_400.0
 _LARGEST_BYTES = 1 << 60
 
@@ -34,11 +34,11 @@ def key(
     kw_only: bool = False,
     **more: Any,
 ) -> Any:
-    """A setting of a section.
+    """Declare a dataclass field as a job-file key.
 
-    description: what it means, as a sentence. examples: as a job file has them. name: of the key; None: that of the
-    attribute, which has a unit where the key has none. kw_only: needed before a key without a default. more: bounds, as
-    of pydantic.Field.
+    description: One sentence for the reference. examples: Values as a job file writes them.
+    name: The key, if it differs from the attribute (which may carry a unit suffix).
+    kw_only: Needed if a key without a default follows. more: Bounds, as for pydantic.Field.
     """
     about = {"description": description, "examples": [*examples], **more}
     if name is not None:
@@ -53,16 +53,16 @@ def key(
 
 
 def tag_key(value: str) -> Any:
-    """The key that says in a job file which of several sections this is: it is required there."""
+    """Declare the required job-file key that selects one of several kinds of section."""
     return dataclasses.field(default=value, metadata={"title": "Format", "is_tag": True})
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(key, dataclasses.field))
 def section(cls: type[_S]) -> type[_S]:
-    """A frozen dataclass of settings. Those that are no key() are not for job files.
+    """Turn a class into a frozen dataclass whose key() fields can be read from a job file.
 
-    schema_name, an attribute of the class: what the JSON schema of job files calls it; else it is the class's name.
-    What its __post_init__ refuses, by a PortableError, is told as a problem of the section in the file.
+    The optional class attribute `schema_name` overrides the section's name in the JSON schema. A
+    PortableError raised by __post_init__ is reported as a problem with that section of the file.
     """
     cls.__get_pydantic_core_schema__ = classmethod(_read_section)  # type: ignore[attr-defined]
     return dataclasses.dataclass(frozen=True, slots=True)(cls)
@@ -87,10 +87,10 @@ def _read_section(cls: type, source: object, handler: Any) -> Any:
 
 @cache
 def _file_form(cls: Any) -> Any:
-    """The class with its keys alone, in order, for pydantic."""
+    """Build a dataclass with only the section's job-file keys, in order, for pydantic."""
     keys = [copy(one) for one in dataclasses.fields(cls) if one.metadata]
     for one in keys:
-        one.kw_only = True  # pydantic has the others first
+        one.kw_only = True  # otherwise pydantic lists positional fields first
         if "is_tag" in one.metadata:
             one.default = dataclasses.MISSING
     name = getattr(cls, "schema_name", cls.__name__)
@@ -98,7 +98,7 @@ def _file_form(cls: Any) -> Any:
         name, [(one.name, one.type, one) for one in keys], init=False, repr=False, eq=False
     )
     form.__module__, form.__doc__ = cls.__module__, cls.__doc__
-    # Some releases of pydantic leave out what a dataclass says of itself.
+    # Some pydantic releases omit a dataclass's docstring from the schema.
     told = {"description": cleandoc(cls.__doc__)}
     config = {"extra": "forbid", "allow_inf_nan": False, "json_schema_extra": told}
     form.__pydantic_config__ = config  # type: ignore[attr-defined]
@@ -106,7 +106,7 @@ def _file_form(cls: Any) -> Any:
 
 
 def as_written(value: Any) -> Any:
-    """A section as a job file has it, with all of its keys; anything else as it is."""
+    """Convert a section to a dict with all its job-file keys. Other values are returned unchanged."""
     if isinstance(value, dict):
         return {name: as_written(each) for name, each in value.items()}
     if not dataclasses.is_dataclass(value):
@@ -119,7 +119,7 @@ def as_written(value: Any) -> Any:
 
 
 class _Checks:
-    """What pydantic checks of a type, said once it asks."""
+    """Pydantic constraints on a type that are built lazily, so that pydantic is not imported early."""
 
     def __init__(self, checks: Callable[[], tuple[object, ...]]) -> None:
         self._checks = checks
@@ -129,7 +129,7 @@ class _Checks:
 
 
 class _NoKeys(dict[str, Any]):
-    """May be a default, unlike a dict: it is nobody's to change."""
+    """An empty dict that is hashable, so that dataclasses accept it as a default. Do not modify it."""
 
     __hash__ = object.__hash__  # type: ignore[assignment]
 
@@ -138,9 +138,9 @@ NO_KEYS = _NoKeys()
 
 
 def duration_of(value: object) -> float:
-    """Seconds of a text such as "30s" or "1h30m", or of a plain number.
+    """Convert a number or a string such as "30s" or "1h30m" to seconds.
 
-    Raises ValueError (as pydantic's) for anything else, and for a negative number.
+    Raises a pydantic ValueError for a negative number or any other value.
     """
     seconds = -1.0
     if isinstance(value, int | float) and not isinstance(value, bool):
@@ -160,9 +160,9 @@ def duration_of(value: object) -> float:
 
 
 def size_of(value: object) -> int:
-    """Bytes of a text such as "20GiB", or of a whole number.
+    """Convert an integer or a string such as "20GiB" to bytes.
 
-    Raises ValueError (as pydantic's) for anything else, and for a negative number.
+    Raises a pydantic ValueError for a negative number or any other value.
     """
     if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
         n_bytes = value
@@ -181,7 +181,7 @@ def size_of(value: object) -> int:
 
 
 class at_most:  # noqa: N801  # reads as a part of an annotation
-    """The bound of a Duration or a Size, as a person writes it."""
+    """An annotation that sets the maximum of a Duration or Size, such as at_most("1h")."""
 
     def __init__(self, limit: str) -> None:
         self._limit = limit
@@ -199,8 +199,9 @@ class at_most:  # noqa: N801  # reads as a part of an annotation
 
 
 class written_as:  # noqa: N801  # reads as a part of an annotation
-    """The type that a job file has in place of this one, until job has put in what it stands for; nobody who runs
-    by it sees that.
+    """An annotation for a key whose type in the job file differs from its type at run time.
+
+    job converts the value before any other code sees it.
     """
 
     def __init__(self, form: Any) -> None:
@@ -219,7 +220,7 @@ def _refusal(kind: str, message: str) -> ValueError:
 def _read(
     read: Callable[[object], object], pattern: str, most: float, *examples: object
 ) -> _Checks:
-    """For a value that is a text, or a number up to most."""
+    """Build the validator and JSON schema for a value that is a string or a number up to `most`."""
 
     def checks() -> tuple[object, ...]:
         from pydantic import BeforeValidator, WithJsonSchema
@@ -235,7 +236,7 @@ def _read(
 
 
 def bounded(**bounds: Any) -> _Checks:
-    """Bounds of a type, as of pydantic.Field."""
+    """Return an annotation that applies pydantic.Field bounds to a type."""
 
     def checks() -> tuple[object, ...]:
         from pydantic import Field
@@ -253,10 +254,10 @@ Duration = Annotated[
     float, _read(duration_of, DURATION_PATTERN, _LONGEST_S, "30s", "5m", "6h", "7d", 90)
 ]
 
-# Of things that are numbered, one after the other, for as long as a job lives.
+# A count of things that are numbered consecutively over a job's lifetime.
 Count = Annotated[int, bounded(ge=1, le=1 << 62)]
 
-# Records, seconds or clicks in a second of event time.
+# Records, seconds or clicks per second of event time.
 RatePerS = Annotated[float, bounded(ge=1e-6, le=1e9)]
 
 Text = Annotated[str, bounded(min_length=1)]
@@ -264,5 +265,5 @@ Text = Annotated[str, bounded(min_length=1)]
 # The name of a job, feature or table.
 Name = Annotated[str, bounded(min_length=1, max_length=200)]
 
-# Where a service listens: HOST:PORT.
+# A listening address, as HOST:PORT.
 Address = Annotated[str, bounded(pattern=r"^\S+:\d{1,5}$")]

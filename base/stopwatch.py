@@ -1,4 +1,4 @@
-"""How long somebody has really looked: a pause of one's own says nothing of others."""
+"""Measure elapsed time, excluding pauses of this process, so that they cause no false timeouts."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ if TYPE_CHECKING:
 
 
 class Attention:
-    """A clock that stands still while its owner does. One thread's own.
+    """A stopwatch that excludes the time during which this process was paused. Not thread-safe.
 
-    A process that was stopped, swapped out or paused with its machine finds afterwards that it has heard nothing for
-    all that time. Whoever decides by silence counts the seconds in which it could have heard something.
+    A process that was stopped, swapped out or suspended receives no messages. Timeouts based on this
+    stopwatch do not blame a peer for that silence.
     """
 
     def __init__(self, clock: Clock, longest_s: float = 1.0) -> None:
-        """longest_s: between two looks, so much counts at the most."""
+        """Start the stopwatch. The time between two readings counts as at most `longest_s`."""
         self._clock = clock
         self._longest_s = longest_s
         self._looked_at_s = clock.monotonic_s()
         self._seconds = 0.0
 
     def look(self) -> float:
-        """Seconds of attention so far. Call it at least every longest_s."""
+        """Return the elapsed seconds, excluding pauses. Call this at least every `longest_s` seconds."""
         now_s = self._clock.monotonic_s()
         self._seconds += min(now_s - self._looked_at_s, self._longest_s)
         self._looked_at_s = now_s

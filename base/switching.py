@@ -1,8 +1,8 @@
-"""How often the threads of a process take turns."""
+"""The interval at which Python switches threads in training processes."""
 
 from __future__ import annotations
 
-# Training hands the interpreter's lock back with every kernel; the threads beside it (preparation, saving, replicas) then
-# keep it for as long as this. At Python's 5 ms, saving cost training 5 % more. Processes that only answer keep those:
-# asked for four times what they can do, they give a tenth more answers in time.
+# Training releases the GIL in every kernel, and other threads (preparation, saving, replicas) may then hold
+# it this long. With Python's default of 5 ms, saving slowed training by a further 5 %. Serving-only processes
+# keep the default, with which they send 10 % more responses on time under a fourfold overload.
 SWITCH_INTERVAL_S = 0.0005

@@ -20,13 +20,13 @@ _DURATION_PART = re.compile(_PART, re.ASCII)
 
 
 class Routine(str):
-    """A message that all goes as it should; a quiet command leaves it out. Any other is for everybody."""
+    """A routine progress message, which commands omit in quiet mode."""
 
     __slots__ = ()
 
 
 def format_duration(seconds: float) -> str:
-    """Seconds in the largest unit that divides them, as a job file has them: "90s", "7d"."""
+    """Format seconds in the largest unit that divides them evenly, such as "90s" or "7d"."""
     for unit, size in reversed(DURATION_UNITS_S.items()):
         if seconds >= size and (seconds / size).is_integer():
             return f"{seconds / size:g}{unit}"
@@ -34,25 +34,25 @@ def format_duration(seconds: float) -> str:
 
 
 def parse_duration(text: str) -> float:
-    """Seconds of "250ms", "30s", "1h30m", "7d", "2w". Raises ValueError for any other text."""
+    """Parse a duration such as "250ms", "1h30m" or "2w" into seconds. Raises ValueError if invalid."""
     plain = text.replace(" ", "")
     if not _DURATION.fullmatch(plain):
-        raise ValueError(f"{text!r} is not a duration; for instance 30s, 1h30m, 7d")
+        raise ValueError(f"{text!r} is not a duration; use a value such as 30s, 1h30m or 7d")
     return sum(
         float(number) * DURATION_UNITS_S[unit] for number, unit in _DURATION_PART.findall(plain)
     )
 
 
 def parse_size(text: str) -> int:
-    """Bytes of "500MB", "20GiB", "1.5 TiB". Raises ValueError for any other text."""
+    """Parse a size such as "500MB" or "1.5 TiB" into bytes. Raises ValueError if invalid."""
     found = _SIZE.fullmatch(text)
     if found is None:
-        raise ValueError(f"{text!r} is not a size; for instance 500MB, 20GiB")
+        raise ValueError(f"{text!r} is not a size; use a value such as 500MB or 20GiB")
     return round(float(found[1]) * _SIZE_UNITS[found[2]])
 
 
 def format_size(n_bytes: int) -> str:
-    """The exact inverse of parse_size, in the largest unit that divides the number of bytes."""
+    """Format bytes in the largest unit that divides them evenly. This is the inverse of parse_size()."""
     units = sorted(_SIZE_UNITS.items(), key=lambda unit: -unit[1])
     for unit, factor in units:
         if n_bytes >= factor and n_bytes % factor == 0:

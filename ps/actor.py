@@ -1,4 +1,4 @@
-"""The process of a shard on a Ray cluster: its host, and its data service. A few lines on purpose."""
+"""The Ray actor that runs a shard server and its data service."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ShardActorSpec:
-    """What a shard's process is started with.
+    """The settings that a shard actor is started with.
 
-    seat: its name, such as shard-3.1. store: URL of the job's. access: to the job's data services.
-    listen: the address to listen at; None: the one by which Ray knows the machine. tracing: see start_tracing.
-    seal_every_s: the job's interval, for when no coordinator asks; None: then nothing is sealed.
+    seat: The instance name, such as shard-3.1. store: The checkpoint store's URL. access: Token and TLS.
+    listen: The address to bind, by default the node's IP address in Ray. tracing: See start_tracing.
+    seal_every_s: The sync interval to use while the coordinator is absent. None disables this fallback.
     """
 
     seat: str
@@ -49,8 +49,8 @@ class ShardActorSpec:
 
 
 class ShardActor:
-    """A ShardPort. ray.remote is applied by whoever starts it; give it several threads
-    (max_concurrency), or hello() and seal() wait for a restore.
+    """A Ray actor that implements ShardPort. The caller applies ray.remote, and must set max_concurrency
+    above 1 so that hello() and seal() do not wait for a restore.
     """
 
     def __init__(self, spec: ShardActorSpec) -> None:
@@ -73,9 +73,10 @@ class ShardActor:
         )
         self._server.start()
         self._host.address = self._server.address
-        # Ray makes each call in another of its threads, and glibc keeps freed memory for each thread: all of them
-        # would come to hold as much as the largest epoch, or save, takes. Two threads, since epochs do not wait for
-        # a save. stop() leaves them: a call that comes later must still fail with the error of the shard server.
+        # Ray spreads calls over its threads, and glibc keeps freed memory per thread, so each would grow to
+        # the size of the largest epoch or save. Two fixed threads avoid that, and epochs do not wait for
+        # saves. stop() leaves them running, so that a later call still fails with the shard server's own
+        # error.
         self._sealing = ThreadPoolExecutor(1, "sealing")
         self._unattended = (
             None if spec.seal_every_s is None else UnattendedEpochs(self._host, spec.seal_every_s)
@@ -83,11 +84,11 @@ class ShardActor:
         self._saving = ThreadPoolExecutor(1, "saving")
 
     def stay(self) -> None:
-        """Return when the process is told to stop, and not before: who waits for it learns of its end."""
+        """Block until stop() is called. A caller can wait on this call to detect that the actor has exited."""
         self._stopped.wait()
 
     def stop(self) -> None:
-        """Serve and follow no more. What is not saved is lost with the process."""
+        """Stop serving and replicating. Unsaved updates are lost."""
         if self._unattended is not None:
             self._unattended.stop()
         self._host.close()

@@ -1,4 +1,4 @@
-"""Admission: which new fids get a row; the specs, and one table's filter state."""
+"""Admission policies, which decide when a new feature ID gets an embedding."""
 
 from __future__ import annotations
 
@@ -19,44 +19,44 @@ if TYPE_CHECKING:
 _SLOTS = 1 << 16
 _SLOT_BITS = 48
 _WORD_BITS = 64
-_COMPARED_LINES = 1 << 14  # of two filters at once: a mebibyte of each
-_HEADER_BYTES = 8  # of a line: its period
-_MAX_POLICIES = 255  # that a uint8 can name, besides ADMIT_ALL
-_MAX_REMEMBERED_FIDS = 1 << 33  # what 32 bits of line number reach
+_COMPARED_LINES = 1 << 14  # lines compared at a time: 1 MiB of each filter
+_HEADER_BYTES = 8  # a line starts with its period
+_MAX_POLICIES = 255  # numbered by a uint8; 0 is ADMIT_ALL
+_MAX_REMEMBERED_FIDS = 1 << 33  # limited by 32-bit line numbers
 DEFAULT_REMEMBERED_FIDS = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class AdmitAll:
-    """Every fid gets a row at its first occurrence."""
+    """The policy that gives every feature ID an embedding at its first occurrence."""
 
 
 @dataclass(frozen=True, slots=True)
 class AdmitAfter:
-    """A fid gets a row once it has occurred this often of late (see ps.kernels.sketch)."""
+    """The policy that admits a feature ID after this many recent occurrences (see ps.kernels.sketch)."""
 
     occurrences: int
 
     def __post_init__(self) -> None:
         if not 1 <= self.occurrences <= sketch.WIDE_CEILING:
             raise SpecError(
-                f"admission after {self.occurrences!r} occurrences can never be met or means "
-                f"nothing; set occurrences between 1 and {sketch.WIDE_CEILING:,}"
+                f"the admission threshold {self.occurrences!r} is out of range; set occurrences between "
+                f"1 and {sketch.WIDE_CEILING:,}"
             )
 
 
 @dataclass(frozen=True, slots=True)
 class AdmitWithProbability:
-    """Every occurrence wins its fid a row with this probability (McMahan et al. 2013, 3.1)."""
+    """The policy that admits a feature ID with this probability per occurrence (McMahan et al. 2013, 3.1)."""
 
     probability: float
 
     def __post_init__(self) -> None:
-        # A draw has 53 bits; what is smaller could never win.
+        # A random draw has 53 bits, so a smaller probability would never admit an ID.
         if not 2.0**-53 <= self.probability <= 1.0:
             raise SpecError(
-                f"admission with probability {self.probability!r} can never admit or is no "
-                "probability; set it above 0 and at most 1"
+                f"the admission probability {self.probability!r} is out of range; set it above 0 and at "
+                "most 1"
             )
 
 
@@ -66,15 +66,14 @@ FilterArrays = tuple["U8", "F64", "U8", "U16", "I64", "I64", "U64"]
 
 
 class AdmissionFilter:
-    """One table's admission: the policies of its slots and what has been counted so far.
+    """The admission policies of one table, with a sketch that counts occurrences of feature IDs.
 
-    slots: policy by slot number; slots that are not named admit all. remembered_fids: how many
-    distinct fids a period of the sketch takes before the next begins, and so its memory: 32 bytes
-    each, rounded up to a power of two, committed as it is touched. window_s: event time after which
-    an occurrence is forgotten at the latest (after half of it at the earliest); None: never by time.
+    The kernel ps.kernels.admit.admits updates the arrays, which are part of the shard's state.
 
-    The arrays are written by the kernel that inserts (ps.kernels.admit.admits); the state is part
-    of the shard's. Raises SpecError.
+    slots: The policy for each slot number. Other slots admit every ID.
+    remembered_fids: The distinct IDs per period of the sketch. Each takes 32 bytes, committed on first use,
+        and the total is rounded up to a power of two.
+    window_s: Occurrences expire after 0.5 to 1 times this span of event time. None sets no time limit.
     """
 
     def __init__(
@@ -113,7 +112,7 @@ class AdmissionFilter:
 
     @property
     def arrays(self) -> FilterArrays:
-        """What admits() takes from slot_policy on, in order."""
+        """The arguments of admits(), in order, starting at slot_policy."""
         return (
             self._slot_policy,
             self._policies,
@@ -126,11 +125,11 @@ class AdmissionFilter:
 
     @property
     def allocated_bytes(self) -> int:
-        """Memory of the sketch: fixed from the start."""
+        """The size of the sketch, which is fixed at construction."""
         return self._cells.nbytes
 
     def advance(self, now_s: int) -> None:
-        """Move the filter's event time, once a push; time that runs backwards is ignored."""
+        """Advance the filter's event time. Called once per push; earlier times are ignored."""
         clock = self._clock
         if now_s <= clock[sketch.NOW_S]:
             return
@@ -147,8 +146,8 @@ class AdmissionFilter:
             clock[sketch.PERIOD_START_S] += halves * self._half_window_s
 
     def count(self, fid: int) -> int | None:
-        """How often a fid without a row occurred of late, or a little more; None where its slot does
-        not count. Writes nothing.
+        """Estimate the recent occurrences of a feature ID that has no row. The estimate may be slightly high.
+        Return None if the ID's slot does not count occurrences.
         """
         kind = self._policies[2 * int(self._slot_policy[fid >> _SLOT_BITS])]
         if kind != admit.ADMIT_AFTER:
@@ -157,7 +156,7 @@ class AdmissionFilter:
         return int(sketch.sketch_count(np.uint64(fid), cells, wide_cells, periods, clock))
 
     def delta(self) -> FilterDelta | None:
-        """The lines written since the last delta, as new arrays; None where no slot counts."""
+        """Return a copy of the sketch lines changed since the last delta, or None if no slot counts IDs."""
         if not self._counts:
             return None
         lines = self._changed_lines()
@@ -165,9 +164,9 @@ class AdmissionFilter:
         return self._taken(lines)
 
     def export(self) -> FilterDelta | None:
-        """Every line that still counts, as new arrays; the next delta is what it would have been.
+        """Return a copy of the sketch lines of the current and the previous period.
 
-        Lines of two periods ago and before count for nothing and are left out.
+        Older lines have expired and are omitted. The next delta is not affected.
         """
         if not self._counts:
             return None
@@ -176,17 +175,17 @@ class AdmissionFilter:
         return self._taken(np.flatnonzero(counting))
 
     def apply(self, delta: FilterDelta, *, replace: bool) -> None:
-        """Take over the lines and the clock of another filter; they do not count as written here.
+        """Copy another filter's lines and clock into this one, without marking them as changed.
 
-        replace: the delta is an export, so all other lines are emptied. A filter that does not count
-        has no use for either. Raises SpecError where the delta is of another configuration,
-        ShapeError or CorruptBlockError where it is malformed; then nothing has changed.
+        With `replace`, the delta is a full export and all other lines are cleared. A filter that counts
+        nothing ignores the delta. Raises SpecError if the configurations differ, and ShapeError or
+        CorruptBlockError if the delta is malformed. The filter is unchanged after an error.
         """
         self.check(delta)
         if not self._counts:
             return
         if replace:
-            # Only those in use: the others' pages may never have been touched.
+            # Clear only the lines in use, to avoid committing untouched memory pages.
             self._lines_2d[np.flatnonzero(self._periods)] = 0
             self._changed[:] = 0
         self._lines_2d[delta.lines] = delta.cells
@@ -198,11 +197,10 @@ class AdmissionFilter:
         )
 
     def merge(self, delta: FilterDelta) -> None:
-        """Add another filter's export to what has been counted here: for resharding.
+        """Merge another filter's export into this one, for resharding.
 
-        Afterwards no fid has occurred less often than either of the two knew. Periods are compared
-        by their age, not by their number; the younger clock goes on. The lines do not count as
-        written. Raises what apply() raises.
+        Each count becomes the larger of the two. Periods are aligned by age rather than by number, and the
+        later clock is kept. Lines are not marked as changed. Raises the same errors as apply().
         """
         self.check(delta)
         if not self._counts:
@@ -226,17 +224,17 @@ class AdmissionFilter:
         )
 
     def mark_all(self) -> None:
-        """Count every line as written, so that the next delta has them all."""
+        """Mark every line as changed, so that the next delta includes all of them."""
         whole, rest = divmod(self._lines, _WORD_BITS)
         self._changed[:whole] = np.uint64(2**64 - 1)
         if rest:
             self._changed[whole] = np.uint64((1 << rest) - 1)
 
     def mark_different(self, other: AdmissionFilter) -> None:
-        """Count every line as written that a reader of the other filter may have otherwise, so that
-        the next delta takes it from there to here: those whose cells differ, and those that count
-        here and no longer do there, since an export() leaves them out. All lines where the two are
-        of different configuration.
+        """Mark the lines that a reader of `other` needs in order to catch up with this filter.
+
+        These are the lines that differ, and the lines that have expired only in `other`, because export()
+        omits those. If the configurations differ, all lines are marked.
         """
         if (self._lines, self._clock[sketch.WIDE]) != (other._lines, other._clock[sketch.WIDE]):
             self.mark_all()
@@ -249,18 +247,18 @@ class AdmissionFilter:
             differ = (mine != its).any(axis=1)
             differ |= (self._periods[part] >= here) & (other._periods[part] < there)
             octets = np.packbits(differ, bitorder="little")
-            # Chunks are whole words, but for the last.
+            # Only the last chunk can end inside a word.
             octets = np.pad(octets, (0, -octets.size % (_WORD_BITS // 8)))
             words = octets.view(np.uint64)
             first = begin // _WORD_BITS
             self._changed[first : first + words.size] |= words
 
     def forget_changes(self) -> None:
-        """Count no line as written: what was, its reader has by other means."""
+        """Clear all change marks. Use this when readers have received the changes another way."""
         self._changed[:] = 0
 
     def check(self, delta: FilterDelta) -> None:
-        """Refuse a delta that apply() and merge() would refuse: see there."""
+        """Validate a delta, raising the errors that apply() documents."""
         n = delta.lines.size
         if delta.lines.dtype != np.uint32 or delta.lines.shape != (n,):
             raise ShapeError(
@@ -277,7 +275,8 @@ class AdmissionFilter:
             or (np.diff(delta.lines.astype(np.int64)) <= 0).any()
         ):
             raise CorruptBlockError(
-                f"lines of an admission filter must rise and stay below {delta.total_lines:,}"
+                "the line numbers of an admission filter must be increasing and below "
+                f"{delta.total_lines:,}"
             )
         periods = delta.cells[:, :_HEADER_BYTES].copy().view(np.int64)
         if (
@@ -287,17 +286,17 @@ class AdmissionFilter:
             or (periods > delta.period).any()
         ):
             raise CorruptBlockError(
-                f"an admission filter in period {delta.period} has lines or counts of a period that "
-                "cannot be"
+                f"an admission filter in period {delta.period} is corrupt: it contains an invalid "
+                "period or count"
             )
         if not self._counts:
             return
         wide = bool(self._clock[sketch.WIDE])
         if (delta.wide, delta.total_lines) != (wide, self._lines):
             raise SpecError(
-                f"admission filter state has {delta.total_lines} lines of {_cell_name(delta.wide)} "
-                f"cells, this table is configured for {self._lines} of {_cell_name(wide)}; keep "
-                "remembered_fids and occurrences as they were, or restore without the filter"
+                f"the saved admission filter has {delta.total_lines} lines of {_cell_name(delta.wide)} "
+                f"cells, but this table is configured for {self._lines} lines of {_cell_name(wide)} "
+                "cells; keep remembered_fids and occurrences unchanged, or restore without the filter"
             )
 
     @property
@@ -306,11 +305,11 @@ class AdmissionFilter:
 
     @property
     def _periods(self) -> I64:
-        """The period of every line, a view."""
+        """A view of every line's period."""
         return self._cells.view(np.int64)[:: sketch.LINE_BYTES // _HEADER_BYTES]
 
     def _changed_lines(self) -> I64:
-        """The numbers of the lines marked as written, ascending."""
+        """Return the numbers of the changed lines in ascending order."""
         words = np.flatnonzero(self._changed)
         octets = self._changed[words].view(np.uint8).reshape(words.size, _WORD_BITS // 8)
         which, bit = np.nonzero(np.unpackbits(octets, axis=1, bitorder="little"))
@@ -338,7 +337,7 @@ _SAVED = (sketch.PERIOD, sketch.KEYS, sketch.PERIOD_START_S, sketch.NOW_S)
 
 
 def _this_and_last(lines: U8, period: int, cell: type[np.uint8 | np.uint16]) -> U8 | U16:
-    """What lines (uint8[n, 64]) have counted in this period and the last, side by side: cells[n, k]."""
+    """Return the counts of this period and the previous one, as cells[n, k], for uint8[n, 64] lines."""
     periods = lines[:, :_HEADER_BYTES].copy().view(np.int64)[:, 0]
     counted = cast("U8 | U16", lines[:, _HEADER_BYTES:].copy().view(cell))
     half = counted.shape[1] // 2
@@ -354,14 +353,14 @@ def _cell_name(wide: int) -> str:
 
 
 def _aligned_zeros(size_bytes: int) -> U8:
-    """Zeros that start on a cache line, their pages untouched."""
+    """Allocate zeros aligned to a cache line, without touching the memory pages."""
     memory = np.zeros(size_bytes + sketch.LINE_BYTES, dtype=np.uint8)
     start = -memory.ctypes.data % sketch.LINE_BYTES
     return memory[start : start + size_bytes]
 
 
 def _policy_arrays(slots: Mapping[int, Admission]) -> tuple[U8, F64]:
-    """slot_policy and policies as ps.kernels.admit reads them."""
+    """Build the slot_policy and policies arrays for ps.kernels.admit."""
     slot_policy = np.zeros(_SLOTS, dtype=np.uint8)
     known: dict[tuple[int, float], int] = {(admit.ADMIT_ALL, 0.0): 0}
     for slot, policy in slots.items():
@@ -371,15 +370,15 @@ def _policy_arrays(slots: Mapping[int, Admission]) -> tuple[U8, F64]:
         number = known.setdefault(key, len(known))
         if number > _MAX_POLICIES:
             raise SpecError(
-                f"more than {_MAX_POLICIES} different admission policies in one table; let slots "
-                "share thresholds"
+                f"one table has more than {_MAX_POLICIES} different admission policies; use the same "
+                "threshold for several slots"
             )
         slot_policy[slot] = number
     return slot_policy, np.array(list(known), dtype=np.float64).reshape(-1)
 
 
 def _kind_and_parameter(policy: Admission) -> tuple[int, float]:
-    """The kernel's form; what always admits becomes ADMIT_ALL."""
+    """Encode a policy for the kernel. A policy that always admits becomes ADMIT_ALL."""
     if isinstance(policy, AdmitAfter) and policy.occurrences > 1:
         return admit.ADMIT_AFTER, float(policy.occurrences)
     if isinstance(policy, AdmitWithProbability) and policy.probability < 1.0:

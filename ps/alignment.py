@@ -32,11 +32,11 @@ State = Literal["waiting", "read", "idle"]
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The partitions that a worker reads, and the job's rules. A worker sends it with its first report.
+    """A worker's partitions and the job's alignment settings, sent with the worker's first report.
 
-    partitions_in_job: how many partitions all workers read together. stage: rises when a job moves on to other partitions.
-    drift_ticks: the shortest window; None: windows are as short as statistics and histories need.
-    timeout_s: how long other workers wait for a silent one.
+    partitions_in_job: The total over all workers. stage: Increases when the job moves on to other partitions.
+    drift_ticks: The minimum window length. None makes windows as short as statistics and histories need.
+    timeout_s: How long the other workers wait for an unresponsive worker.
     """
 
     partitions: tuple[str, ...]
@@ -49,13 +49,13 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A worker's state in event time.
+    """A worker's report of its progress in event time.
 
-    reader: identifies its assignment, as the generation and the first partition.
-    state: `waiting` for a window; `read`, the statistics of its batch in the current window; or `idle`, without records.
-    ticks: of its 1st, 2nd, 4th, 8th, ... next example, if it is waiting.
-    fits_until: the last tick up to which its records fit into one batch.
-    is_live: it has caught up with a live stream before, so its wait is limited.
+    reader: The generation and first partition, which identify the worker's assignment.
+    state: `waiting` for a window, has `read` its batch's statistics in the current window, or is `idle`.
+    ticks: The event times of a waiting worker's 1st, 2nd, 4th, 8th, ... next example.
+    fits_until: The last tick up to which the worker's records fit into one batch.
+    is_live: Whether the worker has ever caught up with a live stream, which limits how long it waits.
     """
 
     reader: tuple[int, str]
@@ -68,11 +68,11 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """The permission to train on records up to the tick `end`.
+    """A worker's permission to train on records with event times up to the tick `end`.
 
-    batch_size: a limit on the examples of each batch; None: there is none.
-    has_barrier: the worker must report `read`, and get a response, before it pushes.
-    is_behind: the shards may hold events that are later than the worker's records.
+    batch_size: The maximum number of examples per batch, or None for no limit.
+    has_barrier: Whether the worker must report `read` and get a response before it pushes.
+    is_behind: Whether the shards may hold events that are later than the worker's records.
     """
 
     end: int
@@ -82,7 +82,7 @@ class Window:
 
 
 class Trained(NamedTuple):
-    """How many records the shard has applied, and the latest event time among them."""
+    """The number of records that the shard has applied, and the latest event time among them."""
 
     records: int
     event_ts_us: int
@@ -90,7 +90,7 @@ class Trained(NamedTuple):
 
 @dataclass(slots=True)
 class _Reader:
-    """A worker's assignment. since_s: when it last reported. is_skipped: the others have stopped waiting for it."""
+    """A worker's state. since_s is its last report's time. is_skipped means that others no longer wait."""
 
     partitions: set[str]
     since_s: float
@@ -104,16 +104,16 @@ class _Reader:
 
     @property
     def tick(self) -> int | None:
-        """The tick of its next record when it last asked for a window."""
+        """The tick of the worker's next record, as of its last request for a window."""
         return None if self.report is None else self.report.ticks[0]
 
 
 @dataclass(slots=True)
 class Aligner:
-    """Decides when each worker may train. It has no clock or lock of its own.
+    """A scheduler that keeps workers aligned in event time. It has no clock or lock of its own.
 
-    version: rises whenever a report that was left without a response may get one.
-    spread_s, batches_behind: see ps.status.ShardStatus.
+    version: Increases whenever a blocked report may have become unblocked.
+    spread_s, batches_behind: See ps.status.ShardStatus.
     """
 
     version: int = 0
@@ -124,7 +124,7 @@ class Aligner:
     _awaited_partitions: int = 0
     _begin: int = 0
     _window: Window = Window(-1)
-    # Since when a worker has been waiting for the others; None: no worker is waiting.
+    # The time at which a worker began to wait for the others, or None if no worker is waiting.
     _blocked_s: float | None = None
     # The shards may hold events up to this tick.
     _horizon: int = -1
@@ -179,7 +179,7 @@ class Aligner:
     def _join(
         self, key: tuple[int, str], member: Membership, now_s: float, trained: Trained
     ) -> None:
-        """Add a reader. A former owner of its partitions is awaited as long as it has any left."""
+        """Add a reader. A previous owner of its partitions stays registered while it owns any others."""
         if self._rules is not None and member.stage < self._rules.stage:
             return
         if self._rules is None or member.stage > self._rules.stage:

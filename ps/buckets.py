@@ -1,4 +1,4 @@
-"""Buckets: the 1,024 hash ranges of fids by which shards own rows, and the map that says who."""
+"""Assign feature IDs to 1,024 hash buckets, and buckets and dense variables to shards."""
 
 from __future__ import annotations
 
@@ -23,25 +23,27 @@ MAX_SHARDS = BUCKETS
 
 
 def bucket_of(fids: U64) -> U16:
-    """The bucket of every fid: uint64[n] -> uint16[n] in [0, 1024), the top bits of its mix."""
+    """Return each feature ID's bucket, the top 10 bits of its hash: uint64[n] -> uint16[n]."""
     buckets = np.empty(fids.shape[0], dtype=np.uint16)
     fill_buckets(np.ascontiguousarray(fids), buckets)
     return buckets
 
 
 def bucket_of_name(name: str) -> int:
-    """The bucket of a dense variable, so that names are owned and moved as fids are."""
+    """Return the bucket of a dense variable's name, so that variables are sharded like feature IDs."""
     fids = np.array([xxhash.xxh3_64_intdigest(name.encode())], dtype=np.uint64)
     return int(bucket_of(fids)[0])
 
 
 def even_shard_map(shards: int) -> U16:
-    """uint16[1024]: the shard of every bucket, in contiguous ranges that differ by one at most.
+    """Return each bucket's shard as uint16[1024], in contiguous ranges of nearly equal size.
 
-    Raises SpecError.
+    Raises SpecError if the number of shards is out of range.
     """
     if not 1 <= shards <= MAX_SHARDS:
-        raise SpecError(f"{shards} shards cannot share {BUCKETS:,} buckets; set 1 to {BUCKETS:,}")
+        raise SpecError(
+            f"cannot divide {BUCKETS:,} buckets among {shards} shards; use 1 to {BUCKETS:,} shards"
+        )
     return (np.arange(BUCKETS) * shards // BUCKETS).astype(np.uint16)
 
 
@@ -52,9 +54,9 @@ def dense_owner(key: str, shard_map: U16) -> int:
 
 
 def specs_by_shard(whole: ShardSpec, shards: int) -> tuple[ShardSpec, ...]:
-    """Return each shard's part of a model: all tables, the dense variables it owns, and a slice of each large one.
+    """Split the spec of a whole model into one spec per shard.
 
-    whole: the model as one shard would hold it. Raises SpecError.
+    Each shard gets all tables, the dense variables that it owns, and a slice of each large variable.
     """
     shard_map = even_shard_map(shards)
     dense: list[list[DenseSpec]] = [[] for _ in range(shards)]

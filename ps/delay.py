@@ -29,9 +29,9 @@ def projections(grads: F32, rows: F32) -> F32:
 
 
 def compensated(gradients: RowGradients, rows: F32, fields: int) -> RowGradients:
-    """Return the gradients as they would be at the current rows.
+    """Correct stale gradients for the change in their rows since the pull.
 
-    fields: the rows in an example. They are assumed to have moved its logit by as much as this row did.
+    fields: The number of rows per example. Each is assumed to have moved the logit as much as this row.
     """
     if gradients.projections is None:
         return gradients

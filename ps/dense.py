@@ -1,4 +1,4 @@
-"""Dense variables: values and optimizer state, moved by the same kernels as the rows."""
+"""Dense variables and their optimizer state, updated by the same kernels as embedding rows."""
 
 from __future__ import annotations
 
@@ -28,19 +28,20 @@ if TYPE_CHECKING:
     from trilith.ps.optimizers import Optimizer
 
 
-# The named parts that an axis of a dense variable consists of, in order, each with its extent. A part is
-# named after its feature; where a layer reads something made of that, what it is and a tab come first.
+# The named parts of one axis of a dense variable, in order, with their sizes. A part is named after its
+# feature. If a layer reads a value derived from the feature, the kind of value and a tab come first.
 Parts = tuple[tuple[str, int], ...]
 
 
 @dataclass(frozen=True, slots=True)
 class DenseSpec:
-    """A dense variable: its shape, its optimizer, and where it starts.
+    """The shape, optimizer and initialization of a dense variable.
 
-    init_scale: uniform in (-init_scale, init_scale), by (seed, name, position) alone; None: zeros.
-    An optimizer that works by row takes the whole variable for one row. parts: of each axis, in order;
-    None: the axis is one whole; (): all of them are. initial: float32[shape], where it starts instead.
-    held: the slice that this shard holds; None: the whole variable. All other fields describe the whole variable.
+    init_scale: Initialize uniformly in (-init_scale, init_scale), by seed, name and position. None means
+        zeros.
+    parts: The named parts of each axis. None marks an undivided axis, and () means that no axis is divided.
+    initial: Explicit initial weights, float32[shape]. A row-wise optimizer treats the variable as one row.
+    held: The slice on this shard, or None for all. The other fields always describe the whole variable.
     """
 
     name: str
@@ -53,19 +54,21 @@ class DenseSpec:
 
     def __post_init__(self) -> None:
         if not self.name:
-            raise SpecError("a dense variable has an empty name; name it")
+            raise SpecError("a dense variable has an empty name; give it a name")
         if slice_of(self.name) is not None:
-            raise SpecError(f"dense variable {self.name!r} is named like a slice; rename it")
+            raise SpecError(
+                f"the name of dense variable {self.name!r} has the format reserved for slices; rename it"
+            )
         if any(extent < 1 for extent in self.shape):
             raise SpecError(
-                f"dense variable {self.name!r} has shape {self.shape}; make every extent 1 or more"
+                f"dense variable {self.name!r} has shape {self.shape}; every dimension must be at least 1"
             )
         if self.init_scale is not None:
             Initializer("uniform", self.init_scale)
 
     @property
     def size(self) -> int:
-        """How many numbers the variable holds; a scalar, shape (), holds one."""
+        """The number of elements in the variable, which is 1 for a scalar."""
         return math.prod(self.shape)
 
     @property
@@ -78,7 +81,8 @@ class DenseSpec:
 class _OpenStep:
     """A variable's latest optimizer step, which concurrent pushes may still join.
 
-    version: the shard's when the step began. before: the variable's words then. total: the weighted sum of the gradients.
+    version, before: The shard's version and the variable's words at the start. total: The weighted gradient
+        sum.
     """
 
     version: int
@@ -88,7 +92,7 @@ class _OpenStep:
 
 
 class _Variable:
-    """One variable in one flat array: weights, then state."""
+    """A variable's weights, followed by its optimizer state, in one flat array."""
 
     __slots__ = ("hyper", "moved", "spec", "step", "words")
 
@@ -99,7 +103,7 @@ class _Variable:
             spec.size + spec.optimizer.state_width(spec.size), dtype=np.float32
         )
         self.step: _OpenStep | None = None
-        # The first block tells readers where every variable starts.
+        # The first block must give readers the initial value of every variable.
         self.moved = True
         initializer = (
             Initializer() if spec.init_scale is None else Initializer("uniform", spec.init_scale)
@@ -157,7 +161,7 @@ def _new_variable(spec: DenseSpec, seed: int) -> _Variable:
 
 
 class DenseStore:
-    """The dense variables of one shard; the store owns every array, what it returns are copies."""
+    """The dense variables of one shard. The store owns the arrays and returns copies."""
 
     def __init__(self, specs: Iterable[DenseSpec], seed: int) -> None:
         self._variables: dict[str, _Variable] = {}
@@ -175,13 +179,13 @@ class DenseStore:
         return name in self._variables
 
     def values(self) -> dict[str, F32]:
-        """Every variable by name: float32[shape], owned by the caller."""
+        """Return a copy of every variable's weights, by name."""
         return {name: variable.weights.copy() for name, variable in self._variables.items()}
 
     def check(self, grads: Mapping[str, F32]) -> None:
-        """Refuse gradients that apply() could not use, before anything is applied.
+        """Validate gradients before any of them is applied.
 
-        Raises ShapeError on an unknown variable, a shape or dtype, NonFiniteGradientError on values.
+        Raises ShapeError for an unknown variable, shape or dtype, and NonFiniteGradientError for bad values.
         """
         for name, grad in grads.items():
             shape = self._known(name).spec.shape
@@ -195,9 +199,9 @@ class DenseStore:
     def apply(
         self, grads: Mapping[str, F32], origin: Origin | None = None, version: int = 0
     ) -> None:
-        """Move the named variables by gradients that check() has let pass: float32[shape] each.
+        """Update variables with gradients that have passed check().
 
-        origin: of delayed gradients. version: how many pushes the shard has applied.
+        origin: The origin of delayed gradients. version: The number of pushes that the shard has applied.
         """
         for name, grad in grads.items():
             variable = self._variables[name]
@@ -217,35 +221,35 @@ class DenseStore:
             variable.moved = True
 
     def lend(self, name: str) -> tuple[DenseSpec, F32, F32]:
-        """(spec, words, hyper) of a variable, for a kernel that learns example by example.
+        """Return a variable's (spec, words, hyper) for a kernel that trains one example at a time.
 
-        words: float32[size + state], weights then state, the store's own; it counts as moved.
+        `words` is the store's own float32 array of weights and then state. The variable is marked as changed.
         """
         variable = self._known(name)
         variable.moved, variable.step = True, None
         return variable.spec, variable.words, variable.hyper
 
     def seal(self) -> dict[str, DenseDelta]:
-        """The variables that moved since the last seal, in full."""
+        """Return copies of the variables that changed since the last seal, and clear the change marks."""
         moved = {name: v.delta() for name, v in self._variables.items() if v.moved}
         for variable in self._variables.values():
             variable.moved = False
         return moved
 
     def mark_all(self) -> None:
-        """Count every variable as moved."""
+        """Mark every variable as changed."""
         for variable in self._variables.values():
             variable.moved = True
 
     def export(self) -> dict[str, DenseDelta]:
-        """Every variable in full; what has moved since the last seal stays marked."""
+        """Return copies of all variables with their optimizer state, and keep the change marks."""
         return {name: variable.delta() for name, variable in self._variables.items()}
 
     def restore(self, deltas: Mapping[str, DenseDelta]) -> None:
-        """Overwrite the named variables, state included; they do not count as moved.
+        """Overwrite variables and their optimizer state, without marking them as changed.
 
-        Raises ShapeError, before anything is written, on a variable this store does not know or
-        one of another shape or optimizer.
+        Raises ShapeError, before writing anything, if a variable is unknown or has another shape or
+        optimizer.
         """
         self.check_restore(deltas)
         for name, delta in deltas.items():
@@ -255,22 +259,21 @@ class DenseStore:
             variable.moved, variable.step = False, None
 
     def check_restore(self, deltas: Mapping[str, DenseDelta]) -> None:
-        """Refuse what restore() could not take over: ShapeError."""
+        """Raise ShapeError if restore() cannot load these variables."""
         for name, delta in deltas.items():
             variable = self._known(name)
             found = (delta.weights.shape, delta.state.shape)
             expected = (variable.spec.shape, variable.state.shape)
             if found != expected:
                 raise ShapeError(
-                    f"dense variable {name!r} comes with weights {list(found[0])} and state "
-                    f"{list(found[1])}, expected {list(expected[0])} and {list(expected[1])}; was "
-                    "its shape or optimizer changed?"
+                    f"cannot restore dense variable {name!r}: it has weights {list(found[0])} and state "
+                    f"{list(found[1])}, expected {list(expected[0])} and {list(expected[1])}; was its "
+                    "shape or optimizer changed?"
                 )
 
     def _known(self, name: str) -> _Variable:
         if name not in self._variables:
             raise ShapeError(
-                f"no dense variable {name!r} here; this shard has "
-                f"{', '.join(self._variables) or 'none'}"
+                f"unknown dense variable {name!r}; this shard has {', '.join(self._variables) or 'none'}"
             )
         return self._variables[name]

@@ -31,7 +31,7 @@ _KEY = re.compile(r"(.+)\[(\d+)/(\d+) of (\d+(?:x\d+)*)\]", re.DOTALL)
 
 
 class Slice(NamedTuple):
-    """The part of the variable `name` that one of `shards` shards holds: consecutive elements in C order."""
+    """One shard's slice of a dense variable: a range of consecutive elements in C order."""
 
     name: str
     shape: tuple[int, ...]
@@ -84,7 +84,7 @@ def name_of(key: str) -> str:
 def split_deltas(
     whole: Mapping[str, DenseDelta], sliced: Collection[str], shards: int
 ) -> dict[str, DenseDelta]:
-    """Return the variables by key, with one slice a shard for those named in `sliced`."""
+    """Return the variables by key, splitting those named in `sliced` into one slice per shard."""
     held = {}
     for name, value in whole.items():
         if name in sliced and shards > 1:

@@ -1,6 +1,6 @@
-"""A push of examples: one table and the dense variables beside it, learned into example by example.
+"""Train one table and its dense variables on the shard, one example at a time.
 
-Everything is checked before anything is touched.
+All input is validated before any state changes.
 """
 
 from __future__ import annotations
@@ -21,34 +21,35 @@ if TYPE_CHECKING:
 
 
 def check_optimizer(table: Table, examples: ExamplePush) -> None:
-    """Raise SpecError for a table whose optimizer cannot learn from these examples one by one."""
+    """Raise SpecError if the table's optimizer cannot train on these examples one at a time."""
     spec = table.spec
     if isinstance(spec.optimizer, Kalman):
         return
     if examples.loss >= WEIGHTED_LOGISTIC:
         raise SpecError(
-            f"table {examples.table!r} has the optimizer {spec.optimizer.name}; learning from numbers example by "
-            "example needs kalman"
+            f"table {examples.table!r} uses the optimizer {spec.optimizer.name}, but per-example "
+            "training on numeric labels needs kalman"
         )
     if spec.width != 1 or spec.initializer.kind != "zeros":
         raise SpecError(
-            f"table {examples.table!r} has rows of {spec.width} weights that start at "
-            f"{spec.initializer.kind}; learning by example needs one weight from zeros, or the "
+            f"table {examples.table!r} has {spec.width} weights per row and the initializer "
+            f"{spec.initializer.kind}; per-example training needs one zero-initialized weight, or the "
             "optimizer kalman"
         )
     if examples.vectors is not None:
         raise SpecError(
-            f"table {examples.table!r} has the optimizer {spec.optimizer.name}; learning by "
-            "example beneath other layers needs kalman"
+            f"table {examples.table!r} uses the optimizer {spec.optimizer.name}, but per-example "
+            "training combined with other layers needs kalman"
         )
 
 
 def learn_checked(
     table: Table, dense: DenseStore, examples: ExamplePush, *, now_s: int, salt: int, version: int
 ) -> F32:
-    """Learn, or raise before anything has changed; the probabilities from before learning, float32[n].
+    """Train on the examples, and return the probabilities predicted before each update, float32[n].
 
-    version: see DenseStore.apply. The caller has called check_optimizer(). Raises ShapeError, NonFiniteGradientError, TableFullError.
+    Call check_optimizer() first. See DenseStore.apply for `version`. Raises ShapeError,
+    NonFiniteGradientError or TableFullError before any state changes.
     """
     table.check_examples(examples, now_s=now_s)
     vectors = None if examples.vectors is None else examples.vectors.grads
@@ -66,8 +67,8 @@ def learn_checked(
     variable = dense.lend(examples.dense)
     if examples.inputs.shape != (examples.labels.size, variable[0].size - 1):
         raise ShapeError(
-            f"dense inputs are {list(examples.inputs.shape)}, dense variable "
-            f"{examples.dense!r} is for {examples.labels.size} x {variable[0].size - 1}"
+            f"the dense inputs have shape {list(examples.inputs.shape)}, but dense variable "
+            f"{examples.dense!r} expects {examples.labels.size} x {variable[0].size - 1}"
         )
     filtered = isinstance(table.spec.optimizer, Kalman)
     beside = _beside(dense, examples) if filtered else NOTHING_BESIDE
@@ -81,16 +82,18 @@ def learn_checked(
 
 
 def _beside(dense: DenseStore, examples: ExamplePush) -> Beside:
-    """What the filter keeps beside the weights. Raises ShapeError where it has no gain for each field."""
+    """Return the Kalman filter's extra state. Raises ShapeError unless every field has a gain."""
     fields = examples.fields
-    gains = dense.lend(GAINS)[1][2:]  # the first is no field's
+    gains = dense.lend(GAINS)[1][2:]  # the first gain belongs to no field
     if gains.size != 2 * fields:
         raise ShapeError(
-            f"examples have {fields} fields, dense variable {GAINS!r} is for {gains.size // 2}"
+            f"the examples have {fields} fields, but dense variable {GAINS!r} has {gains.size // 2}"
         )
     if examples.known not in dense:
         if examples.loss >= WEIGHTED_LOGISTIC:
-            raise ShapeError(f"learning from numbers needs the dense variable {examples.known!r}")
+            raise ShapeError(
+                f"training on numeric labels needs the dense variable {examples.known!r}"
+            )
         return NOTHING_BESIDE._replace(gains=gains)
     _, words, hyper = dense.lend(examples.known)
     return Beside(words, gains, float(hyper[1]))

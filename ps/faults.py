@@ -1,7 +1,7 @@
-"""Errors of ps across gRPC: a status code and the facts one way, the same error the other way.
+"""Send parameter server exceptions over gRPC, and raise the same exceptions in the client.
 
-A refusal carries in its trailing metadata the error's class (trilith-error) and, as a JSON object,
-its whole message and its attributes (trilith-facts-bin). Only errors of base.errors are made of them.
+The trailing metadata of an error response holds the exception's class (trilith-error), and its full message
+and attributes as JSON (trilith-facts-bin). Only the classes in base.errors are reconstructed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 KIND_KEY = "trilith-error"
 FACTS_KEY = "trilith-facts-bin"
 
-# What a refusal means to a program that knows status codes only; the first that fits.
+# The gRPC status code for each exception class. The first match applies.
 _CODES: tuple[tuple[type[PsError], grpc.StatusCode], ...] = (
     (UnknownTableError, grpc.StatusCode.NOT_FOUND),
     (NoCheckpointError, grpc.StatusCode.NOT_FOUND),
@@ -57,7 +57,7 @@ def code_of(error: PsError) -> grpc.StatusCode:
 
 
 def metadata_of(error: PsError) -> tuple[tuple[str, str | bytes], ...]:
-    """What the client needs to raise the same error; facts that do not fit are left out."""
+    """Return the gRPC metadata from which a client rebuilds the error. Oversized details are omitted."""
     kind, facts = facts_of(error)
     if len(facts) > _LONGEST_FACTS:
         return ((KIND_KEY, kind),)
@@ -65,7 +65,7 @@ def metadata_of(error: PsError) -> tuple[tuple[str, str | bytes], ...]:
 
 
 def facts_of(error: PsError) -> tuple[str, bytes]:
-    """The name of an error's class, and its message and attributes as a JSON object."""
+    """Return an error's class name, and its message and attributes as a JSON object."""
     kind = next(kind for kind in type(error).__mro__ if KINDS.get(kind.__name__) is kind)
     return kind.__name__, json.dumps(
         {"message": str(error), "facts": vars(error)}, default=str
@@ -73,16 +73,16 @@ def facts_of(error: PsError) -> tuple[str, bytes]:
 
 
 def error_of(kind: str, message: str, facts: bytes | None) -> PsError:
-    """The error a refusal stands for. Without its facts, the nearest one that needs none."""
+    """Rebuild the exception of an error response. Without details, use a base class that needs none."""
     found = KINDS.get(kind, PsError)
     if facts is not None:
         try:
             sent = json.loads(facts)
-            # It was made once already, by the job: only what came of it is carried over.
+            # Bypass __init__, because the server has already formatted the message.
             error = found.__new__(found, str(sent["message"]))
             vars(error).update(sent["facts"])
         except (LookupError, TypeError, ValueError):
-            pass  # of another version: its message still says what is wrong
+            pass  # sent by another version; the message is still usable
         else:
             return error
     nearest: type[PsError] = next(base for base in found.__mro__ if _is_plain(base))
@@ -90,5 +90,5 @@ def error_of(kind: str, message: str, facts: bytes | None) -> PsError:
 
 
 def _is_plain(kind: type) -> bool:
-    """Whether an error takes its message and nothing else."""
+    """Return whether an exception class takes only a message."""
     return not any("__init__" in vars(base) for base in kind.__mro__ if issubclass(base, PsError))

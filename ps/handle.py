@@ -1,4 +1,4 @@
-"""What a worker may ask of a shard, wherever it lives."""
+"""The interface through which a worker calls a local or remote shard."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Pending(Protocol[T_co]):
-    """A call under way. Begun in one thread, it may be collected in another."""
+    """An in-flight call. Its result may be collected by a different thread."""
 
     def result(self) -> T_co:
-        """What the call returns, once it does, or raise what it raised; to be called once."""
+        """Wait for the call, and return its result or raise its error. Call this only once."""
         ...
 
 
 class Done(Pending[T_co]):
-    """A call that was carried out at once."""
+    """A call that has already completed."""
 
     __slots__ = ("_result",)
 
@@ -37,55 +37,55 @@ class Done(Pending[T_co]):
 
 
 class ShardHandle(Protocol):
-    """A shard in this process, or a stand-in that carries the call to one elsewhere.
+    """A shard in this process, or a proxy for a remote shard.
 
-    Every call takes effect once or raises an error of base.errors. What begins a call may raise right
-    away what the call raises.
+    Each call takes effect once or raises an error from base.errors. The begin_* methods may raise
+    immediately.
     """
 
     def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
-        """Rows by table: fids uint64[n] -> float32[n, width], owned by the caller. No side effect."""
+        """Return a copy of the rows for each table's fids: uint64[n] -> float32[n, width]."""
         ...
 
     def pull_dense(self) -> dict[str, F32]:
-        """The dense variables this shard holds, by name; copies owned by the caller."""
+        """Return copies of this shard's dense variables, by name."""
         ...
 
     def push(self, push: Push) -> PushReceipt:
-        """Apply one batch's gradients once."""
+        """Apply one batch's gradients exactly once."""
         ...
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pending[Pulled]:
-        """pull(), and pull_dense() where dense is asked for, in one call.
+        """Start a pull of rows and, if `dense` is set, of the dense variables.
 
-        It may or may not see what pushes leave that were begun before and not collected yet.
+        The result may or may not reflect pushes that are still in flight.
         """
         ...
 
     def begin_push(self, push: Push) -> Pending[PushReceipt]:
-        """push(), of arrays that stay as they are until it is done.
+        """Start a push. Its arrays must not be modified until it completes.
 
-        Pushes of one handle are applied in the order begun. Where one is refused, those begun after
-        it, before its result was collected, may raise the same, and then have no effect either.
+        A handle's pushes are applied in order. If one is rejected, later pushes that began before its result
+        was collected may raise the same error, and then have no effect either.
         """
         ...
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """From now on refuse pushes of each partition by those who owned it before a generation."""
+        """Reject future pushes to each partition from generations older than the given one."""
         ...
 
     def positions(self) -> Positions:
-        """Per partition, the first offset this shard has not applied; pushes under way may move it."""
+        """Return the first unapplied offset of each partition. In-flight pushes may advance it."""
         ...
 
     def close(self) -> None:
-        """End the connection, if there is one; calls under way fail."""
+        """Close the connection, if any. In-flight calls fail."""
         ...
 
 
 @runtime_checkable
 class ExampleShard(ShardHandle, Protocol):
-    """A shard in this process, which can be learned into example by example."""
+    """A shard in this process that can be trained one example at a time."""
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None: ...
 
@@ -101,6 +101,6 @@ class AligningShard(Protocol):
 
 @runtime_checkable
 class WeightsShard(Protocol):
-    """A shard in this process, whose weights can be copied out at once."""
+    """A shard in this process whose weights can be copied in a single call."""
 
     def weights(self, most_rows: int) -> ShardWeights | None: ...

@@ -1,4 +1,4 @@
-"""How a row's weights start: a frozen spec for the kernel in ps.kernels.initialize."""
+"""Initializer specs for embedding weights. The kernel is in ps.kernels.initialize."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ _LARGEST_SCALE = 1e6
 
 @dataclass(frozen=True, slots=True)
 class Initializer:
-    """zeros, uniform in (-scale, scale), or normal of standard deviation scale (cut at 6 scale).
+    """A weight initializer: zeros, uniform in (-scale, scale), or normal with standard deviation `scale`.
 
-    leading_zeros: how many of the first columns start at 0 whatever the kind: the linear weight that
-    an FM keeps in front of its factors. The numbers depend on (seed, fid, column) alone.
+    Normal values are truncated at 6 * scale. Values depend only on the seed, feature ID and column.
+    leading_zeros: The number of leading columns that start at 0, such as the linear weight of an FM.
     """
 
     kind: InitializerKind = "zeros"
@@ -35,7 +35,7 @@ class Initializer:
     def __post_init__(self) -> None:
         if self.kind not in _CODES:
             raise SpecError(
-                f"initializer kind is {self.kind!r}; set it to one of {', '.join(_CODES)}"
+                f"unknown initializer kind {self.kind!r}; set it to one of {', '.join(_CODES)}"
             )
         if not math.isfinite(self.scale) or not 0.0 <= self.scale <= _LARGEST_SCALE:
             raise SpecError(
@@ -43,7 +43,7 @@ class Initializer:
             )
         if self.kind != "zeros" and self.scale == 0.0:
             raise SpecError(
-                f"initializer {self.kind} has scale 0; give it a scale (0.01, say) or set kind: zeros"
+                f"initializer {self.kind} has scale 0; set a scale such as 0.01, or set kind: zeros"
             )
         if self.leading_zeros < 0:
             raise SpecError(
@@ -52,5 +52,5 @@ class Initializer:
 
     @property
     def code(self) -> int:
-        """The integer by which ps.kernels.initialize knows this kind."""
+        """The integer code of this kind in ps.kernels.initialize."""
         return _CODES[self.kind]

@@ -1,4 +1,4 @@
-"""How far a shard has come: everything in its state but parameters."""
+"""A shard's training progress, which is all of its state except the parameters."""
 
 from __future__ import annotations
 
@@ -15,17 +15,16 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions, Span, Spans
 
 _MICROSECONDS = 1_000_000
-# Rows keep the second they were last seen in 32 bits; the clock stops there rather than wrap.
+# Rows store their last-seen time in 32 bits, so the clock saturates instead of wrapping.
 _LAST_SECOND = (1 << 32) - 1
 
 
 @dataclass(slots=True)
 class Progress:
-    """Epoch and generation, positions and who moved them, the event clock, counts of pushes.
+    """A shard's epoch, generation, stream positions, partition owners, event clock and push counts.
 
-    follows: where a reader must stand to apply the next block, if not at the epoch before it.
-    ingest_us: of the oldest example since the last seal. records: of the stream that have been applied,
-    the sum of the positions.
+    follows: The cursor that a reader needs to apply the next block, if that is not the preceding epoch.
+    ingest_us: When the oldest example since the last seal was read. records: The sum of the positions.
     """
 
     generation: int
@@ -41,18 +40,17 @@ class Progress:
 
     @property
     def cursor(self) -> Cursor:
-        """The last epoch sealed or applied."""
+        """The cursor of the last epoch that was sealed or applied."""
         return Cursor(self.epoch, self.generation)
 
     def now_s(self, event_ts_us: int) -> int:
-        """The event clock once event_ts_us has been seen, in seconds as a row keeps them."""
+        """Return the event clock after seeing event_ts_us, in the 32-bit seconds that rows store."""
         return min(max(self.event_ts_us, event_ts_us) // _MICROSECONDS, _LAST_SECOND)
 
     def is_applied(self, spans: Spans, generation: int) -> bool:
-        """Whether the spans of a batch have been applied; False means that they come next.
+        """Return True if a batch's spans were already applied, and False if they come next.
 
-        Raises StaleGenerationError where their sender has been replaced, PositionGapError where they
-        neither all repeat what was applied nor all follow it.
+        Raises PositionGapError in any other case, and StaleGenerationError if the sender has been replaced.
         """
         for span in spans:
             owner = self.owners.get(span.partition, generation)
@@ -70,7 +68,7 @@ class Progress:
         return not any(is_next)
 
     def _is_next(self, span: Span) -> bool:
-        """Whether a span follows what was applied; False: it repeats it. Raises PositionGapError."""
+        """Return True if a span comes next and False if it was applied. Otherwise raise PositionGapError."""
         reached = self.positions.get(span.partition)
         if reached is None or span.begin == reached < span.end:
             return True
@@ -81,7 +79,7 @@ class Progress:
     def advance(
         self, spans: Spans, generation: int, event_ts_us: int, ingest_us: int | None
     ) -> None:
-        """Note that the spans of one batch have been applied."""
+        """Record that a batch's spans have been applied."""
         for span in spans:
             self.owners[span.partition] = generation
             before = self.positions.get(span.partition, 0)
@@ -97,7 +95,7 @@ class Progress:
             self.owners[partition] = max(generation, self.owners.get(partition, generation))
 
     def begin_epoch(self, epoch: int | None) -> Cursor | None:
-        """Number the epoch that is being cut; the cursor it follows, None where its number says so."""
+        """Set the number of the epoch being sealed. Return the cursor it follows, or None if that is implied."""
         before = self.cursor
         if epoch is not None and epoch <= before.epoch:
             raise SpecError(f"epoch {epoch} cannot be sealed after epoch {before.epoch}")
@@ -105,7 +103,7 @@ class Progress:
         return self.follows or (before if self.epoch > before.epoch + 1 else None)
 
     def follow(self, block: Block) -> None:
-        """Stand where the block's writer stood."""
+        """Adopt the progress of the shard that wrote the block."""
         self.generation = block.generation
         self.epoch = block.epoch
         self.follows = None
@@ -118,7 +116,7 @@ class Progress:
         self.pushes_repeated = block.pushes_repeated
 
     def promote(self, generation: int, epoch: int, follows: Cursor) -> None:
-        """See Shard.promote, which has checked them."""
+        """Adopt a new generation. Shard.promote has validated the arguments."""
         self.generation = generation
         self.epoch = epoch
         self.follows = follows

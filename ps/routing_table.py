@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """The one process that a shard learns in. address: host:port of its data service."""
+    """The process that accepts a shard's pushes. `address` is the host:port of its data service."""
 
     shard: int
     address: str
@@ -16,10 +16,9 @@ class Leader:
 
 @dataclass(frozen=True, slots=True)
 class RoutingTable:
-    """The leaders by shard number, None while one is being replaced; buckets are spread evenly.
+    """The leader of each shard, or None while it is being replaced. Buckets are spread evenly.
 
-    version: (the coordinator's term, a count), which only ever rises; of two tables the one with the
-    higher version holds.
+    version: The coordinator's term and a counter. The table with the higher version wins.
     """
 
     version: tuple[int, int]

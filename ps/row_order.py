@@ -1,4 +1,4 @@
-"""Which rows of a slot are shown first: those seen last, or those that weigh most."""
+"""Sort orders for listing a slot's rows: most recently seen first, or largest weights first."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
     from trilith.ps.status import InspectedRow
 
-# weight: by the length of a row's weights, which is the size of the only weight in logistic regression.
+# "weight" sorts by the L2 norm of the row, which is the absolute weight in logistic regression.
 RowOrder = Literal["seen", "weight"]
 
 
 def first_rows(rows: TableDelta, places: I64, order: RowOrder, count: int) -> I64:
-    """The first `count` of the rows at int64[k] places. Ties go by fid, so that the answer is fixed."""
+    """Return the first `count` of the row indexes `places` in the given order. Fids break ties."""
     if order == "seen":
         key = -rows.last_seen_s[places].astype(np.int64)
     else:
@@ -27,6 +27,6 @@ def first_rows(rows: TableDelta, places: I64, order: RowOrder, count: int) -> I6
 
 
 def order_key(row: InspectedRow, order: RowOrder) -> tuple[float, int]:
-    """Sorts rows of several shards, or of several parts of a store, as first_rows() does."""
+    """Return a sort key that orders rows from different shards or files as first_rows() does."""
     first = float(row.last_seen_s or 0) if order == "seen" else math.hypot(*row.weights)
     return -first, row.fid

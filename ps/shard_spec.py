@@ -1,4 +1,4 @@
-"""What a shard is asked to hold: tables, dense variables, and which shard of which model it is."""
+"""The specification of a shard's tables and dense variables."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ShardSpec:
-    """What one shard of a model holds.
+    """The tables and dense variables that one shard of a model holds.
 
-    model: the fingerprint of what was configured; blocks of another are refused. seed: with names
-    and fids, decides every initial value. features: what slots and dense variables stand for, as the
-    store is to remember it; None: nobody says.
+    model: The configuration's fingerprint. Blocks with another fingerprint are rejected.
+    seed: Determines every initial value, together with names and fids.
+    features: Optional descriptions of the slots and dense variables, which are saved in the store.
     """
 
     model: str
@@ -32,4 +32,6 @@ class ShardSpec:
     def __post_init__(self) -> None:
         names = [table.name for table in self.tables]
         if len(set(names)) != len(names):
-            raise SpecError(f"two tables have one name among {names}; rename one")
+            raise SpecError(
+                f"the table names {names} contain a duplicate; rename one of the tables"
+            )

@@ -1,4 +1,4 @@
-"""Status: how shards, tables, rows, the store and replicas stand, for operators and coordinators."""
+"""Status records of shards, tables, rows, replicas and the store, for operators and the coordinator."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ShardStatus:
-    """One shard. standby_epoch: of the standby that follows it; None: there is none.
+    """The status of one shard. The last two fields are set only on shard 0, which aligns the workers.
 
-    gradient_delay: the recent mean of the pushes that it applied between a batch's pull and its push.
-    The other two fields are set on shard 0, which aligns the workers. event_time_spread_s: the recent mean of the event
-    time between the slowest worker and the foremost one. batches_behind: the batches that got no statistics or
-    histories since this shard began to lead, because their worker was behind the others.
+    standby_epoch: The epoch of the shard's standby, or None if it has none.
+    gradient_delay: The moving average of the number of pushes between a batch's pull and its push.
+    event_time_spread_s: The moving average of the event-time gap between the slowest and fastest worker.
+    batches_behind: Batches under this leader that got no statistics or histories because their worker lagged.
     """
 
     shard: int
@@ -38,11 +38,11 @@ class ShardStatus:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaStatus:
-    """One serving replica. staleness_s: from reading an example to serving what it taught, of late.
+    """The status of one serving replica.
 
-    age_s: how long ago what it serves was sealed, by the shard furthest behind: it grows while nothing
-    reaches the replica. newest_event_ts_us: event time of the newest event learned, which stands still while
-    the stream does. Both are None until it is ready.
+    staleness_p50_s, staleness_p99_s: Recent delays from reading an example to serving a model trained on it.
+    age_s: The time since the oldest served shard version was sealed. It grows while no updates arrive.
+    newest_event_ts_us: The newest event time trained on. Like age_s, it is None until the replica is ready.
     """
 
     address: str
@@ -59,7 +59,7 @@ class ReplicaStatus:
 
 @dataclass(frozen=True, slots=True)
 class StoreStatus:
-    """The job's block store. state: ok, failing (last_error says why)."""
+    """The status of the job's checkpoint store. If `state` is "failing", last_error has the reason."""
 
     url: str
     state: Literal["ok", "failing"]
@@ -73,7 +73,7 @@ class StoreStatus:
 
 @dataclass(frozen=True, slots=True)
 class TableStatus:
-    """One table over all shards. slots: number -> ttl, admission and learning rate in words."""
+    """The status of one table across all shards. `slots` maps slot numbers to a summary of their settings."""
 
     name: str
     width: int
@@ -94,10 +94,10 @@ class TableStatus:
 
 @dataclass(frozen=True, slots=True)
 class InspectedRow:
-    """One fid in one table. Without a row: present False, weights as a pull reads them.
+    """One feature ID's row in one table. If it is absent, `weights` holds the values that a pull returns.
 
-    occurrences: how often admission has counted it of late; None where its slot does not count. name: the
-    text it was made of; None where names are not kept. counted: its statistics, in words; None: there are none.
+    occurrences: The admission filter's recent count, if the slot counts. name: The original string, if kept.
+    counted: A description of the ID's statistics, if it has any.
     """
 
     table: str
@@ -117,7 +117,7 @@ class InspectedRow:
 
 @dataclass(frozen=True, slots=True)
 class InspectedSlot:
-    """One slot of one table: how many rows, and the latest seen of them (at most `rows` asked for)."""
+    """A summary of one slot of one table: its settings, its row count and some example rows."""
 
     table: str
     slot: int

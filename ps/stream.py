@@ -1,4 +1,4 @@
-"""Stream positions: which part of which stream partition something came from."""
+"""Positions and offset ranges in the partitions of the training stream."""
 
 from __future__ import annotations
 
@@ -26,30 +26,30 @@ class Span:
             raise ValueError(f"a span needs 0 <= begin <= end, not [{self.begin}, {self.end})")
 
 
-# A partition that is known by its content bears a fingerprint behind its name, and where it is a part of a file that is
-# sorted, which records it has: those of the first part go without saying.
+# A partition identified by its content has a fingerprint after its name. A part of a sorted file also has a
+# record range, which titles omit for the first part.
 _FINGERPRINT = re.compile(r"@[0-9a-f]{12}(\+[0-9]+)?(~0-[0-9]*)?(?=(~[0-9]+-[0-9]*)?(#[0-9]+)?$)")
 
-# Where a job learns history before a live stream, each partition is of one of them.
+# If a job trains on history before a live stream, each partition belongs to one of the two stages.
 Stage = Literal["history", "live"]
 _STAGED = re.compile(r"(history|live)@([0-9]+)/")
 
 
 def title_of(partition: str) -> str:
-    """The name of a partition for people: "monday.csv" of "monday.csv@0123456789ab"."""
+    """Return a partition's display name, such as "monday.csv" for "monday.csv@0123456789ab"."""
     return _FINGERPRINT.sub("", _STAGED.sub(r"\1/", partition, count=1))
 
 
 def staged_name(stage: Stage, until_us: int, partition: str) -> str:
-    """The name of a partition of one stage. until_us: event time at which history ends and the live stream begins.
+    """Return a partition's name within a stage. until_us is the event time at which history ends.
 
-    The boundary is in the name, so that a position says by which one it was learned.
+    The name includes that boundary, so that saved positions record which boundary was used.
     """
     return f"{stage}@{until_us}/{partition}"
 
 
 def stage_of(partition: str) -> tuple[Stage, int, str] | None:
-    """What staged_name() made this of; None: the job has no stages."""
+    """Parse the result of staged_name(). Return None if the name has no stage."""
     found = _STAGED.match(partition)
     return (
         None
@@ -59,21 +59,21 @@ def stage_of(partition: str) -> tuple[Stage, int, str] | None:
 
 
 def stage_at(positions: Mapping[str, int]) -> Stage | None:
-    """The stage that whoever stands at these positions has come to; None: there are no stages, or no positions.
+    """Return the stage that these positions have reached, or None without stages or positions.
 
-    Nothing of the live stream is learned before all of history.
+    The live stage starts only after all of the history has been trained on.
     """
     if _STAGED.match(next(iter(positions), "")) is None:
         return None
     return "live" if any(name.startswith("live@") for name in positions) else "history"
 
 
-# What one batch covers: a span of each partition that it has records of, one a partition, by name.
+# The offsets that a batch covers: one span for each of its partitions, sorted by name.
 Spans = tuple[Span, ...]
 
 
 def oldest(each: Iterable[Mapping[str, int]]) -> Positions:
-    """Per partition, the lowest of several positions; one that lacks a partition counts as 0."""
+    """Return each partition's lowest offset among several positions. A missing partition counts as 0."""
     known = list(each)
     names = sorted({partition for positions in known for partition in positions})
     return {name: min(positions.get(name, 0) for positions in known) for name in names}

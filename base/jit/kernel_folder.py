@@ -1,7 +1,7 @@
-"""A folder of kernels that were compiled ahead of time: what it holds, and whether this process can use it.
+"""Read and write folders of kernels that were compiled ahead of time.
 
-kernels.json says what they were compiled of, with and for. Each kernel is a file for each list of argument types: a
-checksum, then what base.jit.decorators has from numba. Nothing depends on paths, owners or the times of files.
+kernels.json records the sources, library versions and target CPU. Each kernel signature has one file, which
+holds a checksum and numba's code (see base.jit.decorators). Nothing depends on paths, owners or file times.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _CHECKSUM_BYTES = 16
 
 
 class KernelFolderError(PsError):
-    """A folder of kernels cannot be read or filled."""
+    """A folder of precompiled kernels cannot be read or written."""
 
 
 class KernelFolder:
-    """Kernels for one target, of these sources and libraries."""
+    """A folder of kernels compiled for one target CPU from the current sources and libraries."""
 
     def __init__(self, path: Path, target: Target) -> None:
         self.path = path
@@ -47,7 +47,7 @@ class KernelFolder:
         self._has_told = False
 
     def read(self, kernel: str, types: str) -> bytes | None:
-        """The code of a kernel for arguments of these types; None: it is not there, or damaged, and missed() was told."""
+        """Return a kernel's code for these argument types. If it is unusable, call missed() and return None."""
         file = self._file(kernel, types)
         try:
             data = file.read_bytes()
@@ -59,32 +59,32 @@ class KernelFolder:
             return None
         checksum, code = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
         if checksum != _checksum(file, code):
-            self.missed(kernel, types, "is damaged")
+            self.missed(kernel, types, "is corrupt")
             return None
         return code
 
     def missed(self, kernel: str, types: str, why: str) -> None:
-        """Say that a kernel does not come from here; of all but the first only to who debugs."""
+        """Log that a kernel could not be loaded from this folder. Only the first miss is a warning."""
         logger.debug("kernel %s(%s) %s", kernel, types, why)
         if not self._has_told:
             self._has_told = True
             logger.warning(
-                "%s=%s: kernel %s %s. It is compiled as usual, and so are any others, which can take a minute: "
-                "add them with `trilith warm-up JOB.yaml --out %s`",
+                "%s=%s: kernel %s %s. Missing kernels are compiled at run time, which can take a "
+                "minute. Add them with `trilith warm-up JOB.yaml --out %s`",
                 *(VARIABLE, self.path, kernel, why, self.path),
             )
 
     def _file(self, kernel: str, types: str) -> Path:
-        """Files of another version have other names, should one folder be copied over another."""
+        """Return a kernel's path. Names differ by version, in case one folder is copied over another."""
         key = _digest(json.dumps([self._contents, types], sort_keys=True).encode())
         return self.path / f"{kernel}-{key.hex()}{_SUFFIX}"
 
 
 class Filling(KernelFolder):
-    """A folder that gets the kernels which this process calls and it lacks."""
+    """A kernel folder that collects the missing kernels as this process compiles them."""
 
     def __init__(self, path: Path, target: Target) -> None:
-        """Make the folder. Kernels in it stay, unless they are of another version or target. Raises KernelFolderError."""
+        """Create the folder, and delete kernels of other versions or targets. Raises KernelFolderError."""
         super().__init__(path, target)
         self.added = 0
         self._missed: set[tuple[str, str]] = set()
@@ -102,7 +102,7 @@ class Filling(KernelFolder):
             raise self._unwritable(error) from error
 
     def files(self) -> Sequence[Path]:
-        """Those of its kernels."""
+        """Return the folder's kernel files, sorted."""
         return sorted(self.path.glob(f"*-{'[0-9a-f]' * 2 * _CHECKSUM_BYTES}{_SUFFIX}"))
 
     def missed(self, kernel: str, types: str, why: str) -> None:
@@ -110,16 +110,16 @@ class Filling(KernelFolder):
         self._missed.add((kernel, types))
 
     def offer(self, kernel: str, types: str, code: bytes, cpu: str) -> None:
-        """Keep the code of a kernel that was missed until save(), if it is for the folder's processor."""
+        """Buffer a newly compiled kernel for save(), if it targets the folder's CPU."""
         if cpu == self.target.cpu:
             self._offered[kernel, types] = code
 
     def save(self) -> None:
-        """Write what was compiled since the last time. Raises KernelFolderError, also if numba did not hand all of it over."""
+        """Write the newly compiled kernels. Raises KernelFolderError, also if numba did not export one."""
         if lost := self._missed - self._offered.keys():
             raise KernelFolderError(
-                f"numba {_made_with()['numba']} did not hand over kernel {min(lost)[0]} for {self.target.cpu}: "
-                "install a numba that is known, or a newer Trilith"
+                f"numba {_made_with()['numba']} did not export kernel {min(lost)[0]} for "
+                f"{self.target.cpu}; install a supported numba version or a newer Trilith"
             )
         try:
             for key in self._missed:
@@ -132,12 +132,12 @@ class Filling(KernelFolder):
 
     def _unwritable(self, error: OSError) -> KernelFolderError:
         return KernelFolderError(
-            f"{self.path} cannot be written: {error.strerror}; name a folder that can, and has room"
+            f"cannot write to {self.path}: {error.strerror}; choose a writable folder with free space"
         )
 
 
 def open_folder(path: Path) -> KernelFolder:
-    """The folder, if this process can run its kernels. Raises KernelFolderError, which says why not."""
+    """Open a kernel folder. Raises KernelFolderError if this process cannot run its kernels."""
     try:
         contents = json.loads((path / _CONTENTS).read_bytes())
         theirs = dict(contents["made_with"])
@@ -145,15 +145,15 @@ def open_folder(path: Path) -> KernelFolder:
     except OSError as error:
         raise KernelFolderError(f"its {_CONTENTS} cannot be read ({error.strerror})") from error
     except (ValueError, KeyError, TypeError) as error:
-        raise KernelFolderError(f"its {_CONTENTS} is damaged") from error
+        raise KernelFolderError(f"its {_CONTENTS} is corrupt") from error
     for name, ours in _made_with().items():
         if theirs.get(name) != ours:
             raise KernelFolderError(
-                f"it was made with {name} {theirs.get(name)}, and here is {ours}"
+                f"it was built with {name} {theirs.get(name)}, but this process has {ours}"
             )
     if lacking := target.lacking():
         raise KernelFolderError(
-            f"it was made for {target.cpu}, of which this processor lacks {', '.join(lacking)}"
+            f"it was built for {target.cpu}, but this CPU lacks {', '.join(lacking)}"
         )
     return KernelFolder(path, target)
 
@@ -162,18 +162,18 @@ _filling: list[Filling] = []
 
 
 def fill(folder: Filling) -> None:
-    """Have this process look there first, and offer it the rest. Call it before a kernel is imported."""
+    """Load kernels from `folder`, and add missing ones to it. Call this before importing any kernel."""
     _filling[:] = [folder]
 
 
 def is_named() -> bool:
-    """Whether this process is to look into a folder."""
+    """Return whether a kernel folder is configured for this process."""
     return bool(_filling or os.environ.get(VARIABLE))
 
 
 @cache
 def folder_in_use() -> KernelFolder | None:
-    """The folder of this process; None: there is none, or it cannot be used, which the log says."""
+    """Return this process's kernel folder, or None if there is none or it is unusable (which is logged)."""
     if _filling:
         return _filling[0]
     named = os.environ.get(VARIABLE)
@@ -183,18 +183,19 @@ def folder_in_use() -> KernelFolder | None:
         return open_folder(Path(named).absolute())
     except KernelFolderError as error:
         logger.warning(
-            "%s=%s cannot be used: %s. Kernels are compiled as usual, which can take a minute: make it with this "
-            "installation, by `trilith warm-up JOB.yaml --out %s` on a machine like this one",
+            "%s=%s cannot be used: %s. Kernels are compiled at run time, which can take a minute. "
+            "Rebuild the folder with this installation by running `trilith warm-up JOB.yaml --out %s` "
+            "on a similar machine",
             *(VARIABLE, named, error, named),
         )
-        # The processes that this one starts would all say the same.
+        # Keep child processes from repeating the warning.
         del os.environ[VARIABLE]
         return None
 
 
 @cache
 def _made_with() -> dict[str, str]:
-    """What compiled code depends on, beside the processor."""
+    """Return everything except the CPU that compiled code depends on."""
     from importlib.metadata import version
 
     sources = [
@@ -219,7 +220,7 @@ def _checksum(file: Path, code: bytes) -> bytes:
 
 
 def _write(file: Path, data: bytes) -> None:
-    """Whole or not at all, and for every user to read."""
+    """Write a world-readable file atomically."""
     descriptor, name = tempfile.mkstemp(dir=file.parent, prefix=".writing-")
     try:
         with os.fdopen(descriptor, "wb") as opened:

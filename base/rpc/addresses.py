@@ -1,4 +1,4 @@
-"""Addresses as operators write them: host:port, whether other machines reach it, why nobody answers there."""
+"""Parse host:port addresses, and explain connection failures."""
 
 from __future__ import annotations
 
@@ -7,46 +7,58 @@ import re
 
 _HOST_PORT = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s/:\[\]]+):(\d{1,5})")
 
-# How gRPC tells that no connection came about, with what the system said last.
+# Matches gRPC's message for a failed connection, and captures the underlying error.
 _UNREACHED = re.compile(
     r"failed to connect to all addresses; last error: (?:[A-Z_]+: )?(?:ipv[46]:\S+: )?"
     r"(?:Failed to connect to remote host: )?(?P<why>.+)",
     re.DOTALL,
 )
-# What some of that means.
+# Explanations of common underlying errors.
 _MEANINGS = (
     (
         "before receiving SETTINGS frame",
-        "it takes connections and says nothing: its process hangs or is stopped; look at that process",
+        (
+            "the server accepts connections but does not respond; check whether its process is hung or "
+            "stopped"
+        ),
     ),
-    ("certificate has expired", "its certificate has expired"),
-    ("is not in peer certificate|Hostname Verif", "its certificate is for a host of another name"),
+    ("certificate has expired", "the server's certificate has expired"),
+    (
+        "is not in peer certificate|Hostname Verif",
+        "the server's certificate was issued for a different host name",
+    ),
     (
         "CERTIFICATE_VERIFY_FAILED",
-        "its certificate is of an authority that this client does not trust: give that one's, as --tls-ca",
+        (
+            "this client does not trust the CA of the server's certificate; pass the CA certificate with "
+            "--tls-ca"
+        ),
     ),
     (
         "security handshaker",
-        "this client's certificate, key or authority cannot be used: give PEM files that belong together",
+        "this client's certificate, key or CA certificate is unusable; provide matching PEM files",
     ),
     (
         "^Socket closed|WRONG_VERSION_NUMBER",
-        "it ended the connection: one of the two wants TLS, or a certificate of the client",
+        (
+            "the server closed the connection; either only one side uses TLS, or a client certificate is "
+            "required"
+        ),
     ),
 )
 _UNKNOWN_HOST = re.compile(r"errors resolving (?P<host>[^\s:]+):")
 
 
 def is_host_port(text: str) -> bool:
-    """Whether a text is host:port ([address]:port for IPv6), and not the URL or path of a store."""
+    """Return whether a string is host:port (or [IPv6]:port) rather than a store URL or path."""
     found = _HOST_PORT.fullmatch(text)
     return found is not None and int(found[2]) <= 65_535
 
 
 def why_unreached(details: str) -> str | None:
-    """Why a call found nobody, from what gRPC says of it; None if somebody did answer."""
+    """Explain a connection failure from gRPC's error details. Return None for any other error."""
     if found := _UNKNOWN_HOST.match(details):
-        return f"no machine is known as {found['host']}"
+        return f"cannot resolve the host name {found['host']}"
     found = _UNREACHED.match(details)
     if found is None:
         return None
@@ -55,17 +67,17 @@ def why_unreached(details: str) -> str | None:
 
 
 def host_of(address: str) -> str:
-    """The host of host:port, without brackets."""
+    """Return the host part of host:port, without IPv6 brackets."""
     return address.rpartition(":")[0].strip("[]")
 
 
 def joined(host: str, port: int) -> str:
-    """host:port, in brackets where the host is an IPv6 address."""
+    """Format host:port, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host and not host.startswith("[") else f"{host}:{port}"
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches a host's address."""
+    """Return whether a host is localhost or a loopback address."""
     if host == "localhost":
         return True
     try:

@@ -1,10 +1,8 @@
-"""The standard gRPC health service: whether a server's services serve, told to all who watch it.
+"""An implementation of the standard gRPC health service.
 
-Not grpc_health's own servicer: it sends under the lock that the end of any watch takes too, in the one
-thread in which gRPC tells of sends that are done. So a client that left while another came stopped the
-whole server for good, within a second of a few clients coming and going (seen with 1.81; its authors
-are at these locks in https://github.com/grpc/grpc/pull/43403). Here nothing is sent under a lock that
-an end takes.
+The servicer in grpc_health can deadlock the whole server when clients connect and disconnect concurrently. It
+sends while holding a lock that ending a watch also takes, on gRPC's only completion thread (seen in 1.81; see
+https://github.com/grpc/grpc/pull/43403). This implementation never sends under such a lock.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ _UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class _Watch:
-    """One caller who is told of changes, one at a time, and of nothing after the end."""
+    """One client's Watch stream. Sends are serialized, and none follow end()."""
 
     def __init__(self, service: str, send: Send) -> None:
         self.service = service
@@ -38,7 +36,7 @@ class _Watch:
         self._has_ended = False
 
     def tell(self, status_of: Callable[[str], int]) -> None:
-        """Send the status as it is once those before have been sent, unless it was sent already."""
+        """Wait for earlier sends, then send the current status if it has changed."""
         with self._sending:
             status = status_of(self.service)
             if not self._has_ended and status != self._told:
@@ -53,9 +51,9 @@ class _Watch:
 
 
 class Health(health_pb2_grpc.HealthServicer):
-    """Says of the given services whether they serve; not, at first. Safe to use from several threads.
+    """A thread-safe gRPC health servicer. All services start as NOT_SERVING.
 
-    Watching blocks no thread, else every watcher would hold one of those that answer calls.
+    Watch does not block, so watching clients do not occupy the server's request threads.
     """
 
     def __init__(self, services: Iterable[str]) -> None:
@@ -68,12 +66,12 @@ class Health(health_pb2_grpc.HealthServicer):
     def Check(  # noqa: N802  # the name gRPC gives it
         self, request: health_pb2.HealthCheckRequest, context: grpc.ServicerContext
     ) -> health_pb2.HealthCheckResponse:
-        """Whether a service serves now; NOT_FOUND where there is none of that name."""
+        """Return a service's current status, or abort with NOT_FOUND if the service is unknown."""
         status = self._status_of(request.service)
         if status == _UNKNOWN:
             context.abort(
                 grpc.StatusCode.NOT_FOUND,
-                shortened(f"there is no service {request.service!r} here"),
+                shortened(f"unknown service {request.service!r}"),
             )
         return health_pb2.HealthCheckResponse(status=status)
 
@@ -83,23 +81,23 @@ class Health(health_pb2_grpc.HealthServicer):
         context: grpc.ServicerContext,
         send_response_callback: Send,
     ) -> None:
-        """Tell of the status now, and of changes until the caller hangs up or `end`."""
+        """Stream a service's status and its changes, until the client disconnects or end() is called."""
         watch = _Watch(request.service, send_response_callback)
         with self._changing:
             self._watches.add(watch)
             has_ended = self._has_ended
         if not context.add_callback(lambda: self._forget(watch)):
-            self._forget(watch)  # it has hung up already
+            self._forget(watch)  # the client has already disconnected
             return
         watch.tell(self._status_of)
         if has_ended:
             watch.end()
 
-    # gRPC passes send_response_callback, and returns from Watch with the call going on.
+    # This makes gRPC pass send_response_callback, and keep the call open after Watch returns.
     Watch.experimental_non_blocking = True  # type: ignore[attr-defined]
 
     def announce(self, *, serving: bool) -> None:
-        """Say whether all services serve. Says nothing after `end`."""
+        """Set the status of all services and notify the watchers. Has no effect after end()."""
         with self._changing:
             if self._has_ended:
                 return
@@ -109,7 +107,7 @@ class Health(health_pb2_grpc.HealthServicer):
             watch.tell(self._status_of)
 
     def end(self) -> None:
-        """Say for the last time that nothing serves, and end all watches: a stop waits for calls."""
+        """Report NOT_SERVING for good, and close all watches so that they do not delay shutdown."""
         with self._changing:
             self._has_ended = True
             self._is_serving = False

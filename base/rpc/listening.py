@@ -1,4 +1,4 @@
-"""Ports of this machine: held before a server is made for them, and why one cannot be had."""
+"""Open and reserve listening ports, and explain why a port is unavailable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _WHY = {
-    errno.EADDRINUSE: "its port is in use by another process",
+    errno.EADDRINUSE: "the port is in use by another process",
     errno.EADDRNOTAVAIL: "this machine has no such address",
     errno.EACCES: "this user may not listen on ports below 1024",
 }
@@ -24,7 +24,7 @@ STARTING: dict[tuple[str, int], Callable[[], object]] = {}
 
 
 class PortUnavailableError(PsError):
-    """Nothing can listen on an address; the message says why."""
+    """A server cannot listen on the requested address."""
 
 
 def take_over(host: str, port: int) -> None:
@@ -36,9 +36,9 @@ def take_over(host: str, port: int) -> None:
 def listeners(
     host: str, port: int, *, backlog: int = 1, shared: bool = False
 ) -> list[socket.socket]:
-    """Sockets that listen on all addresses of a host, on one port; 0: any free one. shared: others that say so too may listen there.
+    """Open a listening socket on each address of a host. Raises PortUnavailableError.
 
-    Raises PortUnavailableError.
+    port: The port for all sockets, or 0 for any free port. shared: Whether to set SO_REUSEPORT.
     """
     take_over(host, port)
     sockets: list[socket.socket] = []
@@ -49,14 +49,14 @@ def listeners(
         )
     except (OSError, UnicodeError) as error:
         raise PortUnavailableError(
-            f"{joined(host, port)} cannot be listened on: no machine is known as {host}"
+            f"{joined(host, port)} cannot be listened on: the host name {host} does not resolve"
         ) from error
     for family, _, _, _, (name, _, *more) in dict.fromkeys(found):
         taken = sockets[0].getsockname()[1] if sockets else port
         try:
             sockets.append(_listening(family, (name, taken, *more), backlog, shared=shared))
         except OSError as error:
-            # A name may stand for addresses of IPv4 and IPv6, and this machine have only one.
+            # A name may resolve to IPv4 and IPv6 addresses, while this machine supports only one family.
             if refused is None or error.errno == errno.EADDRINUSE:
                 refused = error
     if refused is not None and (not sockets or refused.errno == errno.EADDRINUSE):
@@ -68,10 +68,9 @@ def listeners(
 
 
 class HeldPort:
-    """A port that no other process gets until release(). Nobody is answered on it meanwhile.
+    """A port that is reserved until release(), without serving any requests.
 
-    host: as gRPC takes it. port: 0: any free one, so only the host is tried. Raises
-    PortUnavailableError.
+    With port 0, only the host is checked. Raises PortUnavailableError.
     """
 
     def __init__(self, host: str, port: int) -> None:
@@ -80,17 +79,17 @@ class HeldPort:
             self.release()
 
     def release(self) -> None:
-        """Let a server have the port, at once; again: no effect."""
+        """Free the port so that a server can bind it immediately. Safe to call twice."""
         while self._sockets:
             self._sockets.pop().close()
 
 
-# What gRPC does not say where a port is free and a server with TLS cannot have it.
-BAD_CERTIFICATE = "its certificate or key cannot be used; give PEM files that belong together"
+# The likely cause when a TLS server cannot bind a free port. gRPC itself reports no cause.
+BAD_CERTIFICATE = "the TLS certificate or key is unusable; provide matching PEM files"
 
 
 def why_unavailable(host: str, port: int, otherwise: object) -> str:
-    """Why a server could not listen on an address, in words of ours. otherwise: what it said itself."""
+    """Explain why a server could not listen on an address. `otherwise` is the fallback reason."""
     try:
         HeldPort(host, port).release()
     except PortUnavailableError as error:
@@ -98,16 +97,13 @@ def why_unavailable(host: str, port: int, otherwise: object) -> str:
     return f"{joined(host, port)} cannot be listened on: {otherwise}"
 
 
-# What a port of a process with few files gets in any case.
+# The minimum connection limit, however low the open-file limit is.
 _LEAST_CONNECTIONS = 16
 _ENOUGH_FILES = 65_536
 
 
 def most_connections() -> int:
-    """How many connections a port may have: a quarter of the files that this process may have open.
-
-    Whoever opens more must not keep the process from its own files.
-    """
+    """Return a port's connection limit: a quarter of the open-file limit, so clients cannot exhaust it."""
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if files == resource.RLIM_INFINITY:
         return 1 << 20
@@ -115,28 +111,28 @@ def most_connections() -> int:
 
 
 def allow_more_files() -> None:
-    """Let this process have as many files open as it may allow itself: shells and services begin with 1,024."""
+    """Raise the soft open-file limit, often 1,024 by default, to the hard limit or at most 65,536."""
     files, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _ENOUGH_FILES if most == resource.RLIM_INFINITY else min(most, _ENOUGH_FILES)
     if files != resource.RLIM_INFINITY and files < wanted:
-        with suppress(OSError, ValueError):  # then it stays as it is
+        with suppress(OSError, ValueError):  # keep the current limit
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
 
 
 def _listening(
     family: socket.AddressFamily, address: tuple[object, ...], backlog: int, *, shared: bool
 ) -> socket.socket:
-    # asyncio sends small answers at once only where the protocol is named.
+    # asyncio sets TCP_NODELAY only if the protocol is given explicitly.
     found = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
-        # As gRPC does: connections of a server that has just ended keep nobody from the port.
+        # As in gRPC, lingering connections of a previous server must not block the port.
         found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, int(shared))
         if family == socket.AF_INET6:
             with suppress(OSError):
                 found.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address[0] != "::"))
         found.bind(address)
-        # Only a port that is listened on is refused to all others.
+        # Binding alone does not keep other processes off the port.
         found.listen(backlog)
     except BaseException:
         found.close()

@@ -1,4 +1,4 @@
-"""A block: what one epoch changed in one shard, immutable and in order."""
+"""Blocks: immutable, ordered records of the changes to one shard during one sync epoch."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
 
 class Cursor(NamedTuple):
-    """A reader's position in one shard's blocks.
+    """A reader's position in one shard's sequence of blocks.
 
-    Epochs of a shard only rise; the generation distinguishes two attempts at the same epoch.
+    A shard's epochs only increase. The generation distinguishes two attempts at the same epoch.
     """
 
     epoch: int
@@ -24,11 +24,11 @@ class Cursor(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TableDelta:
-    """The rows of one table that an epoch changed, in full, and the fids whose rows it removed.
+    """The full rows of one table that changed in an epoch, and the fids that were removed.
 
-    fids: uint64[n]; last_seen_s: uint32[n] event time; weights: float32[n, width];
-    state: float32[n, state_width]; removed: uint64[m]. Apply removed first: a fid that was removed
-    and came back within the epoch is in both.
+    fids: uint64[n]. last_seen_s: uint32[n] event times. weights: float32[n, width].
+    state: float32[n, state_width]. removed: uint64[m].
+    Apply `removed` first, because a fid that was removed and readmitted within the epoch is in both.
     """
 
     fids: U64
@@ -40,7 +40,7 @@ class TableDelta:
 
 @dataclass(frozen=True, slots=True)
 class DenseDelta:
-    """A dense variable that an epoch changed, in full: weights float32[shape], state float32[k]."""
+    """The full value of a changed dense variable: weights, float32[shape], and optimizer state, float32[k]."""
 
     weights: F32
     state: F32
@@ -48,11 +48,10 @@ class DenseDelta:
 
 @dataclass(frozen=True, slots=True)
 class FilterDelta:
-    """The lines of one table's admission filter that an epoch wrote (ps.kernels.sketch).
+    """The lines of a table's admission filter that changed in an epoch (ps.kernels.sketch).
 
-    wide, total_lines: the filter's configuration; period to now_s: its clock. lines: uint32[n]
-    ascending; cells: uint8[n, 64], each line in full. A base has every line that still counts; all
-    others are empty.
+    wide, total_lines: The filter's configuration. period to now_s: The filter's clock.
+    lines: uint32[n], ascending. cells: uint8[n, 64]. A base block holds every line that has not expired.
     """
 
     wide: bool
@@ -67,7 +66,7 @@ class FilterDelta:
 
 @dataclass(frozen=True, slots=True)
 class TableTally:
-    """Counts of one table since the model began. A restored shard continues them."""
+    """A table's counters since training began. They survive restores."""
 
     rows_admitted: int = 0
     rows_expired: int = 0
@@ -77,15 +76,14 @@ class TableTally:
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """One sealed epoch of one shard, or (base) the shard's whole state as of that epoch.
+    """The changes of one shard in one sealed epoch or, if `base` is set, its full state at that epoch.
 
-    after: the cursor at which an ordinary block is applied; None: the epoch before, of the same
-    generation. It is set if the shard was promoted, restored or rolled back, and if several epochs
-    were merged into this block. event_ts_us: the shard's event clock. sealed_us: wall time of
-    sealing. ingest_us: wall time at which the block's oldest example was read from the stream; None
-    if the epoch learned nothing. positions: per partition, the first offset not applied. owners:
-    per partition, the generation of the worker that moved it last. filters: by table, for tables
-    whose filter counts occurrences.
+    after: The cursor that the block applies to. None means the previous epoch of the same generation. It is
+        set after a promotion, restore or rollback, and when several epochs are merged into one block.
+    event_ts_us: The shard's event clock. sealed_us: The wall time of sealing.
+    ingest_us: The wall time at which the oldest example was read, or None if nothing was trained on.
+    positions, owners: Each partition's first unapplied offset, and the generation of its last worker.
+    filters: The admission filter changes of the tables that count occurrences.
     """
 
     model: str
@@ -113,5 +111,5 @@ class Block:
 
     @property
     def follows(self) -> Cursor:
-        """The cursor a reader must have to apply an ordinary block."""
+        """The cursor that a reader must have to apply this block, unless it is a base block."""
         return self.after or Cursor(self.epoch - 1, self.generation)

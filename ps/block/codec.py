@@ -1,11 +1,10 @@
-"""Blocks as bytes: a msgpack header, raw little-endian arrays, and a checksum over everything.
+"""Serialize blocks as a msgpack header, raw little-endian arrays and a checksum.
 
     magic 4 | version u16 | 0 u16 | header bytes u32 | body bytes u64 | header | body | xxh3-128
 
-The header gives the number and width of the rows; the version fixes the dtypes and the order of the
-arrays. Every array begins at a multiple of 8 from the start of the bytes. Equal blocks have equal
-bytes. Nothing is unpickled, and no array is made before the checksum is verified and the sizes add
-up.
+The header gives the number and width of the rows, and the version fixes the dtypes and array order. Arrays
+are aligned to 8 bytes. Equal blocks serialize to equal bytes. Decoding uses no pickle, and verifies the
+checksum and sizes before it creates an array.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ _U64 = np.dtype("<u8")
 _U32 = np.dtype("<u4")
 _F32 = np.dtype("<f4")
 _BYTE = np.dtype("u1")
-# Bounds on what a header may claim: far above any real block, and products stay within int64.
+# Limits on header values. They are far above any real block, and their products fit in int64.
 _MAX_ROWS = 1 << 40
 _MAX_WIDTH = 1 << 20
 _MAX_RANK = 32
@@ -44,14 +43,14 @@ _FILTER_LINE_BYTES = 64
 
 
 def encode_block(block: Block) -> bytes:
-    """The block's bytes; equal blocks give equal bytes. Raises ShapeError if arrays disagree."""
+    """Serialize a block deterministically. Raises ShapeError if its arrays are inconsistent."""
     return b"".join(encoded_parts(block))
 
 
 def encoded_parts(block: Block) -> Iterator[bytes | memoryview]:
-    """The bytes of encode_block() piece by piece, without copying the arrays.
+    """Yield the bytes of encode_block() in pieces, without copying the arrays.
 
-    Raises ShapeError before the first piece.
+    Any ShapeError is raised before the first piece.
     """
     header, arrays = _header_and_arrays(block)
     body_bytes = sum(_padded(array.nbytes) for array in arrays)
@@ -133,10 +132,9 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
 
 
 def decode_block(data: bytes | bytearray | memoryview) -> Block:
-    """The block in `data`; its arrays are read-only views of `data`, which must not change.
+    """Deserialize a block. Its arrays are read-only views of `data`, which must not be modified.
 
-    Raises CorruptBlockError if the bytes are not a whole, unaltered block, ForeignBlockError if
-    they are a block of another version of this format; nothing else, whatever the bytes.
+    Raises only CorruptBlockError for invalid bytes, or ForeignBlockError for another format version.
     """
     view = memoryview(data).cast("B").toreadonly()
     header, body = _verified(view)
@@ -153,7 +151,7 @@ class _MalformedError(Exception):
 
 @dataclass(slots=True)
 class _Body:
-    """Reads the arrays of a body one after the other, within its bounds."""
+    """A bounds-checked reader for the consecutive arrays in a block's body."""
 
     view: memoryview
     at: int = 0
@@ -165,7 +163,8 @@ class _Body:
         size = count * dtype.itemsize
         if size > len(self.view) - self.at:
             raise _MalformedError(
-                f"an array of {size} bytes at {self.at} exceeds the body's {len(self.view)}"
+                f"an array of {size} bytes at offset {self.at} overruns the body of {len(self.view)} "
+                "bytes"
             )
         at, self.at = self.at, self.at + _padded(size)
         if count == 0:
@@ -176,30 +175,32 @@ class _Body:
 
     def finish(self) -> None:
         if self.at != len(self.view):
-            raise _MalformedError(f"arrays end at {self.at}, the body at {len(self.view)}")
+            raise _MalformedError(
+                f"the arrays end at offset {self.at}, but the body ends at {len(self.view)}"
+            )
 
 
 def _verified(view: memoryview) -> tuple[memoryview, memoryview]:
-    """Header and body, once magic, version, length and checksum are verified."""
+    """Verify the magic number, version, length and checksum, and return the header and body."""
     if len(view) < _PRELUDE.size + _CHECKSUM_BYTES:
-        raise CorruptBlockError(f"{len(view)} bytes are too few for a block")
+        raise CorruptBlockError(f"block is truncated: it has only {len(view)} bytes")
     magic, version, reserved, header_bytes, body_bytes = _PRELUDE.unpack_from(view)
     if magic != MAGIC:
         raise CorruptBlockError(f"block begins with {magic!r}, expected {MAGIC!r}")
     if version != VERSION or reserved != 0:
         raise ForeignBlockError(
-            f"block is of format version {version} (flags {reserved}), this program reads "
-            f"version {VERSION} (flags 0); read it with the release that wrote it"
+            f"block has format version {version} (flags {reserved}), but this release reads version "
+            f"{VERSION} (flags 0); use the release that wrote it"
         )
     body_at = _padded(_PRELUDE.size + header_bytes)
     expected = body_at + body_bytes + _CHECKSUM_BYTES
     if len(view) != expected:
-        raise CorruptBlockError(f"block has {len(view)} bytes, its prelude says {expected}")
+        raise CorruptBlockError(f"block has {len(view)} bytes, but its prelude declares {expected}")
     content = view[:-_CHECKSUM_BYTES]
     found, said = xxhash.xxh3_128_digest(content), bytes(view[-_CHECKSUM_BYTES:])
     if found != said:
         raise CorruptBlockError(
-            f"block of {len(view)} bytes has checksum {found.hex()}, its last bytes say {said.hex()}"
+            f"block of {len(view)} bytes has checksum {found.hex()}, expected {said.hex()}"
         )
     return view[_PRELUDE.size : _PRELUDE.size + header_bytes], content[body_at:]
 
@@ -262,7 +263,7 @@ def _read_table(entry: list[object], body: _Body) -> TableDelta:
 def _read_dense(entry: list[object], body: _Body) -> DenseDelta:
     shape = [_integer(extent, "extent", least=1) for extent in _list(entry[1], "shape")]
     if len(shape) > _MAX_RANK:
-        raise _MalformedError(f"a variable of {len(shape)} dimensions")
+        raise _MalformedError(f"a dense variable has too many dimensions ({len(shape)})")
     return DenseDelta(
         weights=body.array(_F32, *shape), state=body.array(_F32, _size(entry[2], "state"))
     )
@@ -272,7 +273,7 @@ def _read_filter(entry: list[object], body: _Body) -> FilterDelta:
     n = _size(entry[7], "filter lines")
     return FilterDelta(
         wide=_flag(entry[1], "wide"),
-        total_lines=_integer(entry[2], "filter lines in all"),
+        total_lines=_integer(entry[2], "total filter lines"),
         period=_signed(entry[3], "filter period"),
         keys=_signed(entry[4], "filter keys"),
         period_start_s=_signed(entry[5], "filter period start"),
@@ -292,13 +293,13 @@ def _numbers_by_name(found: object, what: str) -> dict[str, int]:
 
 
 def _entries(found: object, what: str, length: int) -> Iterator[tuple[str, list[object]]]:
-    """The named entries of one section, which must be in strictly ascending order of names."""
+    """Yield a header section's named entries, checking that the names are strictly ascending."""
     last: str | None = None
     for entry in _list(found, what):
         fields = _list(entry, what, length=length)
         name = _text(fields[0], what)
         if last is not None and name <= last:
-            raise _MalformedError(f"{what}: {name!r} after {last!r}")
+            raise _MalformedError(f"{what} are out of order: {name!r} follows {last!r}")
         last = name
         yield name, fields
 
@@ -311,13 +312,13 @@ def _list(found: object, what: str, length: int | None = None) -> list[object]:
 
 def _text(found: object, what: str) -> str:
     if not isinstance(found, str):
-        raise _MalformedError(f"{what} is not text")
+        raise _MalformedError(f"{what} is not a string")
     return found
 
 
 def _flag(found: object, what: str) -> bool:
     if not isinstance(found, bool):
-        raise _MalformedError(f"{what} is neither true nor false")
+        raise _MalformedError(f"{what} is not a boolean")
     return found
 
 
@@ -336,15 +337,15 @@ def _size(found: object, what: str, most: int = _MAX_ROWS) -> int:
 
 
 def _table_shape(name: str, delta: TableDelta) -> tuple[int, int, int, int]:
-    """rows, width, state width, removed."""
+    """Return a delta's row count, width, state width and number of removed fids."""
     rows = delta.fids.shape[0] if delta.fids.ndim == 1 else -1
     shapes = (delta.last_seen_s.shape, delta.weights.shape[:1], delta.state.shape[:1])
     ranks = (delta.weights.ndim, delta.state.ndim, delta.removed.ndim)
     if shapes != ((rows,),) * 3 or ranks != (2, 2, 1):
         raise ShapeError(
-            f"table {name!r}: fids {list(delta.fids.shape)}, last_seen_s "
+            f"table {name!r} has inconsistent shapes: fids {list(delta.fids.shape)}, last_seen_s "
             f"{list(delta.last_seen_s.shape)}, weights {list(delta.weights.shape)}, state "
-            f"{list(delta.state.shape)}, removed {list(delta.removed.shape)} do not belong together"
+            f"{list(delta.state.shape)}, removed {list(delta.removed.shape)}"
         )
     return rows, delta.weights.shape[1], delta.state.shape[1], delta.removed.shape[0]
 
@@ -353,20 +354,20 @@ def _filter_lines(name: str, change: FilterDelta) -> int:
     n = change.lines.shape[0] if change.lines.ndim == 1 else -1
     if change.cells.shape != (n, _FILTER_LINE_BYTES):
         raise ShapeError(
-            f"filter of table {name!r}: lines {list(change.lines.shape)} and cells "
-            f"{list(change.cells.shape)} do not belong together"
+            f"the filter of table {name!r} has inconsistent shapes: lines {list(change.lines.shape)}, "
+            f"cells {list(change.cells.shape)}"
         )
     return n
 
 
 def _little(array: npt.NDArray[Any], dtype: np.dtype[Any]) -> npt.NDArray[Any]:
     if array.dtype != dtype:
-        raise ShapeError(f"a block holds {dtype.name} here, not {array.dtype.name}")
+        raise ShapeError(f"this array of a block must be {dtype.name}, not {array.dtype.name}")
     return np.ascontiguousarray(array, dtype=dtype)
 
 
 def _raw(array: npt.NDArray[Any]) -> memoryview:
-    """The array's bytes without a copy."""
+    """Return a view of the array's bytes."""
     return array.reshape(-1).view(_BYTE).data
 
 

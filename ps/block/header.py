@@ -1,8 +1,4 @@
-"""A block's header: everything but its rows.
-
-A shard makes it at every epoch, folding lays headers of consecutive epochs over each other, and a
-reader applies it.
-"""
+"""Create, merge and apply block headers. A header is all of a block except its rows."""
 
 from __future__ import annotations
 
@@ -33,7 +29,7 @@ _PERIOD_BYTES = 8
 def new_header(
     spec: ShardSpec, progress: Progress, tables: Tables, sealed_us: int, *, base: bool
 ) -> Block:
-    """The header of the shard's current epoch, without dense variables and filters."""
+    """Return the header of the shard's current epoch, without dense variables and filters."""
     return Block(
         model=spec.model,
         shard=spec.shard,
@@ -57,44 +53,46 @@ def new_header(
 def filter_deltas(
     tables: Tables, take: Callable[[AdmissionFilter], FilterDelta | None]
 ) -> dict[str, FilterDelta]:
-    """What `take` returns for the tables' filters, by table; without those for which it is None."""
+    """Call `take` on each table's admission filter, and return the results that are not None, by table."""
     found = {name: take(table.admission) for name, table in sorted(tables.items())}
     return {name: change for name, change in found.items() if change is not None}
 
 
 def check_origin(spec: ShardSpec, block: Block) -> None:
-    """Raise ForeignBlockError if the block is another shard's or another model's."""
+    """Raise ForeignBlockError if the block belongs to another shard or model."""
     if (block.model, block.shard) != (spec.model, spec.shard):
         raise ForeignBlockError(
-            f"block of model {block.model} shard {block.shard} offered to model "
-            f"{spec.model} shard {spec.shard}; point the reader at its own log"
+            f"a block of model {block.model} shard {block.shard} cannot be applied to model "
+            f"{spec.model} shard {spec.shard}; point the reader at its own shard's log"
         )
 
 
 def is_next(block: Block, progress: Progress, tables: Tables) -> bool:
-    """Whether a reader must apply the block; False if it has the block's epoch already.
+    """Return True if a reader should apply the block, and False if it already has that epoch.
 
-    Raises ForeignBlockError, BlockGapError if the block is not the next, SpecError if it is a base
-    and the reader has rows.
+    Raises ForeignBlockError or BlockGapError if the block does not follow the reader's cursor, and SpecError
+    if it is a base block and the reader has rows.
     """
     if block.generation < progress.generation:
         raise ForeignBlockError(
-            f"block of generation {block.generation}, this reader follows "
-            f"{progress.generation}; its sender has been replaced"
+            f"the block is from generation {block.generation}, but this reader follows generation "
+            f"{progress.generation}; the sender has been replaced"
         )
     same = block.generation == progress.generation
     if block.epoch <= progress.epoch and same:
         return False
     if block.base:
         if any(len(table) for table in tables.values()):
-            raise SpecError("a base block needs a shard without rows; make a new one")
+            raise SpecError(
+                "a base block can be applied only to an empty shard; create a new shard"
+            )
     elif block.follows != progress.cursor and progress.epoch > 0:
         if not same:
-            # A restored shard may be behind its reader: only a base has its whole state.
+            # A restored shard may be behind its reader, so the reader needs a full base block.
             raise ForeignBlockError(
-                f"block of generation {block.generation} follows epoch {block.follows.epoch} of "
-                f"{block.follows.generation}, this reader is at epoch {progress.epoch} of "
-                f"{progress.generation}; start again from a base block"
+                f"the block of generation {block.generation} follows epoch {block.follows.epoch} of "
+                f"generation {block.follows.generation}, but this reader is at epoch {progress.epoch} "
+                f"of generation {progress.generation}; reload from a base snapshot"
             )
         raise BlockGapError(block.shard, progress.epoch + 1, block.follows.epoch + 1)
     elif block.follows.epoch != progress.epoch:
@@ -103,7 +101,7 @@ def is_next(block: Block, progress: Progress, tables: Tables) -> bool:
 
 
 def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseStore) -> None:
-    """Take over the header of a block that has been checked."""
+    """Apply the header of a validated block to a shard's state."""
     dense.restore(block.dense)
     for name, change in block.filters.items():
         tables[name].admission.apply(change, replace=block.base)
@@ -112,31 +110,29 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
     progress.follow(block)
     now_s = progress.now_s(block.event_ts_us)
     for table in tables.values():
-        # Not advance_clock(): after a rollback the event time is earlier than before.
+        # Use set_clock(), not advance_clock(), because a rollback moves the event time backward.
         table.set_clock(now_s)
 
 
 def header_of(block: Block) -> Block:
-    """The block without its rows."""
+    """Return the block without its rows."""
     return replace(block, tables={})
 
 
 def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Block:
-    """The header of `before` (a base, or the blocks folded so far) and the block after it, as one.
+    """Merge a block's header onto `before`, which is a base or the headers merged so far.
 
-    Positions, owners, clocks and tallies are the later block's. The newest of every dense variable
-    and filter line wins. ingest_us is the oldest of the blocks. Folding onto a base gives a base;
-    its filters keep only the lines that still count. before: None at the first block; then the
-    block must follow `at`, or may follow anything if `at` is None.
+    The later block supplies positions, owners, clocks, counters, and its dense variables and filter lines.
+    ingest_us is the oldest of the blocks. Folding onto a base gives a base, without expired filter lines. For
+    the first block, `before` is None, and the block must follow `at` if that is given.
 
-    Raises ForeignBlockError if the block is a base or another shard's, BlockGapError if it does not
-    follow.
+    Raises ForeignBlockError for a base or another shard's block, and BlockGapError if it does not follow.
     """
     cursor = before.cursor if before is not None else at
     if block.base or (before is not None and before.shard != block.shard):
         raise ForeignBlockError(
-            f"{'a base' if block.base else 'a block'} of shard {block.shard} cannot be merged "
-            "onto blocks; merge consecutive ordinary blocks of one shard"
+            f"cannot merge {'a base' if block.base else 'a block'} of shard {block.shard} here; only "
+            "consecutive incremental blocks of one shard can be merged"
         )
     if cursor is not None and block.follows != cursor:
         raise BlockGapError(block.shard, cursor.epoch + 1, block.epoch)
@@ -160,23 +156,23 @@ def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Blo
 
 
 def as_base(folded: Block) -> Block:
-    """Blocks folded from the first of a shard on, as a base's header."""
+    """Convert the folded headers of all of a shard's blocks into a base header."""
     filters = {name: _counting(change) for name, change in folded.filters.items()}
     return replace(folded, base=True, after=None, tables={}, filters=filters)
 
 
 def fold_onto_base(base: Block | None, block: Block) -> Block:
-    """The header of a base with a block folded onto it; base: None: the shard's first block."""
+    """Merge a block's header onto a base header. `base` is None for the shard's first block."""
     return as_base(fold(None, block)) if base is None else fold(base, block)
 
 
 def merged_filter(
     before: FilterDelta | None, change: FilterDelta, *, counting_only: bool
 ) -> FilterDelta:
-    """The newest of every line, with the later clock.
+    """Merge two filter deltas, keeping the newest version of each line and the later clock.
 
-    counting_only: drop lines that were last used two or more periods ago, which no longer count. A
-    filter of another configuration replaces the one before.
+    If the configurations differ, `change` replaces `before`.
+    counting_only: Drop expired lines, which were last used two or more periods ago.
     """
     shape = (change.wide, change.total_lines)
     if before is None or (before.wide, before.total_lines) != shape:
@@ -193,7 +189,7 @@ def merged_filter(
 
 
 def _counting(change: FilterDelta) -> FilterDelta:
-    """Only the lines that still count, as AdmissionFilter.export() returns them."""
+    """Drop expired lines, as AdmissionFilter.export() does."""
     periods = np.ascontiguousarray(change.cells[:, :_PERIOD_BYTES]).view("<i8")[:, 0]
     counting = (periods > 0) & (periods >= change.period - 1)
     if counting.all():

@@ -1,7 +1,7 @@
-"""The block log: the latest blocks of a shard in memory, for readers with cursors.
+"""An in-memory log of a shard's latest blocks, which readers follow with cursors.
 
-The writer never waits for a reader. Size alone decides what is dropped; a reader that fell behind
-gets an error and starts again from a base block.
+The writer never waits for readers, and old blocks are dropped by size alone. A reader that falls too far
+behind gets an error and must reload a base snapshot.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
     from trilith.ps.block.block import Block, Cursor
 
-# Memory of a block besides its arrays: objects, names, positions.
+# A block's memory apart from its arrays: objects, names and positions.
 _BLOCK_OVERHEAD_BYTES = 4096
 
 
 def block_bytes(block: Block) -> int:
-    """Approximately how much memory the block occupies."""
+    """Estimate a block's memory use in bytes."""
     total = _BLOCK_OVERHEAD_BYTES
     for table in block.tables.values():
         for array in (table.fids, table.last_seen_s, table.weights, table.state, table.removed):
@@ -36,17 +36,17 @@ def block_bytes(block: Block) -> int:
 
 
 class BlockLog:
-    """The latest blocks of one shard, in order of epoch. Safe to use from many threads.
+    """A thread-safe log of one shard's latest blocks, in epoch order.
 
-    max_bytes, max_blocks: beyond either the oldest blocks are dropped. The newest is kept even if it exceeds
-    them, so that a reader that keeps up always finds its next block.
+    The oldest blocks are dropped beyond max_bytes or max_blocks. The newest block is always kept, so that a
+    reader that keeps up always finds its next block.
     """
 
     def __init__(self, max_bytes: int = 256 << 20, max_blocks: int = 600) -> None:
         if max_bytes < 1 or max_blocks < 1:
             raise SpecError(
-                f"a block log of {max_bytes} bytes and {max_blocks} blocks is always empty; set "
-                "both to 1 or more"
+                f"a block log limited to {max_bytes} bytes and {max_blocks} blocks cannot hold "
+                "anything; set both to at least 1"
             )
         self._max_bytes = max_bytes
         self._max_blocks = max_blocks
@@ -57,27 +57,27 @@ class BlockLog:
 
     @property
     def size_bytes(self) -> int:
-        """Approximately how much memory the blocks occupy."""
+        """The approximate memory use of the blocks in the log."""
         return self._bytes
 
     def append(self, block: Block) -> None:
-        """Add a sealed epoch and wake the readers; never waits for one.
+        """Append a sealed block and wake the readers, without waiting for them.
 
-        A block of a later generation that does not follow the newest block replaces all before it.
-        Raises BlockGapError if a block of the same generation does not follow, ForeignBlockError if
-        the block is of an earlier generation, BlockError for a base block.
+        A block of a later generation that does not follow the newest block clears the log. Raises
+        BlockGapError for a gap within a generation, ForeignBlockError for an older generation, and BlockError
+        for a base block.
         """
         if block.base:
             raise BlockError(
-                f"shard {block.shard}: the block of epoch {block.epoch} is a base; append sealed "
-                "epochs"
+                f"shard {block.shard}: the block of epoch {block.epoch} is a base block; the log "
+                "accepts only incremental blocks"
             )
         with self._changed:
             if self._blocks:
                 newest = self._blocks[-1][0]
                 if block.generation < newest.generation:
                     raise ForeignBlockError(
-                        f"shard {block.shard}: block of generation {block.generation} after "
+                        f"shard {block.shard}: a block of generation {block.generation} arrived after "
                         f"generation {newest.generation}; its writer has been replaced"
                     )
                 if block.follows != newest.cursor:
@@ -95,32 +95,32 @@ class BlockLog:
             self._changed.notify_all()
 
     def read(self, after: Cursor, limit: int = 64) -> list[Block]:
-        """Up to `limit` blocks that follow a cursor, in order; empty if none is new.
+        """Return up to `limit` blocks after a cursor, in order, or an empty list if there are none yet.
 
-        Raises BlockGapError if the next block was dropped, ForeignBlockError if the shard continued from
-        another cursor under another generation. After either, start again from a base.
+        Raises BlockGapError if the next block was dropped, or ForeignBlockError if a new generation continued
+        from another cursor. In both cases, the reader must reload a base snapshot.
         """
         with self._changed:
             if not self._has_news(after):
                 return []
-            # Backwards from the newest: readers are seldom far behind.
+            # Search from the newest block, because readers are seldom far behind.
             for first in range(len(self._blocks) - 1, -1, -1):
                 if self._blocks[first][0].follows == after:
                     return [block for block, _ in islice(self._blocks, first, first + limit)]
             oldest, newest = self._blocks[0][0], self._blocks[-1][0]
             if after.generation != newest.generation:
                 raise ForeignBlockError(
-                    f"shard {newest.shard} is at generation {newest.generation}, the cursor at "
-                    f"{after.generation}; start again from a base block"
+                    f"shard {newest.shard} is at generation {newest.generation}, but the reader is at "
+                    f"generation {after.generation}; reload from a base snapshot"
                 )
             raise BlockGapError(newest.shard, after.epoch + 1, oldest.epoch)
 
     def wait_for(
         self, after: Cursor, timeout_s: float, unless: Callable[[], bool] | None = None
     ) -> bool:
-        """Wait until read() with this cursor has blocks or an error; False on timeout or close().
+        """Wait until read() would return blocks or raise. Return False on timeout or close().
 
-        unless: why nobody waits any more; looked at on wake().
+        unless: A condition that ends the wait early. It is checked after each wake().
         """
 
         def is_over() -> bool:
@@ -131,18 +131,18 @@ class BlockLog:
             return self._has_news(after)
 
     def wake(self) -> None:
-        """Have everybody who waits look again."""
+        """Make all waiting readers recheck their conditions."""
         with self._changed:
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Wake all waiting readers; nothing is dropped."""
+        """Wake all waiting readers and end future waits. The blocks are kept."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
 
     def _has_news(self, after: Cursor) -> bool:
-        """Whether there is anything after the cursor, which may be ahead of the log if it is a base's."""
+        """Return whether a block follows the cursor. A cursor from a base may be ahead of the log."""
         if not self._blocks:
             return False
         newest = self._blocks[-1][0]

@@ -1,6 +1,6 @@
-"""Merging: consecutive blocks of one shard into one, and the headers of several shards into one.
+"""Merge consecutive blocks of one shard, or the headers of several shards.
 
-Of every fid the newest row wins, or the note that it was removed.
+For each fid, the newest row or removal wins.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ A = TypeVar("A", bound=npt.NDArray[Any])
 
 _FIRST_ENTRIES = 1024
 _MAX_ENTRIES = (1 << 31) - 1  # kernels number entries with int32
-_INDEX_BYTES_PER_ENTRY = 16  # 4 bytes a slot, 2 to 4 slots an entry
+_INDEX_BYTES_PER_ENTRY = 16  # 4 bytes per slot, 2 to 4 slots per entry
 _LEAST_COUNTED = 2  # an admission threshold below this needs no filter
 
 
 class ChangeSet:
-    """The changes of one table in buckets [first_bucket, end_bucket), by fid.
+    """The accumulated changes to one table within the buckets [first_bucket, end_bucket), by fid.
 
-    Memory is proportional to the number of changed fids, not to the number of changes. width,
-    state_width: of the rows; 0 and 0: record only which fids changed.
+    Memory is proportional to the number of changed fids, not the number of changes. If width and state_width
+    are 0, only the fids are recorded.
     """
 
     def __init__(
@@ -68,8 +68,8 @@ class ChangeSet:
             self.state_width,
         ):
             raise ShapeError(
-                f"rows of {change.weights.shape[1]} weights and {change.state.shape[1]} floats of "
-                f"state among rows of {self.width} and {self.state_width}"
+                f"cannot merge rows of {change.weights.shape[1]} weights and {change.state.shape[1]} "
+                f"state values with rows of {self.width} and {self.state_width}"
             )
         self._grouped = None
         self._make_room(change.fids.size + change.removed.size)
@@ -95,7 +95,7 @@ class ChangeSet:
         )
 
     def by_bucket(self) -> tuple[I64, I64]:
-        """order: int64[n], entries by bucket; starts: int64[1025], where each bucket begins."""
+        """Return the entry indexes sorted by bucket, int64[n], and each bucket's start, int64[1025]."""
         if self._grouped is not None:
             return self._grouped
         order = np.empty(self._n, dtype=np.int64)
@@ -107,7 +107,7 @@ class ChangeSet:
         return self._grouped
 
     def merged(self) -> TableDelta:
-        """The changes as one delta: the newest rows, and the fids that stayed removed."""
+        """Return the changes as one delta, with the newest rows and the fids that remain removed."""
         n = self._n
         gone = self.kinds[:n] == merge.REMOVED
         rows: slice | npt.NDArray[np.bool_] = ~gone if gone.any() else slice(0, n)
@@ -122,7 +122,9 @@ class ChangeSet:
     def _make_room(self, more: int) -> None:
         needed = self._n + more
         if needed > _MAX_ENTRIES:
-            raise ShapeError(f"{needed:,} changes of one table at once; give a smaller range")
+            raise ShapeError(
+                f"too many changes to one table to merge at once ({needed:,}); use a smaller bucket range"
+            )
         if needed <= self.fids.size:
             return
         # Pages that are never written cost no memory, so growing by half is cheap.
@@ -144,9 +146,9 @@ class ChangeSet:
 
 
 def new_index(entries: int, memory: I32 | None = None) -> I32:
-    """An uninitialised index that so many entries fill at most by half.
+    """Return an uninitialized hash index that `entries` entries fill at most halfway.
 
-    It is the beginning of `memory` if that is large enough, else new.
+    The index reuses `memory` if that is large enough.
     """
     size = 1 << max(1, (2 * entries - 1).bit_length())
     if memory is not None and size <= memory.size:
@@ -155,15 +157,14 @@ def new_index(entries: int, memory: I32 | None = None) -> I32:
 
 
 def entry_bytes(width: int, state_width: int) -> int:
-    """Approximate memory of one change."""
+    """Estimate the memory use of one changed row in bytes."""
     return 8 + 1 + 4 + 4 * (width + state_width) + _INDEX_BYTES_PER_ENTRY
 
 
 def _for_reading(array: A) -> A:
-    """The array, contiguous and read-only; copied only if it is not contiguous.
+    """Return a contiguous, read-only view of the array, copying only if necessary.
 
-    Numba compiles read-only arrays as a type of their own, so this keeps the kernel to one
-    signature.
+    Numba treats read-only arrays as a separate type, so this keeps the kernel to one signature.
     """
     flat = np.ascontiguousarray(array).view()
     flat.flags.writeable = False
@@ -171,19 +172,17 @@ def _for_reading(array: A) -> A:
 
 
 def merge_blocks(blocks: Sequence[Block]) -> Block:
-    """Consecutive ordinary blocks as one.
+    """Merge consecutive incremental blocks of one shard into a single block with the same effect.
 
-    It follows what the first block follows, and has the cursor of the last.
+    The result follows the first block's predecessor, and has the last block's cursor and progress. It holds
+    the newest version of each row, dense variable and filter line, and every fid whose last change was a
+    removal.
 
-    Applying it has exactly the effect of applying the blocks one by one. It holds the newest of
-    every row, dense variable and filter line; the fids removed last, whether they ever had a row or
-    not; and the positions, owners, clock and tallies of the last block.
-
-    Raises SpecError if there are no blocks, ForeignBlockError if they are of several models or
-    shards, or bases, BlockGapError if they are not consecutive, ShapeError.
+    Raises SpecError without blocks, ForeignBlockError for base blocks or mixed models or shards,
+    BlockGapError for a gap, and ShapeError for mismatched rows.
     """
     if not blocks:
-        raise SpecError("no blocks to merge; give at least one")
+        raise SpecError("no blocks to merge; pass at least one")
     first = blocks[0]
     header = fold(None, first)
     if len(blocks) == 1:
@@ -195,7 +194,7 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
         if block.model != first.model:
             raise ForeignBlockError(
                 f"blocks of models {first.model} and {block.model} cannot be merged; write them "
-                "one by one"
+                "separately"
             )
         for name, change in block.tables.items():
             if name not in sets:
@@ -223,13 +222,13 @@ def combined_header(
     owns_dense: Callable[[str], bool],
     filters_of: Sequence[Block],
 ) -> Block:
-    """The header of a new shard's base at cursor `at`, combined from the headers of all old shards.
+    """Build the base header of a new shard at cursor `at` from the old shards' headers, for resharding.
 
-    headers: of all old shards, as bases. positions: of all old shards, which are aligned.
-    owns_dense: whether a dense variable belongs to the new shard. filters_of: headers of the old
-    shards whose fids the new one gets; their filters are merged, so that no fid's count shrinks.
-    Clocks, owners and the number of pushes are the largest of any shard; the tallies of all go to
-    shard 0. Raises SpecError if filters of one table are configured differently.
+    Clocks, owners and the push count are the maximum over all shards, and shard 0 gets the summed counters.
+    Raises SpecError if a table's filters have different configurations.
+    headers, positions: The base headers of all old shards, and their common stream positions.
+    owns_dense: Returns whether a dense variable belongs to the new shard.
+    filters_of: The old shards whose fids the new shard gets. Merging their filters lowers no count.
     """
     newest = max(headers, key=lambda header: (header.event_ts_us, header.cursor))
     dense: dict[str, DenseDelta] = {}
