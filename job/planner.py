@@ -1,4 +1,4 @@
-"""From a job to its plan: defaults filled in, parts built, impossible combinations refused."""
+"""Resolve a job into a plan: fill in defaults, build components, and reject invalid combinations."""
 
 from __future__ import annotations
 
@@ -78,14 +78,12 @@ def resolve(
     events_at: str | None = None,
     base: ModelSource | None = None,
 ) -> Plan:
-    """The plan of a job.
+    """Build the plan of a job. Raises JobFileError, or SourceError if its source is missing.
 
-    These replace what the job file says: source to read from, number of shards, URL of the block
-    store and of that to begin with (or paths from the working directory). spread: given for a run on a cluster, with numbers
-    that replace those of the cluster section. follow: whether to go on as records are added to the source,
-    where the job leaves that open; such a job serves, so its feedback must reach training. events_at: host:port of the job's events service, by which its streams are read;
-    None: from their folder. base: the job of the base; None: as its file says here. Raises JobFileError for a job that cannot work,
-    ingest.errors.SourceError if its source is not there.
+    source, shards, store, init_from, base: Override the job file. Paths start at the working directory.
+    spread: Set for a run on a cluster. Its process counts override the cluster section.
+    follow: Wait for new records unless the job file says otherwise, and check that feedback reaches training.
+    events_at: Read the job's streams through the events service at this host:port, not from disk.
     """
     settings, errors = job.settings, ErrorLocations(job.document)
     cluster = cluster_section(job, errors, spread)
@@ -110,7 +108,8 @@ def resolve(
     if train.max_drift_s is not None and examples.features.is_live:
         errors.refuse(
             ("train", "max_drift"),
-            "workers that drift apart would read statistics or histories from an example's future; leave it out",
+            "cannot be used with statistics or histories, because workers that drift apart would read "
+            "values from an example's future; leave it out",
         )
     page = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, page, look)
@@ -174,7 +173,7 @@ def _model_plan(
     look: FirstRecords,
     learned: Learned | None,
 ) -> ModelPlan:
-    """The model, with features as the store has learned them; None: as the job file lists them, or as its base has them."""
+    """Plan the model, with features ordered as in the store, or else in the base model or job file."""
     stored = None if learned is None else learned.description.features
     if learned is None and bases is not None:
         stored = bases.snapshots()[0].manifest.description.features
@@ -200,7 +199,8 @@ def _model_plan(
         if job.settings.model.pools and features.layout.has_derived:
             errors.refuse(
                 ("base",),
-                "what is learned over a base has no layers, which vectors and attention are to fm; use logistic, or leave them out",
+                "a model on top of a base model cannot have layers, which fm needs for vectors and "
+                "attention; use logistic, or leave those features out",
             )
         with errors.located_at("base"):
             bases = bases.beneath(describe_features(features))
@@ -263,19 +263,19 @@ def _check_grain(job: Job, shards: int, errors: ErrorLocations) -> None:
     if settings.labels is not None:
         errors.refuse(
             ("train", "grain"),
-            "found example; several labels are learned from batches: leave grain out",
+            "found example, but models with several labels train on batches; leave grain out",
         )
     if not settings.model.by_example:
         errors.refuse(
             ("train", "grain"),
-            f"found example; learning by example is for models of kind {', '.join(BY_EXAMPLE)}, this is "
-            f"{settings.model.kind}: leave grain out, or set model: {{kind: deepfm}}",
+            f"found example; per-example updates need a model of kind {', '.join(BY_EXAMPLE)}, but this "
+            f"is {settings.model.kind}: leave grain out, or set model: {{kind: deepfm}}",
         )
     if shards != 1:
         errors.refuse(
             ("train", "shards"),
-            f"found {shards}; learning by example needs its only shard in the same process: set "
-            "shards: 1, or grain: batch",
+            f"found {shards}; per-example updates need a single shard in the same process: set shards: "
+            "1, or grain: batch",
         )
     tables = {one.table for one in settings.features if isinstance(one, FidFeatureSection)}
     for name in sorted(tables & settings.tables.keys()):
@@ -283,12 +283,12 @@ def _check_grain(job: Job, shards: int, errors: ErrorLocations) -> None:
         if Defaults(job).loss.of_numbers and not isinstance(optimizer, Kalman | None):
             errors.refuse(
                 ("tables", name, "optimizer"),
-                f"found {optimizer.name}; learning from numbers example by example needs kalman: leave the optimizer "
-                "out, or set grain: batch",
+                f"found {optimizer.name}; per-example updates with a numeric label need kalman: leave "
+                "the optimizer out, or set grain: batch",
             )
     if len(tables) > 1:
         errors.refuse(
             ("train", "grain"),
-            f"found example; learning by example keeps all features in one table, not in "
+            "found example; per-example updates need all features in one table, not in "
             f"{', '.join(sorted(tables))}: put them into one, or set grain: batch",
         )
