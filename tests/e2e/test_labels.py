@@ -82,7 +82,7 @@ def test_counts_are_learned_reported_scored_and_explained(tmp_path: Path) -> Non
                 "train": {"grain": "example"},
                 "tables": {"default": {"optimizer": {"kind": "ftrl"}}},
             },
-            "needs kalman: leave the optimizer out, or set grain: batch",
+            "need kalman: leave the optimizer out, or set grain: batch",
         ),
     ],
 )
@@ -167,7 +167,7 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
     [
         ({"label": {"column": "cooked"}}, "label: is for jobs with one label"),
         ({"model": {"kind": "fm"}}, "several need deepfm"),
-        ({"train": {"grain": "example"}}, "several labels are learned from batches"),
+        ({"train": {"grain": "example"}}, "several labels train on batches"),
         (
             {"labels": [{"column": "cooked"}, {"column": "cooked"}]},
             "found cooked twice; give every label a name of its own",

@@ -39,7 +39,7 @@ WRONG_KEYS: list[tuple[dict[str, Any], list[str]]] = [
         {"source": {"format": "csv"}},
         [
             "source.path: is missing",
-            "is missing; a file, a folder or a glob",
+            "is missing; file, folder, glob or URL",
             "For instance path: data/clicks.csv",
         ],
     ),

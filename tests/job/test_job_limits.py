@@ -42,8 +42,8 @@ def _long_texts() -> str:
     [
         (_bomb(10), "expands to more than 32 MiB"),
         (_long_texts(), "expands to more than 32 MiB"),
-        (f"job: {'[' * 3_000}{']' * 3_000}", "nested more than 32 deep"),
-        ("\n".join(" " * n + "a:" for n in range(3_000)), "nested more than 32 deep"),
+        (f"job: {'[' * 3_000}{']' * 3_000}", "nested more than 32 levels deep"),
+        ("\n".join(" " * n + "a:" for n in range(3_000)), "nested more than 32 levels deep"),
         (f"job: {'9' * 5_000}", "bad.yaml:1: job: the number has 5,000 characters"),
         (f"job: 0.{'9' * 5_000}", "the number has 5,002 characters"),
         (f'features:\n  - {{name: "C{{1..{"9" * 5_000}}}"}}', "must be ascending"),
