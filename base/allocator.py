@@ -1,4 +1,4 @@
-"""How this process's C library treats memory that was freed: kept for the next batch, or given back."""
+"""Control whether glibc keeps freed memory for reuse or returns it to the operating system."""
 
 from __future__ import annotations
 
@@ -6,33 +6,32 @@ import ctypes
 import sys
 from functools import cache
 
-# glibc's names for its settings.
+# glibc's mallopt parameter numbers.
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 
-# The largest that glibc takes: blocks below it are not mapped, and unmapped, one by one.
+# The highest mmap threshold that glibc accepts. Smaller allocations come from the heap.
 _LARGEST_KEPT_BYTES = 32 << 20
 _MOST_KEPT_BYTES = 256 << 20
-# As glibc begins, before it learns from what is freed.
+# glibc's initial mmap threshold, before it adapts.
 _LARGEST_NOT_MAPPED_BYTES = 128 << 10
 
 
 @cache
 def keep_freed_memory() -> bool:
-    """Keep up to 256 MB of freed memory of a heap rather than give it back; whether that can be set.
+    """Make glibc keep up to 256 MB of freed memory per heap. Return whether the setting took effect.
 
-    Every message of a batch is new memory of a megabyte or more. Given back after use, it comes as
-    zeroed pages the next time, one fault each 4 KiB: more than half of what serving a pull costs.
-    For the whole process, and once; elsewhere than on glibc there is no such setting, nor need.
+    Each batch message allocates a megabyte or more. Returning that memory costs a page fault per 4 KiB on the
+    next allocation, which is over half the cost of serving a pull. The setting applies to the whole process.
     """
     return _set_thresholds(_LARGEST_KEPT_BYTES, _MOST_KEPT_BYTES)
 
 
 def trim_heap() -> None:
-    """Give back, once, all whole pages that this process keeps of freed memory.
+    """Return all free heap pages to the operating system. This takes a few milliseconds.
 
-    For the end of rare work that takes much memory, such as loading a model: some milliseconds. Threads share heaps, so what
-    that work took is often free in the middle of one, below what another thread has taken since.
+    Call this after rare, memory-intensive work such as loading a model. Threads share heaps, so the freed
+    memory often lies in the middle of a heap, where glibc would keep it.
     """
     if not sys.platform.startswith("linux"):
         return
@@ -47,30 +46,30 @@ def trim_heap() -> None:
 
 
 def _trim_end(library: ctypes.CDLL) -> None:
-    """Give back what is free at the end of this thread's heap, which malloc_trim does for the main thread's alone.
+    """Release the free end of this thread's heap, which malloc_trim does only for the main thread.
 
-    Another thread that frees memory meanwhile may give back the end of its own, too.
+    Another thread that frees memory at the same time may trim its own heap too.
     """
     library.malloc.argtypes, library.malloc.restype = (ctypes.c_size_t,), ctypes.c_void_p
     library.free.argtypes, library.free.restype = (ctypes.c_void_p,), None
     library.mallopt(_M_TRIM_THRESHOLD, 0)
     try:
-        # glibc looks at the end of a heap when a block of 64 KiB or more is freed there.
+        # glibc trims a heap when a block of at least 64 KiB is freed in it.
         library.free(library.malloc(_LARGEST_NOT_MAPPED_BYTES))
     finally:
         library.mallopt(_M_TRIM_THRESHOLD, _MOST_KEPT_BYTES)
 
 
 def return_freed_memory() -> bool:
-    """Give the memory of a large array back as soon as it is freed; whether that can be set.
+    """Make glibc release large arrays as soon as they are freed. Return whether the setting took effect.
 
-    For processes that need much memory now and then, in threads that come and go: glibc would keep some for each of them.
+    Use this if short-lived threads occasionally need much memory, which glibc would keep for each of them.
     """
     return _set_thresholds(_LARGEST_NOT_MAPPED_BYTES, _LARGEST_NOT_MAPPED_BYTES)
 
 
 def _set_thresholds(map_bytes: int, trim_bytes: int) -> bool:
-    """From which size on blocks are mapped one by one, and how much may be free at the end of a heap."""
+    """Set glibc's mmap and trim thresholds. Return whether both took effect."""
     if not sys.platform.startswith("linux"):
         return False
     try:

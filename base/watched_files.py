@@ -1,4 +1,4 @@
-"""Files with secrets and certificates, read again when somebody has replaced them."""
+"""Detect changes to token and certificate files, so that they can be reloaded."""
 
 from __future__ import annotations
 
@@ -8,33 +8,33 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    # What tells one state of a file from the next, also behind a link that was turned elsewhere.
+    # Identifies a version of a file, even behind a symlink that was retargeted.
     _Stamp = tuple[int, ...]
 
-# How often this process was told to read all of them again.
+# The number of forced reloads that this process has been asked for.
 _asked = 0
 
 
 def read_all_again() -> None:
-    """Have all files count as changed, as where a file system gives them no times."""
+    """Treat all watched files as changed, for file systems without reliable modification times."""
     global _asked  # noqa: PLW0603  # a signal is for the whole process
     _asked += 1
 
 
 class WatchedFiles:
-    """Some files, and whether they are still those that were read. One thread's."""
+    """A set of files that tracks whether they have changed since they were read. Not thread-safe."""
 
     def __init__(self, paths: Sequence[Path]) -> None:
         self._paths = tuple(paths)
         self._read: tuple[_Stamp, ...] = ()
 
     def have_changed(self) -> bool:
-        """Whether read() would give something else than last time. Raises OSError where a file is gone."""
+        """Return whether any file has changed since the last read(). Raises OSError if one is missing."""
         return bool(self._paths) and self._stamps() != self._read
 
     def read(self) -> list[bytes]:
-        """Their contents. Raises OSError."""
-        # Taken before: who writes meanwhile is noticed by the next look.
+        """Return the contents of the files. Raises OSError."""
+        # Take the stamps first, so that the next check notices a concurrent write.
         self._read = self._stamps()
         return [path.read_bytes() for path in self._paths]
 

@@ -1,8 +1,8 @@
-"""How requests arrive: a call gets a thread when its request is whole (see base.rpc.grpc_private).
+"""Assign a thread to a gRPC call only after its request has fully arrived (see base.rpc.grpc_private).
 
-Not while many calls wait. Threads that wait for requests leave the interpreter's lock to the thread in which gRPC
-takes calls in. Kept from it, that one takes them in so late that none is answered in time, and nobody sees how many
-they are.
+This is suspended while many calls are queued. Threads that wait for requests then leave the GIL to gRPC's
+accepting thread. Otherwise it would accept calls too late to respond in time, and the backlog would be
+hidden.
 """
 
 from __future__ import annotations
@@ -29,40 +29,40 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# The attribute of a handler whose calls get a thread with their request. Its value is the name of the method.
+# A handler attribute, set to the method name, that defers the thread until the request has arrived.
 REQUEST_FIRST = "request_first"
-_BEHIND = "this server has more to do than it can in time; ask another one, or send less"
-# gRPC's limit of calls does not count those that were slow to arrive, so they have no room where so many others wait.
+_BEHIND = "this server is overloaded; try another server, or reduce the request rate"
+# gRPC's call limit does not count calls that arrived slowly, so they are rejected beyond this queue length.
 _MOST_WAITING = 64
-# So many calls that wait are a queue, and for so long after.
+# More than _QUEUE waiting calls count as a queue, and continue to for _QUEUE_S seconds.
 _QUEUE, _QUEUE_S = 4, 1.0
 
 
 def _refuse(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
     context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, _BEHIND)
-    raise AssertionError("abort raises")
+    raise AssertionError("context.abort() did not raise")
 
 
-# What an interceptor gives gRPC for a call that is to be refused, because the server is behind.
+# The handler that an interceptor returns to reject a call when the server is overloaded.
 REFUSAL: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(_refuse)
 
 
 def refusal_aside() -> grpc.RpcMethodHandler[Any, Any]:
-    """A REFUSAL for servers without Arrivals. It has a thread of its own, or it would wait behind all that made them late."""
+    """Return a rejecting handler for servers without Arrivals. It has its own thread to skip the queue."""
     refuse: Any = partial(_refuse)
     refuse.experimental_thread_pool = ThreadPoolExecutor(1, "refusals")
     return grpc.stream_unary_rpc_method_handler(refuse)
 
 
 class Arrived(NamedTuple):
-    """The request of a call. has_room: among those of all calls under way. body: None: there is no room, or no request."""
+    """A received request. `body` is None if it is missing, or exceeds the memory budget (not has_room)."""
 
     body: bytes | None
     has_room: bool
 
 
 class Arrivals:
-    """What gRPC is given for a pool of threads. For any thread."""
+    """A thread-safe executor for gRPC that starts a call only once its request has arrived."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class Arrivals:
         *,
         bounds_wait: bool,
     ) -> None:
-        """max_bytes: of the requests of all calls under way. refused, bounds_wait: see Intake."""
+        """Limit the total size of in-flight requests to max_bytes. See Intake for the other arguments."""
         self._threads = threads
         self._unfinished = unfinished
         self._refused = refused
@@ -86,11 +86,11 @@ class Arrivals:
         self._bounds_wait = bounds_wait
         self._lock = threading.Lock()
         self._bytes_left = max_bytes
-        self._queue_until_s = 0.0  # gRPC's own thread alone has to do with it
+        self._queue_until_s = 0.0  # used only by gRPC's own thread
         self._was_late = False
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Job | None:
-        """Run a call; with its request, where its handler asks for that. None: it was refused."""
+        """Schedule a call, after its request arrives if the handler wants that. Return None if rejected."""
         call = NewCall(fn, args)
         method = getattr(call.behavior, REQUEST_FIRST, None)
         if call.behavior is REFUSAL.stream_unary or self._is_too_late(method, call):
@@ -117,10 +117,10 @@ class Arrivals:
         return job
 
     def _is_too_late(self, method: str | None, call: NewCall) -> bool:
-        """Whether the caller of such a call will surely have gone before it is answered."""
+        """Return whether the call's deadline will certainly pass before it gets a response."""
         if method is None or not self._bounds_wait:
             return False
-        # Its turn comes in wait_s or so. Callers that are refused though they had time ask again, and make it worse.
+        # Its turn comes in about wait_s. Leave a margin, because needless rejections cause retries.
         if call.left_s > self._backlog.wait_s / 2:
             return False
         self._was_late = True
@@ -128,21 +128,21 @@ class Arrivals:
         return True
 
     def _has_queue(self) -> bool:
-        """Whether many calls wait for a thread, or did just now."""
+        """Return whether many calls are waiting for a thread, or recently were."""
         now_s = time.monotonic()
         if self._threads.waiting > _QUEUE:
             self._queue_until_s = now_s + _QUEUE_S
         return now_s < self._queue_until_s
 
     def were_late(self) -> bool:
-        """Whether, since the last time, a call was taken in after its caller had gone, or too late to answer it."""
+        """Return whether any call was accepted too late for a response since the previous check."""
         was_late, self._was_late = self._was_late, False
         return was_late
 
     def wait(
         self, method: str, requests: Iterator[bytes], context: grpc.ServicerContext
     ) -> bytes | None:
-        """The request of the call that runs in this thread. gRPC raises here when the call is ended meanwhile."""
+        """Wait for the request of this thread's call. gRPC raises here if the call is canceled."""
         self._unfinished.add(context, self._threads.current)
         try:
             return next(requests, None)
@@ -151,7 +151,7 @@ class Arrivals:
                 self._refused(method, grpc.StatusCode.CANCELLED)
 
     def admit(self, body: bytes | None, *, was_slow: bool = False) -> Arrived:
-        """Find room for a request. was_slow: whether gRPC counts its call no longer."""
+        """Reserve memory for a request. `was_slow` means that gRPC's call limit no longer counts it."""
         size = len(body or b"")
         if was_slow and self._threads.waiting > _MOST_WAITING:
             return Arrived(None, has_room=False)
@@ -162,11 +162,11 @@ class Arrivals:
         return Arrived(body, has_room=True)
 
     def leave(self, request: Arrived) -> None:
-        """The call of a request is over."""
+        """Release a finished request's memory reservation."""
         if request.has_room:
             with self._lock:
                 self._bytes_left += len(request.body or b"")
 
 
 def _log(error: Exception) -> None:
-    logger.error("a call could not begin", exc_info=error)
+    logger.error("failed to start a gRPC call", exc_info=error)

@@ -1,10 +1,10 @@
-"""How long a call that comes now would wait for its turn: the queue of a server is bounded in seconds.
+"""Estimate a server's queueing delay, so that its queue can be bounded in seconds.
 
-A queue that is bounded by its length alone fills up as soon as more is asked than can be answered. From then on each
-call waits for the whole of it, and all are answered after their callers have gone.
+A queue bounded only by length fills up under overload. Every call then waits for the whole queue and misses
+its deadline.
 
-How long is too long, the callers say: half of the shortest time that any of the last seconds had left. It is
-never less than LEAST_S, or a single caller in a hurry could have all others refused.
+The limit is half of the shortest deadline seen in the last few seconds. It is at least LEAST_S, so that one
+client with a tight deadline cannot get all others rejected.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
 
 LEAST_S = 0.1
-# The share of the newest answer in the mean: the last twenty or so count.
+# The weight of the newest response in the moving average, which spans about 20 responses.
 _NEWEST = 0.05
-# An answer that takes longer than this, and ten times as long as the others, comes from a process that stood still.
+# A response slower than _STILL_S and _STILL times the average indicates a paused process.
 _STILL_S, _STILL = 0.1, 10.0
-# The shortest deadline is remembered for one to two of these.
+# The shortest deadline is remembered for one to two such periods.
 _PERIOD_S = 2.0
 
 
 class Backlog:
-    """Tells whether a call would wait for too long. For any thread."""
+    """A thread-safe estimator of whether a new call would wait too long in the queue."""
 
     def __init__(self, clock: Clock, waiting: Callable[[], int]) -> None:
-        """waiting: how many calls have not begun."""
+        """Create the estimator. `waiting` returns the number of calls that have not started."""
         self._clock = clock
         self._waiting = waiting
         self._lock = threading.Lock()
@@ -41,7 +41,7 @@ class Backlog:
         self._shortest_s = self._shortest_before_s = math.inf
 
     def asked(self, left_s: float) -> None:
-        """A call has so much time left for its answer; inf: any."""
+        """Record the time left until a call's deadline, which is inf if it has none."""
         now_s = self._clock.monotonic_s()
         if left_s >= self._shortest_s and now_s < self._period_ends_s:
             return
@@ -54,27 +54,27 @@ class Backlog:
             self._shortest_s = min(self._shortest_s, left_s)
 
     def answered(self) -> None:
-        """A call was answered; not one that came to nothing because its caller had gone.
+        """Record a completed response. Do not call this for a call that its client abandoned.
 
-        Where none waits, answers are faster than they are asked for. That counts as no time at all: a server that took itself
-        for slow would refuse all that wait, and never find out.
+        A response after an empty queue counts as taking no time. Otherwise a server that once seemed slow
+        would reject every queued call and never correct its estimate.
         """
         now_s = self._clock.monotonic_s()
         with self._lock:
             took_s = 0.0 if self._answered_s is None else now_s - self._answered_s
             longest_s = max(_STILL_S, _STILL * self._each_s)
             self._each_s += (min(took_s, longest_s) - self._each_s) * _NEWEST
-            # The next one tells how long an answer takes only if it need not come from the network first.
+            # The next interval measures the service time only if a call is already waiting.
             self._answered_s = now_s if self._waiting() else None
 
     @property
     def wait_s(self) -> float:
-        """How long a call would wait that comes now."""
+        """The expected queueing delay of a call that arrives now."""
         return self._waiting() * self._each_s
 
     @property
     def fullness(self) -> float:
-        """How long a call would wait that comes now, over how long callers have time to; beyond 1 it is too long."""
+        """The expected queueing delay as a fraction of the limit. Above 1, the queue is too long."""
         if not self._waiting():
             return 0.0
         shortest_s = min(self._shortest_s, self._shortest_before_s)
@@ -82,5 +82,5 @@ class Backlog:
 
     @property
     def is_too_long(self) -> bool:
-        """Whether a call that comes now would wait longer than callers have time for."""
+        """Whether a call that arrives now would wait longer than client deadlines allow."""
         return self.fullness > 1.0

@@ -1,7 +1,7 @@
-"""Brief calls are answered by the thread that takes calls in, whenever it has nothing else to do (ADR 0068).
+"""Handle short calls directly in gRPC's accepting thread whenever it is idle (ADR 0068).
 
-To hand a call to another thread and get the interpreter's lock back costs a quarter of a small prediction. Benchmark:
-benchmarks.predict, lr_vs_bare.
+Handing a call to another thread and reacquiring the GIL costs a quarter of a small prediction. See lr_vs_bare
+in benchmarks.predict.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.call_threads import CallThreads, Job
 
-# A call may be brief if its request is no larger, and so many before it took no longer.
+# A call is brief if its request fits MOST_BYTES and the last PROVEN calls each took under BRIEF_S.
 MOST_BYTES = 64 << 10
 PROVEN, BRIEF_S = 16, 0.01
-# More calls than these are a queue, which is for threads: calls must be taken in meanwhile, or nobody sees it grow.
+# Longer queues go to worker threads, so that the accepting thread keeps seeing the backlog.
 MOST_WAITING = 16
 
 
 class BriefCalls:
-    """Chooses who answers a call. For the thread that takes calls in; others may ask how many wait."""
+    """A dispatcher that runs each call either in the accepting thread or in a worker thread."""
 
     def __init__(
         self, threads: CallThreads, clock: Clock, never_waits: Callable[[str], bool]
     ) -> None:
-        """never_waits: whether the handler of a method only computes, at present: it waits for no network and no disk."""
+        """Create the dispatcher. never_waits(method) returns whether that handler currently does no I/O."""
         self._threads = threads
         self._clock = clock
         self._never_waits = never_waits
@@ -37,11 +37,11 @@ class BriefCalls:
         self._brief_in_a_row = 0
 
     def __len__(self) -> int:
-        """How many calls wait for this thread."""
+        """Return the number of calls queued for the accepting thread. Other threads may call this."""
         return len(self._waiting)
 
     def begin(self, job: Job, method: str, size_bytes: int) -> None:
-        """Have a call answered whose request has arrived."""
+        """Schedule a call whose request has arrived."""
         if job.work is not None and size_bytes <= MOST_BYTES and self._never_waits(method):
             job.work = partial(self._timed, job.work)
             if self._brief_in_a_row >= PROVEN and len(self._waiting) < MOST_WAITING:
@@ -51,7 +51,7 @@ class BriefCalls:
         self._threads.begin(job)
 
     def answer_one(self) -> None:
-        """Answer the call that has waited longest; threads do, where they are at work: it would wait for them."""
+        """Run the oldest queued call, or hand the queue to the worker threads if they are already active."""
         if self._brief_in_a_row < PROVEN or not self._threads.are_idle:
             self._hand_over()
             return
@@ -64,7 +64,7 @@ class BriefCalls:
             self._threads.begin(self._waiting.popleft())
 
     def _timed(self, work: Callable[[], Any]) -> None:
-        """In any thread. A count that is lost between two of them costs one call more in a thread."""
+        """Run and time a call. A lost update between threads only sends one more call to a worker."""
         began_s = self._clock.monotonic_s()
         work()
         is_brief = self._clock.monotonic_s() - began_s < BRIEF_S

@@ -1,8 +1,7 @@
-"""The threads of a gRPC server: few for calls that work, and more for calls that only wait for their clients.
+"""The thread pool of a gRPC server: a few threads for active calls, and more for calls awaiting clients.
 
-Few, because Python threads that want to run at once cost each other time: 64 callers got a quarter less from 64
-threads than from 4. The thread used last is used next. A call that is detached counts no longer: another one may
-begin in its stead.
+Python threads that compete for the GIL slow each other: 64 clients got 25 % less throughput from 64 threads
+than from 4. The most recently used thread is reused first. A detached call does not count toward the limit.
 """
 
 from __future__ import annotations
@@ -21,28 +20,28 @@ logger = logging.getLogger(__name__)
 
 _Handler = TypeVar("_Handler")
 
-# The attribute of a handler whose calls run beside all others.
+# The attribute that marks a handler whose calls run outside the concurrency limit.
 ASIDE = "runs_aside"
-# How long a thread waits for a call before it ends.
+# How long an idle thread waits for a call before it exits.
 _IDLE_S = 10.0
 
 
 def aside(handler: _Handler) -> _Handler:
-    """Mark a handler whose calls take long: they have threads of their own, and no other call waits for them."""
+    """Mark a slow handler, so that its calls get their own threads and do not delay other calls."""
     setattr(handler, ASIDE, True)
     return handler
 
 
 class Job:
-    """A call, and what gRPC takes for the future of it: gRPC counts a call until it is told that it is done.
+    """A scheduled call, which also serves as the future by which gRPC tracks it.
 
-    is_counted: whether gRPC counts it. is_busy: whether it has one of the threads for calls that work.
+    is_counted: Whether gRPC's call limit still counts it. is_busy: Whether it occupies an active thread.
     """
 
     __slots__ = ("_lock", "_when_done", "is_busy", "is_counted", "work")
 
     def __init__(self, lock: threading.Lock, work: Callable[[], Any] | None = None) -> None:
-        """lock: of its threads, under which the rest changes."""
+        """Create a call whose state is protected by the pool's `lock`."""
         self.work = work
         self.is_counted = True
         self.is_busy = False
@@ -50,7 +49,7 @@ class Job:
         self._when_done: Callable[[Job], object] | None = None
 
     def add_done_callback(self, when_done: Callable[[Job], object]) -> None:
-        """See concurrent.futures.Future, which takes a tenth of the time of a small call. Once for each job."""
+        """Set the single completion callback. A real Future would add 10 % to a small call."""
         with self._lock:
             if self.is_counted:
                 self._when_done = when_done
@@ -58,22 +57,22 @@ class Job:
         when_done(self)
 
     def tell(self) -> None:
-        """Tell gRPC that it is done. Called once, after is_counted has become false, without the lock."""
+        """Notify gRPC of completion. Call this once, without the lock, after is_counted becomes False."""
         if self._when_done is not None:
             self._when_done(self)
 
     def run(self) -> None:
-        """Do the work, and keep nothing of it."""
+        """Run the work and drop the reference to it."""
         work, self.work = self.work, None
         try:
             if work is not None:
                 work()
         except Exception:
-            logger.exception("a call failed outside its handler")
+            logger.exception("a gRPC call failed outside its handler")
 
 
 class _Worker:
-    """A thread that waits for a job. wake: held while there is none."""
+    """An idle thread. Its `wake` lock stays held until it is given a call."""
 
     __slots__ = ("job", "wake")
 
@@ -84,14 +83,15 @@ class _Worker:
 
 
 class CallThreads:
-    """Runs calls in the order submitted. For any thread.
+    """A thread-safe pool that runs calls in submission order.
 
-    pressed: set while calls wait for a thread.
+    pressed: An event that is set while calls wait for a thread.
     """
 
     def __init__(self, threads: int, most: int, name: str) -> None:
-        """threads: calls at once, of those that are not detached; with n detached up to n more, so that many that
-        only wait are found soon. most: threads in all.
+        """Run `threads` active calls at once, on at most `most` threads in total.
+
+        Each detached call allows one more active call, so that many stalled clients are detected quickly.
         """
         self._threads = threads
         self._most = most
@@ -105,29 +105,29 @@ class CallThreads:
         self.pressed = threading.Event()
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Job:
-        """Run a call as soon as there is a thread for it."""
+        """Run a call as soon as a thread is available."""
         job = self.new_job(partial(fn, *args, **kwargs))
         self.begin(job)
         return job
 
     def new_job(self, work: Callable[[], Any] | None = None) -> Job:
-        """A job that begin() takes once it has its work."""
+        """Create an unscheduled call, to be passed to begin() once its work is set."""
         return Job(self._lock, work)
 
     def begin(self, job: Job) -> None:
-        """Run a job as soon as there is a thread for it."""
+        """Run a prepared call as soon as a thread is available."""
         with self._lock:
             self._queue.append(job)
             self._begin_more()
 
     @property
     def waiting(self) -> int:
-        """How many calls wait for a thread."""
+        """The number of calls waiting for a thread."""
         return len(self._queue)
 
     @property
     def are_idle(self) -> bool:
-        """Whether no call works, or waits for a thread."""
+        """Whether no call is active or queued."""
         return not self._busy and not self._queue
 
     @property
@@ -137,7 +137,7 @@ class CallThreads:
         return job
 
     def detach(self, job: Job) -> None:
-        """Count a call no longer: it waits for its client. Idempotent; the job may have no thread yet."""
+        """Stop counting a call that awaits its client. Idempotent, and valid before the call has a thread."""
         with self._lock:
             if not job.is_counted:
                 return
@@ -150,7 +150,7 @@ class CallThreads:
         job.tell()
 
     def shutdown(self) -> None:
-        """End idle threads. The others end with their calls, which the server ends."""
+        """Stop the idle threads. The other threads exit after the server ends their calls."""
         with self._lock:
             idle, self._idle = self._idle, []
         for worker in idle:
@@ -161,7 +161,7 @@ class CallThreads:
         return is_room and self._busy < self._threads + self._detached
 
     def _begin_more(self) -> None:
-        """Give waiting calls to threads, as many as may run. The lock is held."""
+        """Start as many queued calls as the limits allow. The caller holds the lock."""
         while self._queue and self._may_begin():
             job = self._take_next()
             if self._idle:
@@ -178,7 +178,7 @@ class CallThreads:
             self.pressed.clear()
 
     def _take_next(self) -> Job:
-        """The call that has waited longest, with a thread of those that work. The lock is held."""
+        """Dequeue the oldest call and count it as active. The caller holds the lock."""
         job = self._queue.popleft()
         job.is_busy = True
         self._busy += 1
@@ -193,7 +193,7 @@ class CallThreads:
             job = self._next(job, worker)
 
     def _next(self, job: Job, worker: _Worker) -> Job | None:
-        """The next call for a thread that has finished one; None: the thread ends."""
+        """Finish a call and wait for the next one. Return None if the thread should exit."""
         following = None
         with self._lock:
             is_counted, job.is_counted = job.is_counted, False
@@ -217,19 +217,19 @@ class CallThreads:
                 if worker in self._idle:
                     self._idle.remove(worker)
                     return None
-            worker.wake.acquire()  # it was given a call just now
+            worker.wake.acquire()  # a call was assigned just as the wait timed out
         return worker.job
 
 
 class PublicPool(ThreadPoolExecutor):
-    """CallThreads as gRPC's documentation asks for a pool: an executor of the standard library, with its futures."""
+    """An adapter from CallThreads to the standard executor interface that gRPC's public API expects."""
 
     def __init__(self, threads: CallThreads) -> None:
         super().__init__(1)
         self._runs_in = threads
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """But the result stays None."""
+        """Schedule a call. The future's result is always None."""
         future = Future[Any]()
         job = self._runs_in.submit(fn, *args, **kwargs)
         job.add_done_callback(lambda _: future.set_result(None))

@@ -1,4 +1,4 @@
-"""Certificates of a job's own: made for its processes, and trusted by them where a server of the job has one."""
+"""Create and trust the TLS certificates that a job's processes use among themselves."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from trilith.base.rpc.tls import Tls
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
-# No host has it: processes look for this name, whatever machine they run on.
+# Not a real host name. Processes verify this name on whichever machine they run.
 _NAME = "processes.trilith.internal"
-# The certificate ends with the job, which draws another at its next start.
+# The certificate only has to outlast the job, which generates a new one at each start.
 _VALID = timedelta(days=3650)
-# Clocks of machines differ.
+# Allow for clock skew between machines.
 _SKEW = timedelta(days=1)
 
 
 def make_shared(now_us: int) -> Tls:
-    """One certificate and key for all processes of a job, which are both ends of a connection and trust nothing else."""
+    """Generate a self-signed certificate that all of a job's processes present and exclusively trust."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -51,10 +51,10 @@ def make_shared(now_us: int) -> Tls:
 
 
 def to_own_server(tls: Tls | None) -> Tls | None:
-    """How processes of a job reach a server of the job, at whatever address: they trust its very certificate, and
-    show it where clients need one. None: plain text.
+    """Return the client TLS settings with which a job's processes call the job's own server.
 
-    Raises SpecError for a file that cannot be used.
+    They pin the server's certificate at any address, and present it if the server requires a client
+    certificate. Returns None for an unencrypted server. Raises SpecError for an unusable file.
     """
     if tls is None or tls.cert is None:
         return None
@@ -71,21 +71,22 @@ def _leaf(cert: bytes | Path) -> Certificate:
         pem = cert.read_bytes() if isinstance(cert, Path) else cert
         return x509.load_pem_x509_certificates(pem)[0]
     except OSError as error:
-        raise SpecError(f"{error.filename} cannot be read ({error.strerror})") from error
+        raise SpecError(f"cannot read {error.filename} ({error.strerror})") from error
     except ValueError as error:
-        where = str(cert) if isinstance(cert, Path) else "what was given"
-        raise SpecError(f"{where} is no certificate in PEM") from error
+        where = str(cert) if isinstance(cert, Path) else "the given data"
+        raise SpecError(f"{where} is not a PEM certificate") from error
 
 
 def _name_in(cert: Certificate) -> str:
-    """A name that the certificate is good for. Raises SpecError where it has none."""
+    """Return a name that the certificate is valid for. Raises SpecError if it has no subjectAltName."""
     from cryptography import x509
 
     try:
         names = cert.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound as error:
         raise SpecError(
-            "a certificate has no subjectAltName, by which clients know a server; make one with it"
+            "the TLS certificate has no subjectAltName, which clients need to verify the server; issue "
+            "a certificate that has one"
         ) from error
     hosts = names.get_values_for_type(x509.DNSName)
     found = hosts or [str(one) for one in names.get_values_for_type(x509.IPAddress)]

@@ -1,12 +1,11 @@
-"""All that servers use of gRPC's private parts, and whether this gRPC still has them.
+"""All uses of gRPC's private API, and a self-test that checks whether that API still works.
 
-gRPC gives a call a thread, which then waits for the request: two more switches between threads for each call than it
-needs, up to a tenth of its time, and a thread for each client that holds its request back. It refuses a call in such a
-thread as well. It has no public way to do better, so servers ask for requests as gRPC's own threads do, and have a loop
-of their own over its events.
+By default, gRPC gives each call a thread that then waits for the request. That adds two thread switches per
+call, up to 10 % of its time, and ties up a thread for each slow client. Rejections need a thread too. The
+public API offers no alternative, so servers receive requests themselves and run their own event loop.
 
-A release may change any of that. So the first server of a process has a few calls made through it (are_as_known). If
-they do not end as they should, servers leave calls to gRPC's public way, and the log says so.
+Any grpcio release may break this, so the first server in a process makes a few test calls (are_as_known). If
+they fail, servers log a warning and fall back to the public API.
 """
 
 from __future__ import annotations
@@ -28,10 +27,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How long a call of the trial may take, which needs a millisecond: a busy machine is no other gRPC.
+# The timeout of a self-test call. It needs a millisecond, but a busy machine must not fail the test.
 _PATIENCE_S = 5.0
-# How long the loop waits for an event before it looks whether its server is still wanted, and how many events it takes at
-# most while work waits.
+# How often the idle loop checks for shutdown, and how many events it handles in a row while work waits.
 _POLL_S, _MOST_EVENTS = 1.0, 64
 _SERVICE = "trilith.Trial"
 
@@ -40,60 +38,60 @@ def _imported(name: str) -> Any:
     try:
         return import_module(name)
     except ImportError:
-        return None  # the trial says so
+        return None  # the self-test reports this
 
 
 _server, _cygrpc = _imported("grpc._server"), _imported("grpc._cython.cygrpc")
-# The trial's client. Here, so that processes that are forked have it in common.
+# The self-test's client. It is imported here so that forked processes share the module.
 _imported("grpc._channel")
 
 
 class NewCall:
-    """A call that gRPC gives to its pool of threads. For the thread that does so.
+    """A call that gRPC has just submitted to its thread pool. Use it in the submitting thread.
 
-    behavior: the function of the call's handler.
+    behavior: The call's handler function.
     """
 
     __slots__ = ("_args", "_event", "_run", "_state", "behavior")
 
     def __init__(self, run: Callable[..., Any], args: tuple[Any, ...]) -> None:
-        """As the pool's submit() is given it."""
+        """Wrap the arguments that gRPC passed to the pool's submit()."""
         self._run, self._args = run, args
         _, self._event, self._state, self.behavior, *_ = args
 
     @property
     def left_s(self) -> float:
-        """How long its caller still waits; inf: for ever."""
+        """The seconds until the call's deadline, or inf if it has none."""
         left_s: float = self._event.call_details.deadline - time.time()
         return left_s
 
     @property
     def peer(self) -> str:
-        """Its connection; empty where that has gone."""
+        """The client's address, or "" if the connection has closed."""
         peer: str = self._event.call.peer().decode()
         return peer
 
     @property
     def place(self) -> object:
-        """Its place among the streams of its connection, which is taken for as long as anybody has this."""
+        """An object that occupies one of the connection's stream slots for as long as it is referenced."""
         return self._event.call
 
     def cancel(self) -> None:
-        """End it with CANCELLED. At any time, for any thread."""
+        """End the call with CANCELLED. Any thread may call this at any time."""
         self._event.call.cancel()
 
     def refuse(self, why: bytes) -> None:
-        """End it with RESOURCE_EXHAUSTED. Only within submit(), where gRPC holds the lock of its state.
+        """End the call with RESOURCE_EXHAUSTED, without the cost of switching threads.
 
-        In this thread, as any other would have to wait for the interpreter's lock.
+        Call this only inside submit(), where gRPC holds the call's lock.
         """
         code = _cygrpc.StatusCode.resource_exhausted
         _server._abort(self._state, self._event.call, code, why)  # noqa: SLF001
 
     def receive(self, arrived: Callable[..., None], failed: Callable[[Exception], None]) -> None:
-        """Have gRPC take its request in, and call arrived(body, is_cancelled=...) then. Only within submit().
+        """Receive the request, then call arrived(body, is_cancelled=...). Call this only inside submit().
 
-        failed: is told of an error, which would end the thread in which gRPC takes in all calls.
+        failed: Receives any exception, which would otherwise kill gRPC's accepting thread.
         """
         state, token = self._state, _server._RECEIVE_MESSAGE_TOKEN  # noqa: SLF001
 
@@ -113,25 +111,25 @@ class NewCall:
         state.due.add(token)
 
     def with_request(self, request: object) -> Callable[[], Any]:
-        """What answers the call, in any thread, once its handler's request is there."""
+        """Return a function that runs the handler with the given request, in any thread."""
         work, event, state, behavior, _, *rest = self._args
         return partial(self._run, work, event, state, behavior, lambda: request, *rest)
 
 
 class Between(Protocol):
-    """Work for the thread that takes calls in."""
+    """A queue of work that the accepting thread does between events."""
 
     def __len__(self) -> int:
-        """How much there is."""
+        """Return the number of queued items."""
         ...
 
     def answer_one(self) -> None:
-        """Do some of it. Raises nothing."""
+        """Do one item of work. This must not raise."""
         ...
 
 
 def start(server: grpc.Server, between: Between) -> None:
-    """As server.start(); its thread does that work whenever no event waits."""
+    """Start a server like server.start(), with an event loop that runs `between` while it is idle."""
     state = cast("Any", server)._state  # noqa: SLF001
     with state.lock:
         state.server.start()
@@ -139,7 +137,7 @@ def start(server: grpc.Server, between: Between) -> None:
         for method in state.registered_method_handlers:
             _server._request_registered_call(state, method)  # noqa: SLF001
         _server._request_call(state)  # noqa: SLF001
-    # Looked up here, where the trial sees that they are missing.
+    # Look these up here, so that the self-test notices if they are missing.
     steps = _server._process_event_and_continue, _server._begin_shutdown_once  # noqa: SLF001
     arguments = state, between, _cygrpc.CompletionType.queue_timeout, *steps
     threading.Thread(target=_serve, args=arguments, name="calls", daemon=True).start()
@@ -152,17 +150,17 @@ def _serve(
     process: Callable[[Any, Any], bool],
     shut_down: Callable[[Any], None],
 ) -> None:
-    """The loop of a server, until it has stopped."""
+    """Run a server's event loop until the server stops."""
     events = 0
     while True:
-        # Not the present time: gRPC would wait for the next millisecond.
+        # Poll with 0, because with the current time gRPC would wait for the next millisecond.
         event = state.completion_queue.poll(0.0 if between else time.time() + _POLL_S)
         if state.server_deallocated:
             shut_down(state)
         is_idle = event.completion_type == no_event
         if not is_idle and not process(state, event):
             return
-        del event  # it holds its call, which a server that stops waits for
+        del event  # it references its call, which would delay shutdown
         events = events + 1 if between else 0
         if between and (is_idle or events > _MOST_EVENTS):
             between.answer_one()
@@ -171,14 +169,14 @@ def _serve(
 
 @cache
 def are_as_known() -> bool:
-    """Whether NewCall and start() do what they say with the gRPC of this process: tried once, in a few milliseconds."""
+    """Return whether NewCall and start() work with the installed grpcio. A quick self-test runs once."""
     why = _fault()
     if why is None:
         return True
     logger.warning(
-        "grpcio %s does not work as this version of Trilith knows it (%s), so servers of this process use its public way alone: "
-        "a call costs up to a third more, and of more calls than they can answer, a quarter fewer are answered in time. "
-        "Install grpcio 1.76 to 1.86, or a newer Trilith",
+        "grpcio %s is not fully compatible with this version of Trilith (%s), so servers fall back to "
+        "its public API. Calls cost up to a third more, and under overload a quarter fewer finish in "
+        "time. Install grpcio 1.76 to 1.86, or a newer Trilith",
         grpc.__version__,
         why,
     )
@@ -186,9 +184,9 @@ def are_as_known() -> bool:
 
 
 def _fault() -> str | None:
-    """What goes wrong with calls to a server on loopback that uses all of NewCall; None: nothing."""
+    """Run test calls against a loopback server, and describe the failure, or return None."""
     if _server is None or _cygrpc is None:
-        return "its modules have moved"
+        return "its private modules have moved"
     threads = CallThreads(1, 1, "trial")
     pool: Any = _Trial(threads)
     try:
@@ -201,12 +199,12 @@ def _fault() -> str | None:
         try:
             pool.ask(f"127.0.0.1:{port}")
         except Exception:
-            # Beside all else: it waits for a lock that gRPC's thread may never give back.
+            # Stop in another thread, because stop() needs a lock that gRPC's thread may never release.
             threading.Thread(target=server.stop, args=(0,), daemon=True).start()
             raise
-        return None if server.stop(0).wait(_PATIENCE_S) else "a call does not end"
+        return None if server.stop(0).wait(_PATIENCE_S) else "a test call did not finish"
     except Empty:
-        return "a call is not answered"
+        return "a test call got no response"
     except Exception as error:  # noqa: BLE001  # it may be any, and the log says which
         return f"{type(error).__name__}: {error}"
     finally:
@@ -226,7 +224,7 @@ _ENDS = {
 
 
 class _Trial:
-    """A pool for gRPC, and a client. What becomes of a call is put into a queue: its future, or an error."""
+    """The self-test's thread pool and client. Each call's future or error is put into a queue."""
 
     def __init__(self, threads: CallThreads) -> None:
         self._threads = threads
@@ -240,7 +238,7 @@ class _Trial:
         self._threads.begin(self._arrived.pop())
 
     def submit(self, run: Callable[..., Any], /, *args: Any) -> object:
-        """As Arrivals does it."""
+        """Schedule a call in the same way as Arrivals."""
         job = self._threads.new_job()
 
         def arrived(body: bytes, *, is_cancelled: bool) -> None:
@@ -258,10 +256,10 @@ class _Trial:
         return job
 
     def ask(self, target: str) -> None:
-        """Make calls. Raises Empty for one that does not end, ValueError for a wrong end, or what went wrong."""
+        """Make the test calls. Raises Empty on a timeout, ValueError on a wrong result, or the call's error."""
         options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
         with grpc.insecure_channel(target, options) as channel:
-            # Another one after each: the thread that takes calls in must have outlived it.
+            # The last call checks that the accepting thread has survived the others.
             for method in ("Echo", "Refuse", "Echo"):
                 call: Any = channel.unary_unary(f"/{_SERVICE}/{method}")
                 future = call.future(_ENDS["Echo"][1])
@@ -272,4 +270,4 @@ class _Trial:
                 is_answered = future.code() is grpc.StatusCode.OK
                 end = future.code(), future.result() if is_answered else future.details().encode()
                 if end != _ENDS[method]:
-                    raise ValueError(f"{method} ends with {end}")
+                    raise ValueError(f"{method} ended with {end}")

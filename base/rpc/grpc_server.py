@@ -1,4 +1,4 @@
-"""The body of every gRPC server of ours: listening, TLS, health, reflection, limits and a graceful stop."""
+"""The shared gRPC server, with TLS, health checks, reflection, limits and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -36,31 +36,30 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tls import Tls
     from trilith.base.rpc.tokens import TokenSource
 
-# How often calls are looked for whose requests do not become whole, if no call waits for a thread.
+# How often to check for stalled requests while no call is waiting for a thread.
 _LOOK_S = 0.5
-# Threads for calls whose requests are not whole, and for streams: each takes some 45 kB while it is there.
+# Extra threads for incomplete requests and streams. Each takes about 45 kB while it exists.
 _MORE_THREADS = 1_024
-# Streams that a connection may have beside calls.
+# The streams allowed per connection in addition to max_calls.
 _MORE_STREAMS = 128
-# The bodies of calls under way have at most the bytes of so many of the largest.
+# In-flight request bodies may total this many times the maximum message size.
 _LARGEST_AT_ONCE = 64
 
-# Clients connect again when they have something to ask.
+# Clients reconnect when they have a new request.
 _IDLE_CONNECTION_MS = 120_000
 _HANDSHAKE_MS = 10_000
-# A client whose machine is gone says nothing: it is asked for a sign of life.
+# Keepalive pings detect clients whose machine has died.
 _KEEPALIVE_MS = 60_000
 
 
 @dataclass(frozen=True, slots=True)
 class GrpcSettings:
-    """Where a server listens, and what it bears.
+    """The address and limits of a gRPC server.
 
-    port: 0: any that is free. threads: calls that run at once; max_calls: that run or wait for a thread, those
-    beyond are refused at once; streams, and calls that wait for their clients, are not among them. tls: None: plain
-    text. tokens: calls of the service must carry one of them; empty: none is needed. bounds_wait: calls that
-    would wait too long for their turn are refused at once (see Backlog). shares_port: whether other processes
-    that say so too get some of the connections.
+    port: 0 picks a free port. tls: None means unencrypted. tokens: The accepted tokens, if any are required.
+    threads: Concurrent calls. max_calls: Running plus queued calls, excluding streams and stalled requests.
+    bounds_wait: Whether to reject calls immediately that would queue for too long (see Backlog).
+    shares_port: Whether other processes with this setting may accept connections on the same port.
     """
 
     host: str
@@ -75,9 +74,9 @@ class GrpcSettings:
 
 
 class GrpcServer:
-    """A gRPC server in this process. Starting and stopping it is one thread's business.
+    """A gRPC server in this process. Start and stop it from a single thread.
 
-    health: says that nothing serves until it is told otherwise. tokens: None: it asks for none.
+    health: The health service, initially NOT_SERVING. tokens: None if the server requires no token.
     """
 
     def __init__(
@@ -89,9 +88,9 @@ class GrpcServer:
         refused: Refused | None = None,
         never_waits: Callable[[str], bool] = lambda _method: False,
     ) -> None:
-        """service: its full name. register: adds the servicer. refused, never_waits: see Intake.
+        """Create a server for the fully qualified `service`, whose servicer `register` adds.
 
-        Raises SpecError for token files that cannot be used.
+        See Intake for `refused` and `never_waits`. Raises SpecError for unusable token files.
         """
         self._settings = settings
         clock = SystemClock()
@@ -119,9 +118,9 @@ class GrpcServer:
             options=[
                 ("grpc.max_receive_message_length", settings.max_message_bytes),
                 ("grpc.max_allowed_incoming_connections", most_connections()),
-                # Otherwise a second server on the same port would share its calls, unnoticed.
+                # Otherwise a second server on the same port would silently receive some of the calls.
                 ("grpc.so_reuseport", int(settings.shares_port)),
-                # Clients ask every few seconds whether this machine is still there.
+                # Clients send keepalive pings every few seconds.
                 ("grpc.http2.min_ping_interval_without_data_ms", 500),
                 ("grpc.http2.max_ping_strikes", 0),
                 ("grpc.max_concurrent_streams", max_streams),
@@ -140,19 +139,19 @@ class GrpcServer:
 
     @property
     def port(self) -> int | None:
-        """The port it listens on; None before start()."""
+        """The listening port, or None before start()."""
         return self._port
 
     @property
     def address(self) -> str:
-        """host:port for clients; with this machine's name where it listens on all its addresses."""
+        """The host:port for clients. A wildcard address is replaced by this machine's host name."""
         host = self._settings.host
         if host in ("0.0.0.0", "::"):  # noqa: S104  # compared, not bound
             host = socket.gethostname()
         return joined(host, self._port or self._settings.port)
 
     def start(self) -> None:
-        """Listen. Raises PortUnavailableError, which says why, also where it is for the certificate."""
+        """Start listening. Raises PortUnavailableError if the port or the certificate is unusable."""
         settings = self._settings
         address = joined(settings.host, settings.port)
         take_over(settings.host, settings.port)
@@ -172,26 +171,26 @@ class GrpcServer:
         threading.Thread(target=self._look_after, name="unfinished", daemon=True).start()
 
     def stop(self, grace_s: float) -> bool:
-        """Refuse new calls, finish those under way; whether all were within grace_s.
+        """Reject new calls and finish in-flight calls. Return whether all finished within grace_s.
 
-        Health says NOT_SERVING at once. May be called again, and before start().
+        Health checks report NOT_SERVING immediately. Safe to call twice or before start().
         """
         self.health.end()
         self._stopping.set()
         stopped = self._server.stop(grace_s)
         finished = stopped.wait(grace_s)
         if not finished:
-            # gRPC cancels what is left at the end of the grace; that takes it a moment.
+            # gRPC needs a moment to cancel the remaining calls after the grace period.
             stopped.wait(1.0)
         self._threads.shutdown()
         return finished
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait until the server has stopped; False where the time ran out first."""
+        """Wait until the server has stopped. Return False on timeout."""
         return not self._server.wait_for_termination(timeout_s)
 
     def _look_after(self) -> None:
-        """Have calls that only wait for their clients stand in nobody's way."""
+        """Periodically keep calls that await slow clients from blocking other calls."""
         while not self._stopping.is_set():
             self._threads.pressed.wait(_LOOK_S)
             if not self._stopping.wait(MOMENT_S):

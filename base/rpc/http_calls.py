@@ -1,4 +1,4 @@
-"""What a service is to an HTTP server: endpoints that take and give JSON, and errors with the codes of gRPC."""
+"""The types that define an HTTP service: JSON endpoints, and errors with gRPC status codes."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
 
 _Request = TypeVar("_Request")
 
-# The default timeout between two requests of a connection. A load balancer must close first, or it sends requests into a
-# closing connection. Google's waits 600 s.
+# The default idle timeout of a connection. A load balancer must close first, or it sends requests into a
+# closing connection. Google's load balancer waits 600 s.
 IDLE_S = 620.0
 
-# The numbers of requests and responses. Without a format, OpenAPI generators use 32 bits.
+# Number types for requests and responses. Without a format, OpenAPI generators use 32 bits.
 Int64 = Annotated[int, msgspec.Meta(extra_json_schema={"format": "int64"})]
 Double = Annotated[float, msgspec.Meta(extra_json_schema={"format": "double"})]
 
-# As https://google.aip.dev/193 has them; any other code is 500.
+# The mapping from https://google.aip.dev/193. Any other code becomes 500.
 STATUSES: Mapping[str, HTTPStatus] = {
     "INVALID_ARGUMENT": HTTPStatus.BAD_REQUEST,
     "UNAUTHENTICATED": HTTPStatus.UNAUTHORIZED,
@@ -41,8 +41,10 @@ STATUSES: Mapping[str, HTTPStatus] = {
 
 
 class HttpError(PsError):
-    """A call is not answered. code: the name of a gRPC status. retry_after_s: when the same call may be let in; None: unknown.
-    status: instead of the code's own.
+    """An error response to an HTTP request.
+
+    code: A gRPC status name. retry_after_s: When to retry, if known. status: Overrides the code's HTTP
+        status.
     """
 
     def __init__(
@@ -59,23 +61,23 @@ class HttpError(PsError):
 
 
 class Fault(msgspec.Struct):
-    """Why a call was not answered. `code` is the name of the status that gRPC has for it."""
+    """The reason that a request failed. `code` is the name of the corresponding gRPC status."""
 
     code: str
     message: str
 
 
 class Failure(msgspec.Struct):
-    """The body of every answer but 200."""
+    """The body of every error response."""
 
     error: Fault
 
 
 class HttpCall(Protocol):
-    """A request whose body has arrived, in UTF-8.
+    """An HTTP request whose body has been received and converted to UTF-8.
 
-    parameters: of its path and its query. token: empty if it has none. is_of_page: a browser sent it for a web page.
-    is_forwarded: a proxy passed it on, so it may come from another machine.
+    parameters: Path and query parameters. token: Empty if there is none. is_of_page: Sent by a web page.
+    is_forwarded: Passed on by a proxy, so it may come from another machine.
     """
 
     body: bytes
@@ -85,18 +87,20 @@ class HttpCall(Protocol):
     is_forwarded: bool
 
     def is_active(self) -> bool:
-        """Whether its caller still waits."""
+        """Return whether the client is still waiting for the response."""
         ...
 
     def time_remaining(self) -> float | None:
-        """Seconds until its deadline; None: it has none."""
+        """Return the seconds until the request's deadline, or None if it has none."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """path: may end in /{name}. method: what gRPC and metrics call it. work: runs in a thread, gives a `response`, and raises
-    HttpError. request: the type of the body; None: there is none. query: what each parameter of the query is for.
+    """One HTTP route and its handler.
+
+    path: May end in /{name}. method: The name in gRPC and metrics. query: A description of each parameter.
+    work: Runs in a thread, and returns a `response` or raises HttpError. request: The body's type, if any.
     """
 
     verb: str
@@ -111,9 +115,9 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class HttpService:
-    """Endpoints that share their callers and the limits of GrpcSettings. close: called once no call is in flight.
+    """A group of endpoints that share tokens and limits (see GrpcSettings).
 
-    idle_s: the timeout between two requests of a connection. A server uses that of its first service.
+    close: Called once no request is in flight. idle_s: The idle timeout. A server uses its first service's.
     """
 
     name: str
@@ -128,16 +132,16 @@ class HttpService:
 
 
 def decoded_json(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
-    """Decode the request in a body (see base.rpc.json_bodies.decode). Raises HttpError."""
+    """Decode a JSON request body (see base.rpc.json_bodies.decode). Raises HttpError."""
     with decoding(body):
         return json_bodies.decode(decoder, body)
 
 
 @contextmanager
 def decoding(body: bytes) -> Iterator[None]:
-    """Raise HttpError if the body is empty, or the block fails to decode it."""
+    """Raise HttpError if the body is empty, or if the `with` block fails to decode it."""
     if not body:
-        raise HttpError("INVALID_ARGUMENT", "the call has no request; send a JSON object")
+        raise HttpError("INVALID_ARGUMENT", "the request body is empty; send a JSON object")
     try:
         yield
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:

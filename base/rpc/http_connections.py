@@ -1,6 +1,6 @@
-"""The connections of an HTTP server: so many at most, each with a deadline for whatever is awaited of its client.
+"""Accept HTTP connections, limit their number, and time out slow or idle clients.
 
-aiohttp reads and writes HTTP. It has neither limit, and takes its certificate once.
+aiohttp handles the protocol, but it has neither limit and cannot reload its certificate.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _LOOK_S, _LOOK_CLOSELY_S = 0.5, 0.005
-# After a connection that could not be taken, as where all files of the process are open.
+# The pause after accept() fails, for example because the process has run out of file descriptors.
 _PAUSE_S = 0.1
-# Taken before anything else gets its turn.
+# The maximum number of connections accepted per event loop iteration.
 _AT_ONCE = 64
-# A stop waits so long for the first request of a connection, which is on its way.
+# How long shutdown waits for the first request of a new connection.
 _FIRST_REQUEST_S = 0.25
 
 
@@ -83,7 +83,7 @@ class _State(Enum):
 
 
 class Connection(asyncio.Protocol):
-    """Stands between a socket and the protocol that reads it. due_s: when it is ended."""
+    """A wrapper around a socket's protocol that tracks the request state. It is aborted at `due_s`."""
 
     def __init__(self, owner: Connections, sock: socket.socket, inner: asyncio.Protocol) -> None:
         self.inner = inner
@@ -95,12 +95,12 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def awaits_request(self) -> None:
-        """A request has begun; all of it has the time of a body."""
+        """Record that a request has begun. It must arrive completely within BODY_S."""
         if self.state is not _State.ARRIVING:
             self.state, self.due_s = _State.ARRIVING, self._owner.clock.monotonic_s() + BODY_S
 
     def arrived(self) -> None:
-        """Its request is whole."""
+        """Record that the request has fully arrived."""
         self.state, self.due_s = _State.ANSWERING, math.inf
 
     def answered(self) -> None:
@@ -108,19 +108,19 @@ class Connection(asyncio.Protocol):
         self._owner.renew(self)
 
     def close(self) -> None:
-        """End it once what was written is sent."""
+        """Close the connection after buffered data has been sent."""
         if self._transport is None:
             self.abort()
         elif not self._transport.is_closing():
             self._transport.close()
 
     def abort(self) -> None:
-        """End it now."""
+        """Close the connection immediately."""
         self._owner.forget(self)
         if self._transport is not None:
             self._transport.abort()
             return
-        with suppress(OSError):  # its handshake has just failed
+        with suppress(OSError):  # the TLS handshake has just failed
             self._socket.shutdown(socket.SHUT_RDWR)
 
     @property
@@ -151,9 +151,9 @@ class Connection(asyncio.Protocol):
 
 
 class Connections:
-    """Accepts them, and ends those that have had their time. In the thread of a running loop.
+    """The open connections of an HTTP server. Use this class only in the thread of a running event loop.
 
-    Where there are too many, a new one ends that which was answered longest ago.
+    At the connection limit, a new connection evicts the least recently used one.
     """
 
     def __init__(
@@ -165,7 +165,7 @@ class Connections:
         idle_s: float,
         limit: int,
     ) -> None:
-        """listeners: closed by close(). certificates: None: plain text. idle_s: the timeout between two requests."""
+        """Start accepting on `listeners`, which close() closes. Without `certificates`, TLS is off."""
         self.clock = clock
         self.idle_s = idle_s
         self._listeners = listeners
@@ -181,7 +181,7 @@ class Connections:
             self._listen(listener)
 
     def of(self, protocol: asyncio.BaseProtocol) -> Connection | None:
-        """The connection that a protocol reads; None: it has ended."""
+        """Return a protocol's connection, or None if it has closed."""
         return self._open.get(protocol)
 
     def renew(self, connection: Connection) -> None:
@@ -192,11 +192,11 @@ class Connections:
         self._open.pop(connection.inner, None)
 
     async def close(self, grace_s: float) -> bool:
-        """Take no more, and end each once it has no request; whether all had none within grace_s."""
+        """Stop accepting, and close each connection once idle. Return whether all finished within grace_s."""
         listeners, self._listeners = self._listeners, []
         for listener in listeners:
             self._loop.remove_reader(listener)
-            self._accept(listener, self._most)  # closing would reset those that wait
+            self._accept(listener, self._most)  # closing would reset pending connections
             listener.close()
         until_s = self._loop.time() + grace_s
         while self._close_idle() and self._loop.time() < until_s:
@@ -205,11 +205,11 @@ class Connections:
         finished = all(one.state is not _State.ANSWERING for one in left)
         for connection in left:
             connection.abort()
-        await asyncio.sleep(_LOOK_CLOSELY_S)  # in which the loop closes their sockets
+        await asyncio.sleep(_LOOK_CLOSELY_S)  # let the loop close the sockets
         return finished
 
     def _close_idle(self) -> bool:
-        """Whether any is left that is worth waiting for."""
+        """Close idle connections, and return whether any remaining connection is worth waiting for."""
         new_since_s, is_any_left = self.clock.monotonic_s() - _FIRST_REQUEST_S, False
         for one in list(self._open.values()):
             if one.state is _State.IDLE or (one.state is _State.NEW and one.opened_s < new_since_s):
@@ -230,7 +230,7 @@ class Connections:
             except BlockingIOError:
                 return
             except OSError as error:
-                logger.debug("a connection was not taken: %s", error)
+                logger.debug("failed to accept a connection: %s", error)
                 self._loop.remove_reader(listener)
                 self._loop.call_later(_PAUSE_S, self._listen, listener)
                 return
@@ -255,7 +255,7 @@ class Connections:
         try:
             await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=context)
         except OSError as error:
-            logger.debug("a client did not agree on TLS: %s", error)
+            logger.debug("TLS handshake with a client failed: %s", error)
             self.forget(connection)
             sock.close()
 

@@ -1,8 +1,8 @@
-"""How a call gets from HTTP to an endpoint. The steps and their words are those of base.rpc.intake:
+"""Admission control for HTTP requests, in the same steps as for gRPC in base.rpc.intake.
 
-1. Its token is looked up, before anything of its body is read.
-2. Its body arrives, within the size of a message and the room for all bodies under way.
-3. It is refused if it would wait for too long, or too many do; else it waits for a thread.
+1. The token is checked before any of the body is read.
+2. The body is received, within the message size limit and the memory budget for all in-flight bodies.
+3. The request waits for a thread, or is rejected if the queue is too long or too slow.
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ TIMEOUT_HEADER = "Timeout-Ms"
 _LONGEST_TIMEOUT_MS = 86_400_000
 # A proxy or a tunnel adds at least one of these, unless it is configured not to.
 _PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
-# The bodies of calls under way have at most the bytes of so many of the largest.
+# In-flight request bodies may total this many times the maximum message size.
 _LARGEST_AT_ONCE = 64
-# A body of so many bytes has room in any case: whoever holds large ones back keeps no usual request out.
+# Bodies up to this size are always admitted, so that stalled large uploads cannot block normal requests.
 _SMALL_BYTES = 64 << 10
-# When a call is to be sent again that found no room.
+# The retry delay suggested to clients when the server is at capacity.
 _ROOM_S = 0.05
 
 
 @dataclass(slots=True)
 class _Call:
-    """See base.rpc.http_calls.HttpCall. size: bytes of its body that have arrived."""
+    """An implementation of base.rpc.http_calls.HttpCall. `size` counts the body bytes received."""
 
     parameters: Mapping[str, str]
     token: bytes
@@ -70,7 +70,7 @@ class _Call:
 
 
 class HttpIntake:
-    """Takes the calls of one service in, in the thread of the server's loop. Endpoints run in threads of their own."""
+    """Admission control for one HTTP service. It runs in the event loop, and runs endpoints in threads."""
 
     def __init__(self, service: HttpService, clock: Clock) -> None:
         self._service = service
@@ -88,8 +88,9 @@ class HttpIntake:
         parameters: Mapping[str, str],
         arrived: Callable[[], None],
     ) -> object:
-        """What the endpoint answers. arrived: called once nothing more is awaited of the client. Raises HttpError, and what
-        the endpoint does.
+        """Admit a request and return the endpoint's response. Raises HttpError or the endpoint's error.
+
+        arrived: Called once the request has been fully received.
         """
         headers = request.headers
         said = headers.get("Authorization", "").encode(errors="surrogateescape")
@@ -119,7 +120,7 @@ class HttpIntake:
         return self._service.tokens is not None
 
     def close(self) -> None:
-        """End its threads, once they have done what waits."""
+        """Stop the threads after they have handled the queued requests."""
         for _ in range(self._threads):
             self._queue.put(None)
         self._service.close()
@@ -135,13 +136,19 @@ class HttpIntake:
         if said is None:
             return None
         if not (said.isdecimal() and len(said) < 10 and int(said) <= _LONGEST_TIMEOUT_MS):
-            why = f"{TIMEOUT_HEADER} is {said!r}; send whole milliseconds, of a day at most"
+            why = (
+                f"the {TIMEOUT_HEADER} header is {said!r}; send an integer number of milliseconds, up "
+                "to one day"
+            )
             self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why))
         return self._clock.monotonic_s() + int(said) / 1_000
 
     async def _read(self, endpoint: Endpoint, request: BaseRequest, call: _Call) -> None:
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
-            why, status = "the body is compressed; send it as it is", HTTPStatus(415)
+            why, status = (
+                "compressed request bodies are not supported; send the body uncompressed",
+                HTTPStatus(415),
+            )
             self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why, status=status))
         self._check_size(endpoint, request.content_length or 0)
         parts: list[bytes] = []
@@ -156,10 +163,13 @@ class HttpIntake:
                 self._check_size(endpoint, call.size)
                 room = _LARGEST_AT_ONCE * self._service.max_message_bytes
                 if self._bytes > room and call.size > _SMALL_BYTES:
-                    why = "the requests under way have as many bytes as this server takes; try again in a moment"
+                    why = (
+                        "this server has reached its memory limit for in-flight requests; try again in "
+                        "a moment"
+                    )
                     self._refuse(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
         except (OSError, HttpProcessingError, RequestPayloadError) as error:
-            why = f"the body breaks off after {call.size} bytes: {error}"
+            why = f"the request body was cut off after {call.size} bytes: {error}"
             self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why))
         call.body = b"".join(parts)
         # Parsing the header takes longer than this check.
@@ -175,7 +185,7 @@ class HttpIntake:
         left_s = call.time_remaining()
         self._backlog.asked(math.inf if left_s is None else left_s)
         if self._calls >= self._service.max_calls or self._backlog.is_too_long:
-            why = "this server has as much to do as it can; try again in a moment, or another one"
+            why = "this server is overloaded; try again in a moment, or try another server"
             self._refuse(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
         self._calls += 1
         try:
@@ -194,7 +204,7 @@ class HttpIntake:
             pass
 
     def _work_once(self) -> bool:
-        """Answer the next call; False: there will be none. A thread that waits holds no body."""
+        """Handle one request, or return False on shutdown. Returning frees the body before the next wait."""
         due = self._queue.get()
         if due is None:
             return False
@@ -202,7 +212,7 @@ class HttpIntake:
         found: object
         try:
             if not call.is_active():
-                why = "the deadline passed before the call began; nothing was done"
+                why = "the deadline passed while the request was queued; the request was not processed"
                 self._refuse(endpoint, HttpError("DEADLINE_EXCEEDED", why))
             if call.body:
                 with decoding(call.body):
@@ -213,7 +223,7 @@ class HttpIntake:
             found = error
         try:
             answer.get_loop().call_soon_threadsafe(_settle, answer, found)
-        except RuntimeError:  # the server's grace is over, and its loop closed
+        except RuntimeError:  # the grace period is over and the loop has closed
             return False
         return True
 

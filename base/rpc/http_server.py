@@ -1,4 +1,4 @@
-"""The body of an HTTP server of ours: listening, health, the way to endpoints, errors as JSON, and a graceful stop."""
+"""The shared HTTP server, with routing, health checks, JSON errors and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# aiohttp logs a traceback for each client that does not speak HTTP, and tells that client as well.
+# aiohttp logs a traceback for every malformed request, although it also sends the client an error.
 _UNHEARD = logging.getLogger(f"{__name__}.clients")
 _UNHEARD.disabled = True
 
 _BACKLOG = 1_024
-# What an end takes beyond the grace of the calls.
+# The extra time that shutdown may take after the grace period.
 _END_S = 2.0
-_STARTING = "this server is starting, and has no model yet; try again soon"
+_STARTING = "this server is starting and has no model yet; try again soon"
 
 # CORS. Any origin is safe for a service with tokens, because a browser never adds a bearer token by itself.
 _ANY_ORIGIN = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": "Retry-After"}
@@ -51,15 +51,14 @@ _PREFLIGHT_CACHE_S = 7_200
 
 
 class HttpServer:
-    """Answers in threads of its own, from start() to stop(), which are one thread's business.
+    """An HTTP server that runs in its own threads. Start and stop it from a single thread.
 
-    It is not ready until announce(). Without services it is one that starts, and says so to every call.
+    It is not ready until announce() is called. Without services, it tells every client that it is starting.
     """
 
     def __init__(
         self, services: Sequence[HttpService], clock: Clock, tls: Tls | None = None
     ) -> None:
-        """tls: None: plain text."""
         self.port = 0
         self._services = services
         self._clock = clock
@@ -77,7 +76,7 @@ class HttpServer:
         self._grace_s: asyncio.Future[float] | None = None
 
     def start(self, host: str, port: int, *, shares_port: bool = False) -> None:
-        """Listen. port: 0: any free one. shares_port: see GrpcSettings. Raises PortUnavailableError."""
+        """Start listening. See GrpcSettings for `port` and `shares_port`. Raises PortUnavailableError."""
         try:
             certificates = None if self._tls is None else Certificates(self._tls)
         except SpecError as error:
@@ -96,22 +95,22 @@ class HttpServer:
         self._thread.start()
 
     def announce(self) -> None:
-        """Say that it is ready, unless it was withdrawn."""
+        """Report the server as ready, unless withdraw() has been called."""
         self._is_ready = True
 
     def withdraw(self) -> None:
-        """Say that it is not ready, and go on answering; each connection ends with its next answer."""
+        """Report the server as not ready but keep serving, and close each connection after its next response."""
         self._is_leaving = True
 
     def begin_stop(self, grace_s: float) -> None:
-        """Refuse new calls; stop() waits for those under way."""
+        """Stop accepting requests without blocking. stop() waits for the in-flight requests."""
         self.withdraw()
         told, self._grace_s = self._grace_s, None
         if told is not None:
             told.get_loop().call_soon_threadsafe(told.set_result, grace_s)
 
     def stop(self, grace_s: float) -> bool:
-        """Refuse new calls, finish those under way; whether all were within grace_s. May be called again, and before start()."""
+        """Shut down gracefully, and return whether all requests finished within grace_s. Idempotent."""
         self.begin_stop(grace_s)
         if self._thread is not None:
             self._thread.join(grace_s + _END_S)
@@ -148,7 +147,7 @@ class HttpServer:
     async def _respond(self, request: web.BaseRequest) -> web.Response:
         connection = self._connections.of(request.protocol)
         if connection is None:
-            return self._failure(HttpError("UNAVAILABLE", "the connection has ended"), request)
+            return self._failure(HttpError("UNAVAILABLE", "the connection has closed"), request)
         connection.awaits_request()
         try:
             if request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers:
@@ -158,8 +157,8 @@ class HttpServer:
             return self._failure(error, request)
         except Exception:
             incident = uuid.uuid4().hex
-            logger.exception("a call over HTTP failed, incident %s", incident)
-            why = f"the server failed; its log has the details under {incident}"
+            logger.exception("an HTTP request failed, incident %s", incident)
+            why = f"internal server error; search the server's log for incident {incident}"
             return self._failure(HttpError("INTERNAL", why), request)
         finally:
             connection.answered()
@@ -179,20 +178,20 @@ class HttpServer:
         for name, value in request.query.items():
             if name not in endpoint.query:
                 known = ", ".join(endpoint.query) or "none"
-                why = f"{endpoint.path} has no parameter {name!r}; it has: {known}"
+                why = f"{endpoint.path} has no parameter {name!r}; valid parameters: {known}"
                 raise HttpError("INVALID_ARGUMENT", why)
             parameters[name] = value
         return await intake.answer(endpoint, request, parameters, connection.arrived)
 
     def _preflight(self, request: web.BaseRequest) -> web.Response:
-        """Respond to the request by which a browser checks whether a web page may call an endpoint."""
+        """Respond to a browser's CORS preflight request."""
         if not self._services:
             raise HttpError("UNAVAILABLE", _STARTING)
         endpoint, intake, _ = self._route(request.path)
         if not intake.has_tokens:
             why = (
-                f"any web page could call {endpoint.path}; to allow calls from browsers, add serve.tokens for "
-                "predictions, and events.tokens for feedback and events"
+                f"browser requests to {endpoint.path} need a token, or any web page could call it; add "
+                "serve.tokens for predictions, and events.tokens for feedback and events"
             )
             raise HttpError("PERMISSION_DENIED", why)
         response = self._response(Status("allowed"))
@@ -203,20 +202,22 @@ class HttpServer:
 
     def _readiness(self) -> Status:
         if self._is_leaving:
-            raise HttpError("UNAVAILABLE", "this server is about to stop; ask another one")
+            raise HttpError("UNAVAILABLE", "this server is about to stop; try another server")
         if not self._is_ready:
             raise HttpError("UNAVAILABLE", _STARTING)
         return Status("ready")
 
     def _route(self, path: str) -> tuple[Endpoint, HttpIntake, dict[str, str]]:
-        """Who answers at a path, and the parameter that it ends in."""
+        """Return a path's endpoint and intake, and its trailing path parameter, if any."""
         before, _, last = path.rpartition("/")
         if (found := self._routes.get(f"{before}/")) is not None:
             return *found, {found[0].path.partition("{")[2].removesuffix("}"): last}
         if (found := self._routes.get(path)) is not None:
             return *found, {}
         known = ", ".join(f"{one.verb} {one.path}" for one, _ in self._routes.values())
-        raise HttpError("NOT_FOUND", f"there is only {known}, as {DOCUMENT} tells; not {path!r}")
+        raise HttpError(
+            "NOT_FOUND", f"unknown path {path!r}; this server has {known} (see {DOCUMENT})"
+        )
 
     @cached_property
     def _document(self) -> object:
@@ -241,14 +242,14 @@ class HttpServer:
         if isinstance(error, _VerbError):
             response.headers["Allow"] = error.allowed
         if not request.content.at_eof():
-            response.force_close()  # what is left of the body is no request
+            response.force_close()  # the unread body must not be parsed as a request
         return response
 
 
 class _VerbError(HttpError):
     def __init__(self, path: str, verb: str, allowed: str) -> None:
         self.allowed = allowed
-        why = f"{path} takes {allowed}, not {verb}"
+        why = f"{path} accepts {allowed}, not {verb}"
         super().__init__("UNIMPLEMENTED", why, status=HTTPStatus.METHOD_NOT_ALLOWED)
 
 

@@ -1,20 +1,20 @@
-"""How a call gets from the network to a handler, so that nothing a client sends or withholds stops the others.
+"""Admission control for gRPC calls, so that no slow or misbehaving client can block the others.
 
-A call passes these steps, whose numbers mark the code:
+Each call passes these steps, whose numbers appear as comments in the code:
 
-0. If those that wait would keep it waiting for too long, or for longer than its caller waits, it is refused at once; and
-   if that goes on, HTTP/2 refuses the next ones of its connection (base.rpc.stream_window).
-1. Its token is looked up, if the service has any, and how often it was said, before anything of its body is read.
-2. Its body arrives, whole, within a deadline; where many are awaited, the deadline is short. If it takes more than a
-   moment, the call is detached from the places of the others (base.rpc.arrivals).
-3. Its body finds room among those of all calls under way, or it is refused.
-4. It waits for a thread, and for its turn: `turns` calls run at once, and beside them those that take long. A brief
-   one needs no thread (base.rpc.brief_calls).
-5. Its body is decoded.
-6. Its answer is taken within half a minute, or the call ends.
+0. The call is rejected if it would queue for too long or miss its deadline. Under sustained overload, HTTP/2
+rejects further calls on its connection (base.rpc.stream_window).
+1. Its token and the token's rate limit are checked before any of the body is read.
+2. The body must arrive within a timeout, which is short if many bodies are outstanding. A slow call is
+detached, so that it does not count toward the call limit (base.rpc.arrivals).
+3. The body must fit into the memory budget for all in-flight bodies.
+4. The call waits for a thread and for one of `turns` permits. Slow handlers need no permit, and brief calls
+need no thread (base.rpc.brief_calls).
+5. The body is decoded.
+6. The client must read the response within 30 seconds.
 
-gRPC alone goes 4, 2, 5, 1: calls without a body take every turn, and what cannot be decoded costs a traceback and 19 kB
-that are never freed.
+Plain gRPC uses the order 4, 2, 5, 1. Calls without a body can then occupy every thread, and each undecodable
+request logs a traceback and leaks 19 kB.
 """
 
 from __future__ import annotations
@@ -48,18 +48,18 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# When a call is to be sent again that found no room.
+# The retry delay suggested to clients when the server is at capacity.
 _ROOM_S = 0.05
-# The share of the longest backlog at which the server has caught up so far that connections may have more streams.
+# Once the backlog falls below this fraction of its limit, connections may have more streams again.
 _CAUGHT_UP = 0.5
-# How often the log says that requests could not be decoded.
+# The minimum interval between log messages about undecodable requests.
 _LOG_EVERY_S = 10.0
 
 
 class Intake(grpc.ServerInterceptor):
-    """Takes the calls of one server in. For any thread.
+    """A thread-safe gRPC interceptor that applies admission control to one server's calls.
 
-    pool: what gRPC is to be given for its pool of threads.
+    pool: The executor to pass to grpc.server().
     """
 
     def __init__(
@@ -76,10 +76,11 @@ class Intake(grpc.ServerInterceptor):
         refused: Refused | None = None,
         never_waits: Callable[[str], bool] = lambda _method: False,
     ) -> None:
-        """service: whose calls need a token, room and a turn; health and reflection need none. threads: in which
-        the calls run. max_streams: of a connection, as gRPC is told. bounds_wait: refuse calls that would wait too
-        long for a turn (see Backlog). refused: is told of each call that ends here, with its method and status.
-        never_waits: see BriefCalls.
+        """Apply tokens and limits to the calls of `service`. Health checks and reflection are exempt.
+
+        max_streams: gRPC's per-connection limit. bounds_wait: Reject calls that would queue too long
+            (Backlog).
+        refused: Called with the method and status of each rejected call. never_waits: See BriefCalls.
         """
         self._prefix = f"/{service}/"
         self._tokens = tokens
@@ -113,7 +114,7 @@ class Intake(grpc.ServerInterceptor):
         self._refusal = REFUSAL if is_known else refusal_aside()
 
     def start(self, server: grpc.Server) -> None:
-        """Start the server that was given the pool."""
+        """Start the server that was created with `pool`."""
         if self.pool is self.arrivals:
             start(server, self._brief)
         else:
@@ -124,7 +125,7 @@ class Intake(grpc.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], grpc.RpcMethodHandler[Any, Any] | None],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """The handler of a method, behind the steps above. gRPC asks for it at each call."""
+        """Return a method's handler, wrapped in the admission steps. gRPC calls this for every call."""
         method = handler_call_details.method
         handler = self._handlers.get(method)
         if handler is None:
@@ -143,7 +144,7 @@ class Intake(grpc.ServerInterceptor):
         return handler if refusal is None else self._turn_away(method, refusal)
 
     def look(self) -> None:
-        """See to calls that wait for their clients, and to connections that need not be narrow. Called now and then."""
+        """Time out stalled clients and adjust the stream limits of connections. Call this periodically."""
         self._unfinished.look()
         self._untaken.look()
         self._windows.look()
@@ -155,7 +156,7 @@ class Intake(grpc.ServerInterceptor):
             self._network.read_at_once()
 
     def _guarded(self, path: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
-        """A handler that is given the body as bytes, when it asks for it."""
+        """Wrap a handler so that it receives its request lazily, as bytes, and decodes it itself."""
         method = path.rpartition("/")[2]
         decode = handler.request_deserializer
 
@@ -191,7 +192,7 @@ class Intake(grpc.ServerInterceptor):
             handler.unary_stream(request_of(requests, context), context, send)
 
         def converse(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[Any]:
-            # Reflection. It is never more than a few questions, so all of it has the time of one body.
+            # Reflection sends only a few requests, so the whole stream gets the timeout of one body.
             self._unfinished.add(context, self._threads.current)
             self._threads.detach(self._threads.current)
             try:
@@ -209,13 +210,13 @@ class Intake(grpc.ServerInterceptor):
                 return grpc.stream_unary_rpc_method_handler(answer_in_turn, None, serialize)
             return grpc.stream_unary_rpc_method_handler(answer, None, serialize)
         if getattr(handler.unary_stream, "experimental_non_blocking", False):
-            # Health.Watch: gRPC passes `send`, and the call goes on without a thread.
+            # For Health.Watch, gRPC passes `send`, and the call continues without a thread.
             begin.experimental_non_blocking = True  # type: ignore[attr-defined]
             return grpc.stream_stream_rpc_method_handler(begin, None, serialize)
         return grpc.stream_stream_rpc_method_handler(stream, None, serialize)
 
     def _turn_away(self, method: str, refusal: Refusal) -> grpc.RpcMethodHandler[Any, Any]:
-        """The handler of a call whose caller says no token, or says it too often."""
+        """Return a handler that rejects a call for an invalid token or an exceeded rate limit."""
 
         def refuse(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
             if refusal.retry_after_s is None:
@@ -227,13 +228,13 @@ class Intake(grpc.ServerInterceptor):
     def _answer_in_turn(
         self, method: str, handler: Any, request: Arrived, context: grpc.ServicerContext
     ) -> Any:
-        """What a handler answers, once it is the turn of its call."""
+        """Wait for a permit, then run the handler and return its response."""
         self._backlog.asked(context.time_remaining())
         if not request.has_room:  # 3
             self._refuse_for_now(
                 method,
                 context,
-                "the requests under way have as many bytes as this server takes; try again in a moment",
+                "this server has reached its memory limit for in-flight requests; try again in a moment",
             )
         decode, work = handler.request_deserializer, handler.unary_unary
         if hasattr(work, ASIDE):
@@ -261,7 +262,7 @@ class Intake(grpc.ServerInterceptor):
                     method,
                     context,
                     grpc.StatusCode.DEADLINE_EXCEEDED,
-                    "the deadline passed before the call began; nothing was done",
+                    "the deadline passed while the request was queued; the request was not processed",
                 )
 
     def _decoded(
@@ -271,10 +272,10 @@ class Intake(grpc.ServerInterceptor):
         body: bytes | None,
         context: grpc.ServicerContext,
     ) -> Any:
-        """The request that a body holds."""  # 5
+        """Decode a request body, or reject the call."""  # 5
         if body is None:
             self._refuse(
-                method, context, grpc.StatusCode.INVALID_ARGUMENT, "the call has no request"
+                method, context, grpc.StatusCode.INVALID_ARGUMENT, "the call has no request message"
             )
         if decode is None:
             return body
@@ -290,7 +291,7 @@ class Intake(grpc.ServerInterceptor):
     def _refuse_for_now(
         self, method: str, context: grpc.ServicerContext, why: str, wait_s: float = _ROOM_S
     ) -> NoReturn:
-        """Refuse a call that may be sent again, and say when."""
+        """Reject a call with a hint for when to retry."""
         context.set_trailing_metadata(retry_hint(wait_s))
         self._refuse(method, context, grpc.StatusCode.RESOURCE_EXHAUSTED, why)
 
@@ -299,11 +300,11 @@ class Intake(grpc.ServerInterceptor):
     ) -> NoReturn:
         self._refused(method, code)
         context.abort(code, why)
-        raise AssertionError("abort raises")
+        raise AssertionError("context.abort() did not raise")
 
 
 class _UndecodableLog:
-    """Says in the log that requests cannot be decoded: at once, and then how many there were since."""
+    """A rate-limited log of undecodable requests. Each message counts those since the previous message."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -320,7 +321,7 @@ class _UndecodableLog:
             count, self._count = self._count, 0
             self._next_s = now_s + _LOG_EVERY_S
         logger.warning(
-            "%d requests refused since the last such line; the last, %s from %s: %s",
+            "rejected %d undecodable request(s) since the last warning; the latest was %s from %s: %s",
             count,
             method,
             peer,

@@ -49,7 +49,8 @@ def check_containers(body: bytes) -> None:
             count = _count_outside_strings(body, opening)
             if count > MOST_CONTAINERS + 1:
                 raise ValueError(
-                    f"{count:,} JSON {name} at once; at most {MOST_CONTAINERS:,}: split the request"
+                    f"the request has {count:,} JSON {name}, but the limit is {MOST_CONTAINERS:,}; "
+                    "split the request"
                 )
 
 

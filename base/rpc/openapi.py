@@ -1,4 +1,4 @@
-"""The OpenAPI document of an HTTP server, made of the types that its endpoints read and write."""
+"""Generate an HTTP server's OpenAPI document from the request and response types of its endpoints."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ if TYPE_CHECKING:
 
     from trilith.base.rpc.http_calls import Endpoint, HttpService
 
-# What every server has, without a token.
+# Every server has these paths, and they need no token.
 ALIVE, READY, DOCUMENT = "/healthz", "/readyz", "/openapi.json"
 
 _FAILURES = {
-    "400": "The request is wrong; the message says where. Do not retry.",
+    "400": "The request is invalid, as the message explains. Do not retry.",
     "401": "The token is missing or wrong.",
-    "403": "The job does not let this caller do so; the message says what to change.",
-    "404": "This server has no such model, or takes no events.",
+    "403": "The job's settings do not allow this request. The message explains what to change.",
+    "404": "This server has no such model, or does not accept events.",
     "413": "The request is too large; split it.",
-    "415": "The body is compressed.",
-    "429": "Too many calls, of this token or of all. Retry-After says when to come again.",
-    "500": "A fault of the server, logged there under the id in the message.",
-    "503": "The server starts or stops, or cannot write. Retry, at another one if there is one.",
-    "504": f"{TIMEOUT_HEADER} passed before the answer was ready.",
+    "415": "The request body is compressed, which is not supported.",
+    "429": "The token's rate limit is exceeded or the server is overloaded. See Retry-After.",
+    "500": "Internal server error. The server's log has the details under the ID in the message.",
+    "503": "The server is starting, stopping or unable to write. Retry, on another server if possible.",
+    "504": f"The {TIMEOUT_HEADER} deadline passed before the response was ready.",
 }
 
 
 class Status(msgspec.Struct):
-    """How a server stands."""
+    """The response to a liveness or readiness check."""
 
     status: str
 
 
 def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
-    """In OpenAPI 3.1."""
+    """Return the OpenAPI 3.1 document for these services."""
     endpoints = [one for service in services for one in service.endpoints]
     bodies = [kind for one in endpoints for kind in (one.request, one.response) if kind is not None]
     kinds = [Status, Failure, *bodies]
@@ -52,10 +52,12 @@ def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
         for service in services
         for one in service.endpoints
     }
-    well = _body(schemas[id(Status)], "It is.")
-    paths[ALIVE] = _probe("Alive", "Whether the process lives.", {"200": well})
-    unready = _body(schemas[id(Failure)], "It starts, or is about to stop.")
-    paths[READY] = _probe("Ready", "Whether it is to get requests.", {"200": well, "503": unready})
+    well = _body(schemas[id(Status)], "The check passed.")
+    paths[ALIVE] = _probe("Alive", "Check whether the server process is alive.", {"200": well})
+    unready = _body(schemas[id(Failure)], "The server is starting or about to stop.")
+    paths[READY] = _probe(
+        "Ready", "Check whether the server is ready for requests.", {"200": well, "503": unready}
+    )
     return {
         "openapi": "3.1.0",
         "info": {"title": "Trilith", "version": version("trilith")},
@@ -72,7 +74,7 @@ def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
 
 def _operation(endpoint: Endpoint, schemas: Mapping[int, Any], has_tokens: bool) -> dict[str, Any]:
     deadline = (
-        "Milliseconds that the caller waits. What could not be answered by then is refused at once."
+        "The client's timeout in milliseconds. The server rejects a request that cannot meet it."
     )
     parameters: list[dict[str, Any]] = [
         _parameter(name, "query", text) for name, text in endpoint.query.items()
@@ -85,7 +87,7 @@ def _operation(endpoint: Endpoint, schemas: Mapping[int, Any], has_tokens: bool)
         "summary": endpoint.summary,
         "parameters": parameters,
         "responses": {
-            "200": _body(schemas[id(endpoint.response)], "The answer."),
+            "200": _body(schemas[id(endpoint.response)], "A successful response."),
             **{status: {"$ref": f"#/components/responses/{status}"} for status in _FAILURES},
         },
     }

@@ -1,4 +1,4 @@
-"""The parts of a job file that say who may call a service. They are the same under serve, events, admin and status_page."""
+"""The job-file keys for TLS and tokens, shared by the serve, events, admin and status_page sections."""
 
 from typing import Annotated, Any
 
@@ -9,19 +9,19 @@ from trilith.base.section import RatePerS, Text, bounded, key, section, written_
 
 @section
 class TlsSection:
-    """A certificate and its key, as PEM files, which are read again when they change."""
+    """A TLS certificate and its private key, as PEM files that are reloaded when they change."""
 
     cert: Text = key(
-        "File with the certificate, and those between it and its authority; relative to the job "
+        "PEM file with the server's certificate and any intermediate certificates, relative to the job "
         "file.",
         "tls/server.crt",
     )
     private_key: Text = key(
-        "File with the private key; relative to the job file.", "tls/server.key", name="key"
+        "PEM file with the private key, relative to the job file.", "tls/server.key", name="key"
     )
     ca: Text | None = key(
-        "File with the authorities that sign certificates of clients, who must show one then (mutual "
-        "TLS). null: clients need none.",
+        "PEM file with the CAs that sign client certificates. If set, clients must present a "
+        "certificate (mutual TLS). If null, they need none.",
         "tls/clients.crt",
         name="client_ca",
         default=None,
@@ -30,20 +30,20 @@ class TlsSection:
 
 @section
 class TokenSection:
-    """Where a token is: in a file or in the environment, never in the job file. One of `file` and `env`."""
+    """The location of a secret token, which is never in the job file. Set exactly one of `file` and `env`."""
 
     file: Text | None = key(
-        "File with a token on each line, of 8 characters or more; relative to the job file. It is "
-        "read again when it changes.",
+        "File with one token of at least 8 characters per line, relative to the job file. It is "
+        "reloaded when it changes.",
         "secrets/shop.token",
         default=None,
     )
     env: Annotated[str, bounded(pattern="^[A-Za-z_][A-Za-z0-9_]*$")] | None = key(
-        "Name of the environment variable that holds it.", "TRILITH_SHOP_TOKEN", default=None
+        "Name of the environment variable that holds the token.", "TRILITH_SHOP_TOKEN", default=None
     )
     calls_per_s: RatePerS | None = key(
-        "Calls that whoever has the token may make in a second, at each server. Those beyond are "
-        "refused at once, and told when to come again. null: any number.",
+        "Rate limit for this token, in requests per second per server. Excess requests are rejected "
+        "immediately with a retry delay. If null, there is no limit.",
         500,
         default=None,
     )
@@ -54,18 +54,18 @@ ServiceTokens = Annotated[tuple[TokenSource, ...], written_as(list[TokenSection]
 
 
 def tls_key() -> Any:
-    """Of type ServiceTls."""
+    """Declare the `tls` key of a service, whose type is ServiceTls."""
     return key(
-        "Serve over TLS. null: plain text.",
+        "Serve over TLS with this certificate. If null, connections are unencrypted.",
         {"cert": "tls/server.crt", "key": "tls/server.key"},
         default=None,
     )
 
 
 def tokens_key() -> Any:
-    """Of type ServiceTokens."""
+    """Declare the `tokens` key of a service, whose type is ServiceTokens."""
     return key(
-        "Tokens, of which every call must carry one. Empty: none is asked for.",
+        "Accepted bearer tokens. Every request must carry one. If empty, no token is required.",
         [{"env": "TRILITH_SHOP_TOKEN"}],
         default_factory=tuple,
     )

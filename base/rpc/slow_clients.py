@@ -1,4 +1,4 @@
-"""Calls that wait for their clients: to send the request, or to take the answer. They stand in nobody's way, and not for ever."""
+"""Time out gRPC calls whose clients are slow to send the request or to read the response."""
 
 from __future__ import annotations
 
@@ -11,46 +11,45 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.call_threads import CallThreads, Job
 
-# Within which a body must be whole, and a stream of requests over; and so if more than MANY are awaited.
+# The timeout for receiving a request, and the shorter one used while more than MANY are outstanding.
 BODY_S, SHORT_BODY_S = 10.0, 1.0
 MANY = 64
-# After which a call that waits for its body is detached; so many at most, and gRPC counts those beyond.
+# A call that waits this long for its body is detached. Beyond MOST_DETACHED, gRPC's limit counts them.
 MOMENT_S = 0.1
 MOST_DETACHED = 1_024
-# How long an answer may be on its way. A call whose deadline is nearer ends by itself.
+# The timeout for reading a response. A call with an earlier deadline ends by itself.
 ANSWER_S = 30.0
 
 
 class Call(Protocol):
-    """What ends a call: gRPC's context, or its own object behind that."""
+    """A cancelable call: gRPC's context, or the internal object behind it."""
 
     def cancel(self) -> object:
-        """End it with CANCELLED, the only status that gRPC lets anybody give but a handler."""
+        """End the call with CANCELLED, the only status that gRPC allows outside a handler."""
 
 
 class UnfinishedCalls:
-    """The calls, the oldest first. For any thread. Honest ones are here for milliseconds, in a burst for some more."""
+    """A thread-safe list of calls whose requests are still arriving, which normally takes milliseconds."""
 
     def __init__(self, clock: Clock, threads: CallThreads) -> None:
-        """threads: in which the calls run."""
         self._clock = clock
         self._threads = threads
         self._lock = threading.Lock()
         self._began: dict[Call, tuple[float, Job]] = {}
 
     def add(self, call: Call, job: Job) -> None:
-        """Await the request of a call."""
+        """Start timing the arrival of a call's request."""
         began = self._clock.monotonic_s(), job
         with self._lock:
             self._began[call] = began
 
     def remove(self, call: Call) -> bool:
-        """The request is whole, or the call over; whether nobody here ended it."""
+        """Stop timing a call. Return False if it was already canceled for being too slow."""
         with self._lock:
             return self._began.pop(call, None) is not None
 
     def look(self) -> None:
-        """Detach the calls that wait for more than a moment, and end those that have had their time."""
+        """Detach slow calls, and cancel those that have timed out."""
         now_s = self._clock.monotonic_s()
         slow: list[Job] = []
         overdue: list[Call] = []
@@ -72,10 +71,10 @@ class UnfinishedCalls:
 
 
 class UntakenAnswers:
-    """Calls that have been answered, the oldest first. For any thread.
+    """A thread-safe list of calls whose responses the client has not read yet.
 
-    What is not taken would stay in memory for as long as the connection. gRPC ends a call at its deadline, whatever its
-    client does: so only those matter that have none, or one far away.
+    An unread response would stay in memory as long as the connection. gRPC ends a call at its deadline, so
+    only calls with a distant deadline or none are tracked.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -84,7 +83,7 @@ class UntakenAnswers:
         self._answered: dict[grpc.ServicerContext, float] = {}
 
     def add(self, call: grpc.ServicerContext) -> None:
-        """A call is answered now; gRPC says when its client has the answer, or is gone."""
+        """Track a response until gRPC reports that the client has read it or disconnected."""
         if call.time_remaining() <= ANSWER_S:
             return
         with self._lock:
@@ -93,7 +92,7 @@ class UntakenAnswers:
             self._remove(call)
 
     def look(self) -> None:
-        """End the calls whose clients have had their time."""
+        """Cancel the calls whose responses have been unread for too long."""
         now_s = self._clock.monotonic_s()
         overdue = []
         with self._lock:

@@ -1,13 +1,12 @@
-"""What a server that is behind has gRPC's core do: refuse streams, and read several packets at once.
+"""Shed load cheaply in gRPC's core, by limiting streams and batching network reads.
 
-gRPC's core refuses a stream before there is a call if its connection has more than grpc.max_concurrent_streams calls that
-the server has not let go, which takes a fifth of the time of any other refusal. The number itself is fixed, and clients
-that know it hold back their calls until these are late. So calls that were refused are kept here for a while: each
-takes the place of one that would come, without the client's knowledge.
+The core rejects a stream if its connection has more than grpc.max_concurrent_streams unreleased calls, at a
+fifth of the cost of any other rejection. That limit is fixed, and clients that know it delay calls until they
+are late. So rejected calls are retained for a while, which lowers the limit without telling the client.
 
-A thread that has got something to read usually interrupts the one that runs, and answers come soonest. What a server that
-is behind reads is refused, and each interruption costs as much as the reading. Linux interrupts nobody for a thread that it
-is told does batch work: at four times the load 8 % more answers for the same time of the processor.
+A network thread that wakes up normally preempts the running thread, which gives the lowest latency. Under
+overload, the input is rejected anyway and each preemption costs as much as the read. Linux's SCHED_BATCH
+policy avoids it, and gives 8 % more responses per CPU second at a fourfold overload.
 """
 
 from __future__ import annotations
@@ -23,46 +22,45 @@ from trilith.base.machine import thread_names
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
 
-# A connection may always have this many: who asks for little is not refused for those who ask for much.
+# Every connection keeps this many streams, so that light users are not rejected because of heavy users.
 LEAST = 16
-# A call that is kept takes 16 kB.
+# Each retained call takes 16 kB.
 MOST_KEPT = 2_500
-# How many more a connection may have each time that nothing waits.
+# The streams that a connection regains each time the queue is empty.
 STEP = 32
-# A connection none of whose calls was answered or refused for so long is gone, or asks for nothing.
+# A connection with no response or rejection for this long is considered closed or idle.
 GONE_S = 2.0
-# What gRPC calls the threads in which it reads. Where it has other names for them, nothing changes.
+# The name of gRPC's network threads. If gRPC renames them, batching has no effect.
 _NAME = "event_engine"
 
 
 class StreamWindows:
-    """The windows of all connections of a server. For any thread."""
+    """The adaptive stream limits of all of a server's connections. Thread-safe."""
 
     def __init__(self, streams: int, clock: Clock) -> None:
-        """streams: grpc.max_concurrent_streams of the server."""
+        """Start every connection at `streams`, the server's grpc.max_concurrent_streams."""
         self._most_each = max(0, streams - LEAST)
         self._lock = threading.Lock()
         self._clock = clock
-        # By connection, and when it was last heard of.
+        # The retained calls and the time of the last activity, by connection.
         self._kept: dict[str, list[object]] = {}
         self._heard_s: dict[str, float] = {}
         self._left = MOST_KEPT
 
     @property
     def may_narrow(self) -> bool:
-        """Whether it is of use to refuse another call by narrow(), which costs more than gRPC's own refusal."""
+        """Whether there is capacity to retain another rejected call with narrow()."""
         return self._left > 0
 
     @property
     def are_narrow(self) -> bool:
-        """Whether any connection has fewer streams than it may."""
+        """Whether any connection's stream limit is currently reduced."""
         return bool(self._kept)
 
     def narrow(self, call: object, peer: str) -> None:
-        """Keep a call that is refused: its connection may have one less from now on.
+        """Retain a rejected call, which reduces its connection's stream limit by one.
 
-        peer: empty for a call that was over before it was taken in: gRPC no longer knows its connection. So nobody can say
-        that this one is gone, and the call is kept until nothing waits.
+        peer: Empty if the call ended before it was accepted. It is then retained until the queue is empty.
         """
         now_s = self._clock.monotonic_s() if peer else math.inf
         with self._lock:
@@ -73,7 +71,7 @@ class StreamWindows:
                 kept.append(call)
 
     def answered(self, peer: str, *, widen: bool) -> None:
-        """A call of this peer was answered, while any connection is narrow. widen: let it have one more."""
+        """Record a response to a peer and, if `widen` is set, give its connection one more stream."""
         now_s = self._clock.monotonic_s()
         with self._lock:
             if kept := self._kept.get(peer):
@@ -83,7 +81,7 @@ class StreamWindows:
                     self._left += 1
 
     def look(self) -> None:
-        """Let go what is kept of connections that are gone, or there would soon be none left to keep for the others."""
+        """Release the retained calls of inactive connections, to free capacity for the others."""
         gone_s = self._clock.monotonic_s() - GONE_S
         with self._lock:
             for peer in [peer for peer, heard_s in self._heard_s.items() if heard_s < gone_s]:
@@ -91,10 +89,10 @@ class StreamWindows:
                 self._left += len(self._kept.pop(peer))
 
     def widen(self) -> None:
-        """Let each connection have some more streams, as nothing waits.
+        """Raise each connection's stream limit by one step, because the queue is empty.
 
-        Not all at once: where calls come faster than gRPC takes them in, nothing waits for a thread either. All that are
-        let in are then too late, and nobody sees how many they are.
+        The queue also looks empty if calls arrive faster than gRPC accepts them. Lifting the limits all at
+        once would then admit an invisible backlog of calls that are all late.
         """
         if not self._kept:
             return
@@ -107,25 +105,25 @@ class StreamWindows:
 
 
 class NetworkThreads:
-    """The threads of this process that read from the network. For one thread."""
+    """A switch for the scheduling policy of gRPC's network threads. Not thread-safe."""
 
     def __init__(self) -> None:
         self._batched: set[int] = set()
 
     def read_in_batches(self) -> None:
-        """From now on, also in threads that began since the last call. Does nothing where that cannot be said."""
+        """Switch all current network threads to SCHED_BATCH, if the system supports it."""
         if not hasattr(os, "sched_setscheduler"):
             return
         for thread, name in thread_names().items():
             if thread in self._batched or not name.startswith(_NAME):
                 continue
-            with suppress(OSError):  # it has ended, or the system does not let us
-                if os.sched_getscheduler(thread) == os.SCHED_OTHER:  # nobody gave it another policy
+            with suppress(OSError):  # the thread has exited, or this is not permitted
+                if os.sched_getscheduler(thread) == os.SCHED_OTHER:  # leave custom policies alone
                     os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
                     self._batched.add(thread)
 
     def read_at_once(self) -> None:
-        """As they did at first."""
+        """Restore the default scheduling policy."""
         while self._batched:
-            with suppress(OSError):  # it has ended
+            with suppress(OSError):  # the thread has exited
                 os.sched_setscheduler(self._batched.pop(), os.SCHED_OTHER, os.sched_param(0))

@@ -1,7 +1,7 @@
-"""TLS: one way for every server and client of ours, on the way to a job and between its processes.
+"""TLS settings for all of Trilith's gRPC servers and clients.
 
-Servers read their files again at the next connection after these have changed; while the new ones do not belong
-together, as between two copies, the old ones stay in use. A client reads them when it connects first.
+A server reloads changed files at the next connection, and keeps the old ones while the new ones do not match,
+such as midway through a copy. A client reads its files once, when it connects.
 """
 
 from __future__ import annotations
@@ -20,17 +20,18 @@ from trilith.base.watched_files import WatchedFiles
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# The text of a PEM file, or where it is.
+# The contents or the path of a PEM file.
 Pem = bytes | Path
 
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """What one end of a connection shows, and whom it trusts.
+    """The TLS certificate and trusted CAs of one end of a connection.
 
-    cert, key: a server has both; a client where the server asks for them. ca: the authorities that sign certificates
-    of the other end. None: at a server, its clients need none; at a client, those that this machine trusts.
-    server_name: what a client looks for in a server's certificate instead of the host it calls.
+    cert, key: Required for a server, and for a client whose server uses mutual TLS.
+    ca: The CAs for the peer. If None, a server needs no client certificate and a client uses the system's
+        CAs.
+    server_name: The name that a client expects in the server's certificate, instead of the host name.
     """
 
     cert: Pem | None = None
@@ -40,13 +41,13 @@ class Tls:
 
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
-            raise SpecError("TLS has a certificate or a key only; give both")
+            raise SpecError("only one of the TLS certificate and key was given; provide both")
 
 
 def server_credentials(tls: Tls) -> grpc.ServerCredentials:
-    """What a port is opened with. Raises SpecError for a file that cannot be read, and without a certificate."""
+    """Return gRPC server credentials. Raises SpecError if the certificate is missing or unreadable."""
     if tls.cert is None or tls.key is None:
-        raise SpecError("a server with TLS needs a certificate and its key; give both")
+        raise SpecError("a TLS server needs a certificate and its key; provide both")
     given = [tls.cert, tls.key] if tls.ca is None else [tls.cert, tls.key, tls.ca]
     files = WatchedFiles([one for one in given if isinstance(one, Path)])
     reading = threading.Lock()
@@ -58,7 +59,7 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
         return grpc.ssl_server_certificate_configuration([(pem[1], pem[0])], authorities)
 
     def read_again() -> Any:
-        """At each connection. None: as before, and so it is for gRPC where this raises."""
+        """Reload changed files for a new connection. On None or an error, gRPC keeps the old ones."""
         with reading:
             return read() if files.have_changed() else None
 
@@ -70,9 +71,9 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
 def open_channel(
     target: str, tls: Tls | None, options: Sequence[tuple[str, Any]] = ()
 ) -> grpc.Channel:
-    """A connection to host:port, made with the first call. tls: None: plain text.
+    """Open a lazily connecting channel to host:port, which is unencrypted if `tls` is None.
 
-    Raises SpecError for a file that cannot be read.
+    Raises SpecError if a TLS file cannot be read.
     """
     if tls is None:
         return traced(grpc.insecure_channel(target, options))
@@ -90,4 +91,4 @@ def _readable(read: Any) -> Any:
     try:
         return read()
     except OSError as error:
-        raise SpecError(f"{error.filename} cannot be read ({error.strerror})") from error
+        raise SpecError(f"cannot read {error.filename} ({error.strerror})") from error

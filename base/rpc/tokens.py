@@ -1,7 +1,7 @@
-"""Tokens: who may call a service, and how often; and what a client says to be let in.
+"""Bearer token authentication and rate limits for servers, and token loading for clients.
 
-A file has one token on each line, so that an old one stays good until all clients have the new one. A server reads it
-again within seconds after it has changed, a client at its next call.
+A token file has one token per line, so that an old token can stay valid until all clients have the new one.
+Servers reload a changed file within seconds, and clients at their next call.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Fewer characters can be guessed.
+# Shorter tokens are too easy to guess.
 LEAST_CHARACTERS = 8
-# Between two looks at files, and after one that failed.
+# The interval between checks of the token files, and the longer interval after a failed check.
 _LOOK_S, _LOOK_AGAIN_S = 1.0, 10.0
-# The calls of so many seconds may come at once.
+# A token may spend this many seconds of its rate limit in one burst.
 _BURST_S = 1.0
-# Of times that are added up.
+# The tolerance for rounding errors in summed times.
 _ROUNDING_S = 1e-6
 
 
 @dataclass(frozen=True, slots=True)
 class TokenSource:
-    """Tokens that a service accepts: a text, or the lines of a file. calls_per_s: of each of them; None: any number."""
+    """A token, or a file of tokens, that a service accepts, with an optional rate limit per token."""
 
     text: str | None = field(default=None, repr=False)
     file: Path | None = None
@@ -44,14 +44,14 @@ class TokenSource:
 
     def __post_init__(self) -> None:
         if (self.text is None) == (self.file is None):
-            raise SpecError("a token is a text or comes from a file; give one of them")
+            raise SpecError("give exactly one of a token string and a token file")
         if self.text is not None:
             check_token(self.text)
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """why: for the caller. retry_after_s: when the same call would be let in; None: never."""
+    """The reason for rejecting a call, and the seconds until a retry can succeed (None for never)."""
 
     why: str
     retry_after_s: float | None = None
@@ -59,20 +59,20 @@ class Refusal:
 
 @dataclass(slots=True)
 class _Pace:
-    """How often a token is said. due_s: when all of its calls so far would have been made one by one."""
+    """A token's rate limit. due_s is when its calls so far would have ended if evenly spaced."""
 
     calls_per_s: float | None
     due_s: float = 0.0
 
 
 class Tokens:
-    """The tokens of a service. For any thread.
+    """A thread-safe checker of a service's tokens and their rate limits.
 
-    They are looked up by their digest: how long that takes tells nothing of a token.
+    Tokens are looked up by their hash, so the lookup time reveals nothing about them.
     """
 
     def __init__(self, sources: Sequence[TokenSource], clock: Clock) -> None:
-        """sources: at least one. Raises SpecError for a file that cannot be read, or has no token."""
+        """Load one or more token sources. Raises SpecError if a file is unreadable or empty."""
         self._clock = clock
         self._lock = threading.Lock()
         self._sources = tuple(sources)
@@ -83,11 +83,11 @@ class Tokens:
             self._read()
         except OSError as error:
             raise SpecError(
-                f"the token file {error.filename} cannot be read ({error.strerror})"
+                f"cannot read the token file {error.filename} ({error.strerror})"
             ) from error
 
     def refusal(self, said: bytes) -> Refusal | None:
-        """Why a call that says this is not let in; None: it is. said: empty: no token."""
+        """Return the reason to reject a call with this token (b"" for none), or None to admit it."""
         now_s = self._clock.monotonic_s()
         with self._lock:
             if now_s >= self._look_s:
@@ -95,7 +95,7 @@ class Tokens:
             pace = self._paces.get(_digest(said))
             if pace is None:
                 return Refusal(
-                    "the token is wrong" if said else "a token is needed, and none was sent"
+                    "the token is wrong" if said else "a token is required, but none was sent"
                 )
             if pace.calls_per_s is None:
                 return None
@@ -104,7 +104,8 @@ class Tokens:
             early_s = due_s - now_s - max(_BURST_S, each_s)
             if early_s > _ROUNDING_S:
                 return Refusal(
-                    f"this token may make {pace.calls_per_s:g} calls a second; wait {early_s:.3f} s",
+                    f"this token is limited to {pace.calls_per_s:g} calls per second; wait "
+                    f"{early_s:.3f} s",
                     early_s,
                 )
             pace.due_s = due_s
@@ -117,7 +118,9 @@ class Tokens:
                 self._read()
         except (OSError, SpecError) as error:
             self._look_s = now_s + _LOOK_AGAIN_S
-            logger.warning("the tokens stay as they were: %s", error)
+            logger.warning(
+                "cannot reload the token files, so the previous tokens stay in use: %s", error
+            )
 
     def _read(self) -> None:
         contents = iter(self._files.read())
@@ -132,10 +135,10 @@ class Tokens:
 
 
 class OwnToken:
-    """The token that a client's calls carry. For any thread."""
+    """The token that a client sends, reloaded when its file changes. Thread-safe."""
 
     def __init__(self, token: str | Path | None) -> None:
-        """token: itself, or a file whose first line it is. Raises SpecError for what cannot be one."""
+        """Use a token string, or the first line of a token file. Raises SpecError if it is invalid."""
         self._lock = threading.Lock()
         self._file = token if isinstance(token, Path) else None
         self._watched = WatchedFiles([] if self._file is None else [self._file])
@@ -148,19 +151,22 @@ class OwnToken:
                 self._read(self._file)
             except OSError as error:
                 raise SpecError(
-                    f"the token file {self._file} cannot be read ({error.strerror})"
+                    f"cannot read the token file {self._file} ({error.strerror})"
                 ) from error
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """What a call carries now; while its file is gone or being written: as before."""
+        """The gRPC metadata with the current token, or the previous token while its file is unreadable."""
         if self._file is not None:
             with self._lock:
                 try:
                     if self._watched.have_changed():
                         self._read(self._file)
                 except (OSError, SpecError) as error:
-                    logger.debug("the token stays as it was: %s", error)
+                    logger.debug(
+                        "cannot reload the token file, so the previous token stays in use: %s",
+                        error,
+                    )
         return self._metadata
 
     def _read(self, file: Path) -> None:
@@ -168,7 +174,7 @@ class OwnToken:
 
 
 def tokens_in(content: bytes, file: Path) -> list[str]:
-    """The lines of a token file. Raises SpecError, without any of them, where one cannot be a token or none is there."""
+    """Parse a token file. Raises SpecError, which reveals no token, if it is empty or invalid."""
     found = [line.strip() for line in content.decode(errors="replace").splitlines()]
     found = [line for line in found if line]
     if not found:
@@ -177,15 +183,16 @@ def tokens_in(content: bytes, file: Path) -> list[str]:
         for token in found:
             check_token(token)
     except SpecError as error:
-        raise SpecError(f"the token file {file}: {error}") from error
+        raise SpecError(f"the token file {file} is invalid: {error}") from error
     return found
 
 
 def check_token(token: str, *, least: int = LEAST_CHARACTERS) -> None:
-    """Raise SpecError, without the token, for what would not fit into a header or could be guessed."""
+    """Raise SpecError, which does not reveal the token, if it is too short or unfit for a header."""
     if not (token.isascii() and token.isprintable() and " " not in token and len(token) >= least):
         raise SpecError(
-            f"a token has {least} or more printable ASCII characters without spaces; openssl rand -hex 16 makes one"
+            f"a token must have {least} or more printable ASCII characters without spaces; generate one "
+            "with openssl rand -hex 16"
         )
 
 
@@ -194,11 +201,11 @@ def _digest(token: bytes) -> bytes:
 
 
 def token_source(token: str | Path) -> TokenSource:
-    """A token, itself or a file with it, as a service accepts it."""
+    """Wrap a token string or a token file's path in a TokenSource."""
     return TokenSource(file=token) if isinstance(token, Path) else TokenSource(token)
 
 
 def first_of(sources: Sequence[TokenSource]) -> str | Path | None:
-    """The token that a job's own processes say to its services: one of any number of calls, if there is one."""
+    """Return the token for a job's own processes to use, preferring one without a rate limit."""
     chosen = min(sources, key=lambda one: one.calls_per_s is not None, default=None)
     return None if chosen is None else chosen.file or chosen.text

@@ -1,8 +1,7 @@
-"""Traces of calls between processes, by OpenTelemetry: a call takes part in the trace of whoever makes it.
+"""OpenTelemetry tracing of gRPC calls, propagated as W3C traceparent metadata.
 
-The trace is in the call's metadata (W3C traceparent). Where this program has no tracer, nothing is imported, wrapped or
-measured. It has one once start_tracing() was called, or where the program set one up itself before it opened servers and
-clients.
+Tracing is on after start_tracing(), or if the program set up its own tracer provider before it created
+servers and clients. Otherwise nothing is imported, wrapped or measured.
 """
 
 from __future__ import annotations
@@ -29,15 +28,16 @@ _starting = threading.Lock()
 
 @section
 class TracingSection:
-    """Traces of calls between processes, for OpenTelemetry; needs the extra `tracing`."""
+    """OpenTelemetry tracing of calls between processes. This needs the `tracing` extra."""
 
     endpoint: str = key(
-        "URL of a collector that takes OTLP over gRPC.",
+        "URL of an OpenTelemetry collector that accepts OTLP over gRPC.",
         "http://127.0.0.1:4317",
         pattern=r"^https?://[^\s/]+$",
     )
     share: float = key(
-        "Of the traces that begin in the job. Those of callers are followed where the callers keep them.",
+        "Fraction of the traces starting in the job to sample. Traces that start in a client follow "
+        "the client's sampling decision.",
         1.0,
         ge=0,
         le=1,
@@ -46,9 +46,9 @@ class TracingSection:
 
 
 def start_tracing(spec: TracingSection | None, job: str) -> None:
-    """Have this process send its part of traces, unless it does so already. None: no effect.
+    """Start exporting this process's spans, unless `spec` is None or tracing is already on.
 
-    Raises SpecError where OpenTelemetry is not installed.
+    Raises SpecError if OpenTelemetry is not installed.
     """
     if spec is None:
         return
@@ -75,7 +75,7 @@ def start_tracing(spec: TracingSection | None, job: str) -> None:
 
 
 def provider() -> TracerProvider | None:
-    """What this program's tracers come from; None: it has none."""
+    """Return the program's OpenTelemetry tracer provider, or None if it has none."""
     api: Any = sys.modules.get("opentelemetry.trace")
     if api is None:
         return None
@@ -84,7 +84,7 @@ def provider() -> TracerProvider | None:
 
 
 def traced(channel: grpc.Channel) -> grpc.Channel:
-    """A channel whose calls are part of traces; the same one, where there are none."""
+    """Wrap a channel so that its calls are traced, or return it unchanged if tracing is off."""
     found = provider()
     if found is None:
         return channel
@@ -92,7 +92,7 @@ def traced(channel: grpc.Channel) -> grpc.Channel:
 
 
 def server_tracing() -> list[grpc.ServerInterceptor]:
-    """What a server's calls go through first."""
+    """Return the tracing interceptors, if any, to put first in a server's interceptor list."""
     found = provider()
     return [] if found is None else [_ServerTracing(found.get_tracer("trilith"))]
 
@@ -141,7 +141,7 @@ class _ClientTracing(grpc.UnaryUnaryClientInterceptor):
 
 
 class _ServerTracing(grpc.ServerInterceptor):
-    """Stands before the intake, so that the wait for a turn is part of the span."""
+    """An interceptor that precedes admission control, so that spans include the queueing time."""
 
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
@@ -151,7 +151,7 @@ class _ServerTracing(grpc.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], grpc.RpcMethodHandler[Any, Any] | None],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Streams go on for hours, and are no part of a trace."""
+        """Wrap a unary handler in a span. Streams last for hours and are not traced."""
         from opentelemetry import propagate, trace
 
         from trilith.base.rpc.arrivals import (
@@ -164,7 +164,7 @@ class _ServerTracing(grpc.ServerInterceptor):
         if answer is None or not method.startswith(_OURS) or handler is REFUSAL:
             return handler  # type: ignore[no-any-return]
 
-        @wraps(answer)  # what the intake has written on it counts
+        @wraps(answer)  # keep the attributes that Intake set on the handler
         def traced_answer(requests: Iterator[bytes], context: Any) -> Any:
             metadata = context.invocation_metadata()
             said = {key: value for key, value in metadata if isinstance(value, str)}
@@ -198,7 +198,7 @@ def _about(method: str | bytes) -> dict[str, str]:
 def _end(span: Span, code: Any) -> None:
     from opentelemetry.trace import StatusCode
 
-    # gRPC gives a server's code as what it was set to, which may be a number.
+    # On a server, gRPC returns the code as it was set, which may be an integer.
     name = code.name if isinstance(code, grpc.StatusCode) else _CODE_NAMES.get(int(code), "UNKNOWN")
     span.set_attribute("rpc.status_code", name)
     if name != "OK":

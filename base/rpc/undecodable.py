@@ -1,7 +1,4 @@
-"""Where the bytes of a request are no message: the field, for the caller who has to mend it.
-
-Protobuf itself says no more than the type of the message.
-"""
+"""Find the field at which a protobuf request fails to decode. Protobuf reports only the message type."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ _Message = TypeVar("_Message", bound="Message")
 _VARINT, _EIGHT_BYTES, _LENGTH, _GROUP, _GROUP_END, _FOUR_BYTES = range(6)
 _SIZES = {_EIGHT_BYTES: 8, _FOUR_BYTES: 4}
 _LONGEST_VARINT = 10
-# Bytes of a number of those types that have a fixed size.
+# The byte sizes of the fixed-width number types.
 _WIDTHS: dict[int, int] = {
     FieldDescriptor.TYPE_DOUBLE: 8,
     FieldDescriptor.TYPE_FIXED64: 8,
@@ -31,16 +28,16 @@ _WIDTHS: dict[int, int] = {
 }
 _NO_VARINTS = re.compile(rb"[\x80-\xff]{10}|[\x80-\xff]\Z")
 
-# A field takes some 3 us here, and strangers choose how many there are.
+# Each field takes about 3 us to check, and untrusted clients control the number of fields.
 _MOST_FIELDS = 500
 
 
 class _BrokenError(Exception):
-    """What is wrong at the place that is looked at."""
+    """A decoding error at the current field."""
 
 
 def decoded(kind: type[_Message], data: bytes) -> _Message:
-    """The message that the bytes are. Raises protobuf's DecodeError, with the field that is wrong."""
+    """Parse a protobuf message. Raises DecodeError with the name of the invalid field."""
     try:
         return kind.FromString(data)
     except DecodeError as error:
@@ -49,7 +46,7 @@ def decoded(kind: type[_Message], data: bytes) -> _Message:
 
 
 def broken_field(data: bytes, kind: Descriptor) -> str | None:
-    """The path of the first field that is wrong, and how it is; None: not among the first 500 fields."""
+    """Return the path and problem of the first invalid field, or None if the first 500 are valid."""
     walk = _Walk(data)
     try:
         walk.message(0, len(data), kind)
@@ -59,7 +56,7 @@ def broken_field(data: bytes, kind: Descriptor) -> str | None:
 
 
 class _Walk:
-    """path: of the field that is read."""
+    """A walker over protobuf wire data. `path` is the path of the current field."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -80,12 +77,12 @@ class _Walk:
                 counts[number] = counts.get(number, 0) + 1
             self.path.append(name)
             if not number:
-                raise _BrokenError("a number that no field has")
+                raise _BrokenError("invalid field number")
             at = self._value(at, end, wire, field)
             self.path.pop()
 
     def _value(self, at: int, end: int, wire: int, field: FieldDescriptor | None) -> int:
-        """Read the value of a field; where the next one begins."""
+        """Read a field's value, and return the offset of the next field."""
         if wire == _VARINT:
             return self._varint(at, end)[1]
         if wire == _LENGTH:
@@ -93,12 +90,12 @@ class _Walk:
         elif wire in _SIZES:
             size = _SIZES[wire]
         elif wire in (_GROUP, _GROUP_END):
-            # Protobuf takes whole ones for unknown fields; nobody has sent them on purpose for years.
-            raise _BrokenError("a group, which no request has")
+            # Protobuf accepts complete groups as unknown fields, but they have been deprecated for years.
+            raise _BrokenError("protobuf groups are not supported")
         else:
-            raise _BrokenError(f"wire type {wire}, which no field has")
+            raise _BrokenError(f"invalid wire type {wire}")
         if size > end - at:
-            raise _BrokenError(f"{size} bytes long, and {end - at} are left")
+            raise _BrokenError(f"declares {size} bytes, but only {end - at} are left")
         if wire == _LENGTH and field is not None:
             self._content(at, at + size, field)
         return at + size
@@ -111,23 +108,23 @@ class _Walk:
             try:
                 self._data[at:end].decode()
             except UnicodeDecodeError as error:
-                raise _BrokenError(f"no UTF-8 text: {error.reason}") from error
+                raise _BrokenError(f"invalid UTF-8: {error.reason}") from error
         elif field.type == FieldDescriptor.TYPE_BYTES or not field.is_repeated:
-            return  # a single number is never sent so: protobuf takes it for an unknown field
+            return  # protobuf treats a length-delimited scalar as an unknown field
         elif field.type in _WIDTHS:
             if (end - at) % _WIDTHS[field.type]:
-                raise _BrokenError(f"{end - at} bytes are no whole numbers")
+                raise _BrokenError(f"{end - at} bytes are not a multiple of the element size")
         elif _NO_VARINTS.search(self._data, at, end):
-            raise _BrokenError("holds a number that does not end")
+            raise _BrokenError("contains an unterminated varint")
 
     def _varint(self, at: int, end: int) -> tuple[int, int]:
         value = 0
         for shift in range(0, 7 * _LONGEST_VARINT, 7):
             if at >= end:
-                raise _BrokenError("the request ends in the middle of it")
+                raise _BrokenError("the request ends in the middle of this field")
             byte = self._data[at]
             at += 1
             value |= (byte & 0x7F) << shift
-            if byte < 0x80:  # the bit that says that more follow
+            if byte < 0x80:  # no continuation bit
                 return value, at
-        raise _BrokenError("a number that does not end")
+        raise _BrokenError("unterminated varint")

@@ -1,4 +1,4 @@
-"""What the processes of a job show each other on the data path: a token, and a certificate where they encrypt."""
+"""The token and optional TLS certificate with which a job's processes authenticate each other."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DataAccess:
-    """Both are drawn when a job starts, and are the same in all of its processes. tls: None: plain text."""
+    """The credentials that all processes of a job share. `tls` is None for unencrypted connections."""
 
     token: str = field(repr=False)
     tls: Tls | None = field(default=None, repr=False)
 
     @classmethod
     def draw(cls, clock: Clock, *, encrypt: bool) -> DataAccess:
-        """Of a job that starts now."""
+        """Generate new credentials for a job that is starting."""
         return cls(secrets.token_hex(16), make_shared(clock.now_us()) if encrypt else None)

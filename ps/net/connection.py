@@ -1,4 +1,4 @@
-"""How the two ends of the data path find each other: names, settings of gRPC, the token."""
+"""Method names, gRPC options and token headers shared by the shard data service and its clients."""
 
 from __future__ import annotations
 
@@ -14,16 +14,15 @@ READ: Final = "Read"
 BASE: Final = "Base"
 
 
-# A machine that is gone says nothing: it is asked for a sign of life this often, and given so long.
-# gRPC waits for the answer as long as its ping timeout says, a minute by default, whatever the
-# timeout of keepalive.
+# A dead machine sends nothing, so keepalive pings detect it. gRPC waits for a reply as long as its ping
+# timeout (a minute by default), regardless of the keepalive timeout, so both are set.
 _KEEPALIVE_MS = 2_000
 _KEEPALIVE_TIMEOUT_MS = 3_000
-# A connection may take as long as a silent one takes to be noticed. That allows for two lost SYN packets, and for a TLS
-# handshake with a busy process. A process that has died refuses connections at once.
+# Connecting may take as long as detecting a dead peer. That allows for two lost SYN packets, or a TLS
+# handshake with a busy process. A dead process on a live machine rejects connections immediately.
 CONNECT_MS: Final = _KEEPALIVE_MS + _KEEPALIVE_TIMEOUT_MS
 
-# Of one message: the rows of several million fids. Blocks come in pieces.
+# The message size limit, enough for the rows of several million fids. Blocks are sent in pieces.
 MOST_BYTES: Final = 1 << 30
 
 _BOTH_ENDS: Final[tuple[tuple[str, int], ...]] = (
@@ -37,28 +36,28 @@ _BOTH_ENDS: Final[tuple[tuple[str, int], ...]] = (
 
 SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     *_BOTH_ENDS,
-    # Else a second process on the same port would share its calls, unnoticed.
+    # Otherwise a second process on the same port would silently receive some of the calls.
     ("grpc.so_reuseport", 0),
-    # Signs of life are asked for while a call is long under way; that is no abuse.
+    # Allow keepalive pings during long calls.
     ("grpc.http2.max_ping_strikes", 0),
     ("grpc.http2.min_ping_interval_without_data_ms", _KEEPALIVE_MS // 2),
 )
 
 CLIENT_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     *_BOTH_ENDS,
-    # A process that was restarted is found within a second.
+    # Reconnect to a restarted process within a second.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    # In spite of its name: how long an attempt to connect may take.
+    # Despite its name, this option is the timeout of a connection attempt.
     ("grpc.min_reconnect_backoff_ms", CONNECT_MS),
-    # What is sent again is for the caller to decide.
+    # The caller decides what to retry.
     ("grpc.enable_retries", 0),
-    # No two handles share a connection, and no proxy of the environment leads into a cluster.
+    # Give each handle its own connection, and ignore proxy environment variables.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
 )
 
 
 def path(method: str) -> str:
-    """What gRPC calls a method."""
+    """Return the full gRPC path of a method."""
     return f"/{SERVICE}/{method}"

@@ -1,4 +1,4 @@
-"""What a shard's process lets others do with its data; the service knows nothing else of it."""
+"""The interface between the gRPC data service and the shard process behind it."""
 
 from __future__ import annotations
 
@@ -13,37 +13,38 @@ if TYPE_CHECKING:
     from trilith.ps.messages import Pulled, Push, PushReceipt
     from trilith.ps.stream import Positions
 
-# What the leader alone does, and what whoever holds the shard may do: a leader that has stepped down
-# still hands out its blocks.
+# Only a leader accepts LEADERS_CALLS. Any holder of the shard, even a former leader, serves its blocks.
 Call = Literal["pull", "push", "fence", "positions", "align", "read", "base"]
 LEADERS_CALLS: frozenset[Call] = frozenset({"pull", "push", "fence", "positions", "align"})
 
 
 class ShardData(Protocol):
-    """A shard's process as workers and readers see it. Called by any number of threads at once.
+    """The operations that workers and readers call on a shard process. They must be thread-safe.
 
-    Every call raises errors of base.errors, which are raised at the other end as well.
+    They raise errors from base.errors, which the client raises in turn.
     """
 
     def check(self, shard: int, shards: int, asked: Call, generation: int | None = None) -> None:
-        """Raise NotLeadingError unless this process holds that shard, of so many, and leads it where
-        the call is one of LEADERS_CALLS: at that very generation, if one is given. So what was sent to
-        a leader is never taken by the same process restored since. Comes before every other call.
+        """Raise NotLeadingError unless this process may serve the call. This precedes every other call.
+
+        The process must hold shard `shard` of `shards`, and lead it for LEADERS_CALLS. If `generation` is
+        given, it must match, so that a process that was restored never accepts calls meant for its earlier
+        state.
         """
         ...
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
-        """Rows by table, and the dense variables if asked for. fids may be read-only."""
+        """Return rows by table, and the dense variables if `dense` is set. `fids` may be read-only."""
         ...
 
     def push(self, push: Push) -> PushReceipt:
-        """Apply one batch's gradients once. Its arrays may be read-only."""
+        """Apply one batch's gradients exactly once. The push's arrays may be read-only."""
         ...
 
     def fence(self, owners: Mapping[str, int]) -> None: ...
 
     def positions(self) -> Positions:
-        """Per partition, the first offset not applied."""
+        """Return the first unapplied offset of each partition."""
         ...
 
     def align(self, report: Report, wait_s: float) -> Window | None:
@@ -51,13 +52,13 @@ class ShardData(Protocol):
         ...
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
-        """Blocks that follow a cursor, in order; waits up to wait_s for the first, none if none came.
+        """Return a limited number of blocks after a cursor, waiting up to wait_s for the first.
 
-        A bounded number: a reader asks again. Returns early when the process ends. Raises
-        BlockGapError, ForeignBlockError: start from base().
+        Returns early on shutdown. After BlockGapError or ForeignBlockError, the reader must restart from
+        base().
         """
         ...
 
     def base(self) -> Block:
-        """The whole state as of a sealed epoch, whose arrays nobody changes any more."""
+        """Return an immutable base block with the full state as of a sealed epoch."""
         ...

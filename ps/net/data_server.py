@@ -1,4 +1,4 @@
-"""The gRPC server of a shard's data, in the process that holds the shard."""
+"""The gRPC server through which a shard process serves pulls, pushes and blocks."""
 
 from __future__ import annotations
 
@@ -22,16 +22,15 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tls import Tls
     from trilith.ps.net.data import ShardData
 
-# Each worker's stream of pushes holds one, and each reader that waits for a block. They are started
-# as they are needed.
+# Each worker's push stream and each waiting reader occupies a thread. Threads start on demand.
 _MOST_THREADS = 512
 
-# How long a stop waits for calls under way.
+# How long stop() waits for in-flight calls.
 _GRACE_S = 0.5
 
 
 class ShardDataServer:
-    """A shard's data service. Starting and stopping it is one thread's business."""
+    """The gRPC server for one shard's data. Start and stop it from a single thread."""
 
     def __init__(
         self,
@@ -42,10 +41,11 @@ class ShardDataServer:
         host: str = "127.0.0.1",
         port: int = 0,
     ) -> None:
-        """token: every call must carry it. tls: None: plain text. port: 0: any that is free. Raises SpecError."""
+        """Create a server that requires `token` on every call. Port 0 picks a free port. Raises SpecError."""
         if not token or not (token.isascii() and token.isprintable()):
             raise SpecError(
-                "the data service's token must be printable ASCII, to fit into a header"
+                "the data service's token must be non-empty printable ASCII, because it is sent in a "
+                "header"
             )
         self._tls = tls
         self._host = host
@@ -70,7 +70,7 @@ class ShardDataServer:
 
     @property
     def address(self) -> str:
-        """host:port for RemoteShard; of this machine's name, where it listens on all its addresses."""
+        """The host:port for RemoteShard. A wildcard address is replaced by this machine's host name."""
         if self._port is None:
             raise SpecError("the data service was not started; call start() first")
         host = self._host
@@ -79,9 +79,9 @@ class ShardDataServer:
         return joined(host, self._port)
 
     def start(self) -> None:
-        """Listen, in a process that keeps freed memory from now on (base.allocator).
+        """Start listening, and make the process keep freed memory (base.allocator).
 
-        Raises SpecError where the address cannot be had.
+        Raises SpecError if the address is unavailable.
         """
         keep_freed_memory()
         address = joined(self._host, self._asked_port)
@@ -93,14 +93,14 @@ class ShardDataServer:
         except RuntimeError as error:
             raise SpecError(
                 f"the data service's address {why_unavailable(self._host, self._asked_port, error)}; "
-                "give it another port, or 0 for any that is free"
+                "use another port, or 0 for any free port"
             ) from error
         self._server.start()
 
     def stop(self, grace_s: float = _GRACE_S) -> None:
-        """Refuse new calls, give those under way grace_s. May be called again, or before start.
+        """Reject new calls, and give in-flight calls grace_s to finish. Safe to call twice or before start().
 
-        A process that does not stop its server does not end.
+        The process cannot exit until its server is stopped.
         """
         self._server.stop(grace_s).wait(grace_s + 1.0)
         self._threads.shutdown(wait=False, cancel_futures=True)

@@ -1,4 +1,4 @@
-"""The blocks of all shards, from whoever leads them now: what a replica elsewhere follows."""
+"""A feed of all shards' blocks from their current leaders, for serving replicas in other processes."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
     from trilith.ps.net.selection import Selection
     from trilith.ps.routing_table import Leader, RoutingTable
 
-    # The leader of one of so many shards, reached.
+    # Connects to a shard's leader, given the total number of shards.
     Connect = Callable[[Leader, int], BlockSource]
 
 
 @dataclass(frozen=True, slots=True)
 class FeedStatus:
-    """A feed at a glance. counts: of what it gave. faults: by shard, why nothing comes just now."""
+    """A feed's block counts by source, and the reason for each shard that currently delivers nothing."""
 
     counts: SourceCounts
     faults: Mapping[int, str]
@@ -41,7 +41,7 @@ class FeedStatus:
 
 @dataclass
 class _Followed:
-    """One shard. after: where its reader stood last. missed: what came during a pause is still out."""
+    """One shard's state. after: The reader's last cursor. missed: Blocks from a pause are still due."""
 
     leader: Leader | None
     source: FallbackSource
@@ -51,13 +51,13 @@ class _Followed:
 
 
 class LeaderFeed:
-    """A serving.replica.follower.BlockFeed over the leaders of a directory, which may change at any time.
+    """A serving.replica.follower.BlockFeed that follows the leaders in a changing routing table.
 
-    One thread a shard waits for its next block. After a pause all that was missed of a shard comes as
-    one block, and from its leader: so a state that an operator paused to keep from users, and rolled
-    back since, is never served. directory: the first; its number of shards stays. connect: reaches a
-    leader. store: what helps where leaders do not; None: nothing. selection: the part of each block that leaders
-    send; None: all of it.
+    One thread per shard waits for the next block. After a pause, all missed blocks of a shard come from its
+    leader merged into one, so that a state that was rolled back during the pause is never served.
+
+    routing_table: The initial table, which fixes the number of shards. connect: Opens a leader's connection.
+    store: An optional fallback for leaders. selection: The part of each block to request, or None for all.
     """
 
     def __init__(
@@ -90,25 +90,25 @@ class LeaderFeed:
         return self._routing_table
 
     def when_news(self, callback: Callable[[], None]) -> None:
-        """Have this called at every new block, in a thread of the feed's: Follower.wake, say."""
+        """Set a callback, such as Follower.wake, that a feed thread calls for every new block."""
         self._on_news = callback
 
     def when_moved(self, callback: Callable[[], None]) -> None:
-        """Have this called, in a thread of the feed's, where a leader says that it is none any more: a newer directory is wanted."""
+        """Set a callback that a feed thread calls when a leader has moved and a new routing table is needed."""
         self._on_moved = callback
 
     def turn_to(self, routing_table: RoutingTable) -> None:
-        """Go by another directory from now on, if it is newer.
+        """Switch to a newer routing table, and ignore an older one.
 
-        Raises SpecError where it has another number of shards: that takes a feed of its own.
+        Raises SpecError if the number of shards differs, which requires a new feed.
         """
         with self._changing:
             if self._closed or routing_table.version <= self._routing_table.version:
                 return
             if routing_table.shards != self._routing_table.shards:
                 raise SpecError(
-                    f"a feed of {self._routing_table.shards} shard(s) cannot turn to "
-                    f"{routing_table.shards}; make another one"
+                    f"a feed for {self._routing_table.shards} shard(s) cannot switch to "
+                    f"{routing_table.shards}; create a new feed"
                 )
             self._routing_table = routing_table
             for shard, leader in enumerate(routing_table.leaders):
@@ -119,14 +119,14 @@ class LeaderFeed:
         self._on_news()
 
     def pause(self) -> None:
-        """Give nothing from now on."""
+        """Stop delivering blocks until resume() is called."""
         with self._changing:
             self._paused = True
             for followed in self._shards:
                 followed.watch.rest()
 
     def resume(self) -> None:
-        """Go on, with what was missed of each shard as one block. Without a pause: no effect."""
+        """Resume after a pause, delivering each shard's missed blocks merged into one."""
         with self._changing:
             if not self._paused:
                 return
@@ -136,7 +136,7 @@ class LeaderFeed:
         self._on_news()
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Never waits, but for what was missed during a pause."""
+        """Return a shard's blocks after a cursor. This blocks only to fetch those missed during a pause."""
         after = Cursor(after_epoch, generation)
         with self._changing:
             followed = self._shards[shard]
@@ -148,9 +148,10 @@ class LeaderFeed:
         return followed.watch.take(after)
 
     def base(self, shard: int) -> Block:
-        """Raises BlockError while publishing is paused,
-        ShardUnavailableError where neither the store nor the leader can help, StoreError; NotLeadingError
-        until it is known who leads instead.
+        """Return a shard's base block from the store or from its leader.
+
+        Raises BlockError while paused, NotLeadingError until the new leader is known, and
+        ShardUnavailableError or StoreError if neither source can provide it.
         """
         followed = self._shards[shard]
         if not self._paused:
@@ -162,16 +163,16 @@ class LeaderFeed:
             except NotLeadingError:
                 self._look_up()
                 raise
-            # Looked at again: it takes its time.
+            # Check again, because a pause may have begun during the slow read.
             if not self._paused:
                 followed.missed = False
                 return block
         raise BlockError(
-            f"shard {shard}: publishing is paused, so there is nothing to start from; resume it"
+            f"shard {shard}: cannot load a base snapshot while publishing is paused; resume publishing"
         )
 
     def is_current(self) -> bool:
-        """Whether its reader has all that leaders have; False where one does not say."""
+        """Return whether the reader has every leader's latest block. Return False if a leader is unreachable."""
         if self._paused:
             return True
         try:
@@ -185,17 +186,17 @@ class LeaderFeed:
             return False
 
     def status(self) -> FeedStatus:
-        """What it gave, and what is wrong."""
+        """Return the feed's block counts and current errors."""
         faults = {}
         for shard, followed in enumerate(self._shards):
             if followed.leader is None:
-                faults[shard] = f"shard {shard} has no leader for now"
+                faults[shard] = f"shard {shard} currently has no leader"
             elif followed.watch.fault is not None:
                 faults[shard] = followed.watch.fault
         return FeedStatus(self._counts, faults)
 
     def close(self, timeout_s: float = 5.0) -> None:
-        """End all threads and connections; a call under way in another thread fails."""
+        """Stop all threads and close all connections. In-flight calls in other threads fail."""
         with self._changing:
             self._closed = True
             for followed in self._shards:
@@ -221,7 +222,7 @@ class LeaderFeed:
         self._on_moved()
 
     def _missed(self, followed: _Followed, after: Cursor) -> list[Block]:
-        """All that came since a cursor as one block, as soon as there is a leader to give it."""
+        """Return all blocks after a cursor merged into one, or nothing while no leader is available."""
         leader = followed.source.leader
         if leader is None:
             return []
@@ -232,7 +233,7 @@ class LeaderFeed:
             ):
                 merged = [merge_blocks([*merged, *blocks])]
         except (ShardUnavailableError, NotLeadingError):
-            return []  # it stays missed, and the follower looks again
+            return []  # the blocks are still due, and the follower will poll again
         with self._changing:
             if self._paused or self._closed:
                 return []
@@ -247,4 +248,4 @@ def _end(followed: _Followed) -> None:
 
 
 def _nobody() -> None:
-    """Nobody wants to be told."""
+    """Do nothing. This is the default callback."""

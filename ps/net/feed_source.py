@@ -1,4 +1,4 @@
-"""Where one shard's blocks come from: its leader, and the store where the leader cannot help."""
+"""Read one shard's blocks from its leader, falling back to the checkpoint store."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ if TYPE_CHECKING:
 
 
 class BlockSource(Protocol):
-    """One shard as its readers see it: ps.net.remote.RemoteShard, say. Safe from several threads."""
+    """A thread-safe source of one shard's blocks, such as ps.net.remote.RemoteShard."""
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
-        """Blocks after a cursor, in order; waits for the first so long. None where none came.
+        """Return the blocks after a cursor, waiting up to wait_s for the first. The list may be empty.
 
-        selection: the part of each block to return; None: all of it.
-        Raises BlockGapError, ForeignBlockError: start again from base(); ShardUnavailableError,
-        NotLeadingError.
+        selection: The part of each block to return, or None for all.
+        Raises ShardUnavailableError, NotLeadingError, or BlockGapError or ForeignBlockError (restart from
+        base()).
         """
         ...
 
     def base(self, selection: Selection | None = None) -> Block:
-        """The whole shard at its newest epoch, or the selected part. Raises ShardUnavailableError, NotLeadingError."""
+        """Return the shard's newest full state, or its selected part. Raises as read() does if unavailable."""
         ...
 
     def close(self) -> None:
-        """Give up the connection; calls under way fail."""
+        """Close the connection. In-flight calls fail."""
         ...
 
 
 @dataclass
 class SourceCounts:
-    """What was read so far, from where. Shared by the sources that follow each other."""
+    """Counts of the blocks read from each source, shared by a feed's successive sources."""
 
     blocks_from_leader: int = 0
     blocks_from_store: int = 0
@@ -46,13 +46,11 @@ class SourceCounts:
 
 
 class FallbackSource:
-    """The blocks of one shard from a leader (None: there is none now) and a store (None: there is none).
+    """A source of one shard's blocks that combines its leader and the store. Either may be None.
 
-    Blocks come from the leader; from the store where the leader does not answer, or no longer has
-    what follows. Bases come from the store, which spares the leader; from the leader where the store
-    has none that helps. It closes the leader's source when it is closed.
-
-    selection: the rows and columns to request from the leader, or None for all. Blocks from the store are not filtered.
+    Blocks come from the leader, or from the store if the leader is unavailable or has dropped them. Base
+    blocks come from the store to spare the leader, unless the store has no suitable one.
+    selection: The rows and columns to request from the leader. Blocks from the store are not filtered.
     """
 
     def __init__(
@@ -74,7 +72,7 @@ class FallbackSource:
         self._closed = threading.Event()
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
-        """Without a leader it waits and finds nothing, unless the store leads on."""
+        """Return the blocks after a cursor. With no leader and nothing in the store, wait and return none."""
         error: PsError | None = None
         if self.leader is not None:
             try:
@@ -96,9 +94,7 @@ class FallbackSource:
         raise error
 
     def base(self, *, beyond: Cursor | None = None) -> Block:
-        """beyond: where its reader stands, so that nothing older will do; None: where
-        read() has last found no way on.
-        """
+        """Return a base block. One from the store must be newer than `beyond`, or than read()'s last gap."""
         if self._store is not None and not self._closed.is_set():
             try:
                 stored = self._store.base(self._shard, self._shards, beyond=beyond or self._lost)
@@ -112,17 +108,18 @@ class FallbackSource:
         return self.base_of_leader()
 
     def base_of_leader(self) -> Block:
-        """A base that the store has no part in. Raises ShardUnavailableError."""
+        """Return a base block from the leader, bypassing the store. Raises ShardUnavailableError."""
         if self.leader is None:
             raise ShardUnavailableError(
-                f"the leader of shard {self._shard}", "none is known, and the store does not help"
+                f"the leader of shard {self._shard}",
+                "no leader is known, and the store has no usable checkpoint",
             )
         block = self.leader.base(self._selection)
         self.counts.bases_from_leader += 1
         return block
 
     def close(self) -> None:
-        """Wake who waits, and give up the connection to the leader."""
+        """Wake waiting readers and close the connection to the leader."""
         self._closed.set()
         if self.leader is not None:
             self.leader.close()
@@ -135,4 +132,4 @@ class FallbackSource:
         except PsError:
             if self.leader is None:
                 raise
-            return []  # what the leader said tells more
+            return []  # the leader's error is more informative

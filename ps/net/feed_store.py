@@ -1,4 +1,4 @@
-"""Blocks and bases out of the store, for readers whose leader does not answer or has forgotten them."""
+"""Read blocks from the checkpoint store, for readers whose leader is unavailable or has dropped them."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.rows import BucketRange
 
-# Handed out at once: a reader that is far behind comes again.
+# The maximum number of blocks per read. A reader that is far behind reads again.
 _MOST_BLOCKS = 16
-# Files that turn out to be damaged or pruned are gone round so many times before it is given up.
+# How many times to try another checkpoint after finding a corrupt or pruned file.
 _MOST_WAYS = 8
 
 
 class StoredBlocks:
-    """What the newest whole checkpoint has of each shard. Safe to use from several threads.
+    """A thread-safe reader of each shard's blocks in the newest intact checkpoint.
 
-    model: only what was committed for this model is given, and all of it as this model's. with_state:
-    whether rows come with the optimizer's state, which only a standby needs. buckets: whose rows a base has. look_every_s: how often
-    the store is asked for a newer checkpoint, at most.
+    model: The model fingerprint. Checkpoints of other models are ignored, and all blocks are labeled with it.
+    with_state: Whether to read optimizer state, which only standbys need. buckets: The rows to put in a base.
+    look_every_s: The minimum interval between checks for a newer checkpoint.
     """
 
     def __init__(
@@ -59,15 +59,14 @@ class StoredBlocks:
         self._looked_s: float | None = None
 
     def shards(self) -> int | None:
-        """How many shards the newest checkpoint has; None: there is none of this model. Raises StoreError."""
+        """Return the newest checkpoint's shard count, or None if this model has none. Raises StoreError."""
         found = self._find(())
         return None if found is None else len(found.shards)
 
     def read(self, shard: int, shards: int, after: Cursor) -> list[Block]:
-        """The blocks of one of so many shards that lead on from a cursor, in order, a few at a time.
+        """Return the next few stored blocks after a cursor, or an empty list. Raises StoreError.
 
-        A cursor within a block is as good as its beginning where all of it is of one generation: a
-        block has its rows in full. None where the store does not lead on. Raises StoreError.
+        Blocks hold full rows, so the cursor may also lie inside a merged block of a single generation.
         """
         damaged: set[str] = set()
         for _ in range(_MOST_WAYS):
@@ -85,10 +84,9 @@ class StoredBlocks:
         return []
 
     def base(self, shard: int, shards: int, *, beyond: Cursor | None = None) -> Block | None:
-        """One of so many shards as the newest checkpoint has it; None where the store has none,
-        or none that is newer than a cursor.
+        """Return a shard's base block from the newest checkpoint, or None if none is newer than `beyond`.
 
-        Memory: the rows that are handed out, those that changed since the base once more, and two
+        Peak memory is the returned rows, plus the rows changed since the base snapshot, plus two file
         sections. Raises StoreError.
         """
         damaged: set[str] = set()
@@ -106,14 +104,14 @@ class StoredBlocks:
         return None
 
     def bases_at(self, at: Cursor, shards: int) -> Iterator[Block]:
-        """The base of every shard as one checkpoint has it, in order; memory: as base() for one of them.
+        """Yield every shard's base block from one checkpoint, holding one shard in memory at a time.
 
-        Raises BlockError where it is of another number of shards, and StoreError.
+        Raises StoreError, or BlockError if the checkpoint has a different number of shards.
         """
         manifest = Catalog(self._location).read(at)
         if len(manifest.shards) != shards:
             raise BlockError(
-                f"checkpoint {at.epoch} is of {len(manifest.shards)} shard(s), not {shards}"
+                f"checkpoint {at.epoch} has {len(manifest.shards)} shard(s), not {shards}"
             )
         for chain in manifest.shards:
             yield self._read(manifest, chain)
@@ -129,12 +127,12 @@ class StoredBlocks:
         return replace(found, model=self._model)
 
     def _look(self, shards: int, damaged: Collection[str]) -> Manifest | None:
-        """The newest checkpoint of this model, if it has so many shards."""
+        """Return this model's newest checkpoint if it has the given number of shards."""
         found = self._find(damaged)
         return None if found is None or len(found.shards) != shards else found
 
     def _find(self, damaged: Collection[str]) -> Manifest | None:
-        """The newest checkpoint, if it is of this model; asked for anew now and then."""
+        """Return the newest checkpoint if it belongs to this model. The result is cached briefly."""
         with self._looking:
             now_s = self._clock.monotonic_s()
             if damaged or self._looked_s is None or now_s - self._looked_s >= self._look_every_s:
@@ -150,14 +148,16 @@ class StoredBlocks:
             block = replace(read_block(self._location, chain.shard, at), model=self._model)
             if begin is not None and block.follows != begin:
                 name = block_name(chain.shard, at)
-                raise CorruptFileError(name, f"does not follow {begin} as its commit says")
+                raise CorruptFileError(
+                    name, f"does not follow {begin}, which contradicts the checkpoint's manifest"
+                )
             blocks.append(block if blocks else replace(block, after=after))
             begin = at
         return blocks
 
 
 def _leads_on(chain: ShardChain, after: Cursor) -> int | None:
-    """Which of the chain's blocks a reader at a cursor applies next; None: none."""
+    """Return the index of the chain's block that a reader at this cursor applies next, or None."""
     for number, end in enumerate(chain.blocks):
         begin = chain.blocks[number - 1] if number else chain.base or Cursor(0, end.generation)
         if after == begin:

@@ -1,4 +1,4 @@
-"""Watching one shard: a thread that waits for its next block, and tells at once when there is one."""
+"""A thread that long-polls one shard for its next block, and notifies the reader when it arrives."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How long a leader may keep a question for news; a quiet shard costs one call in this time.
+# The long-poll timeout. An idle shard costs one call per interval.
 WAIT_S = 5.0
-# Between two tries of a source that fails: doubled each time from the first to the last.
+# The retry delay for a failing source doubles from the first value up to the last.
 _FIRST_DELAY_S = 0.02
 _LAST_DELAY_S = 0.5
-# Whoever leads instead is known sooner than after so many tries, about ten seconds.
+# A new leader is normally known within this many tries, about ten seconds.
 _MOVED_TRIES = 25
-# After an answer without news, so that a source that does not wait is not asked in a circle.
+# The pause after an empty response, so that a source that does not wait causes no busy loop.
 _BREATH_S = 0.01
 
 
 class Watch:
-    """Fetches what follows a cursor, one answer ahead of whoever takes it.
+    """A thread that prefetches one shard's blocks, one response ahead of the reader.
 
-    read: reads the source, as BlockSource.read does. on_news: called in the watching thread when there are blocks to be taken, or an error that changes
-    what the reader should do. on_moved: where the source says that it does not lead the shard any more; whoever
-    made this is to look up who does.
+    read: Reads the source, like BlockSource.read.
+    on_news: Called in this thread when blocks are ready, or when the reader must handle an error.
+    on_moved: Called when the source no longer leads the shard. The owner should look up the new leader.
     """
 
     def __init__(
@@ -49,8 +49,8 @@ class Watch:
         self._wait_s = wait_s
         self._changed = threading.Condition()
         self._stopped = False
-        self._begin: Cursor | None = None  # where the reader stands who may take what is here
-        self._end: Cursor | None = None  # what is fetched next follows this
+        self._begin: Cursor | None = None  # the cursor that the fetched blocks follow
+        self._end: Cursor | None = None  # the cursor for the next fetch
         self._fetched: list[Block] = []
         self._no_way_on: PsError | None = None
         self._fault: str | None = None
@@ -58,7 +58,7 @@ class Watch:
 
     @property
     def fault(self) -> str | None:
-        """Why the source does not answer; None where it does."""
+        """The source's current error, or None if it is responding."""
         return self._fault
 
     def start(self, after: Cursor | None) -> None:
@@ -67,9 +67,9 @@ class Watch:
         self._thread.start()
 
     def take(self, after: Cursor) -> list[Block]:
-        """What has been fetched for a reader at a cursor; it is fetched for that one from now on.
+        """Return the blocks prefetched after a cursor, and continue prefetching from there.
 
-        Raises BlockGapError, ForeignBlockError where the source has no way on from there.
+        Raises BlockGapError or ForeignBlockError if the source cannot continue from the cursor.
         """
         with self._changed:
             if after != self._begin:
@@ -84,14 +84,14 @@ class Watch:
             return taken
 
     def rest(self) -> None:
-        """Fetch nothing until something is taken again; what was fetched is dropped."""
+        """Drop the prefetched blocks, and stop fetching until the next take()."""
         with self._changed:
             self._begin = self._end = None
             self._fetched = []
             self._no_way_on = None
 
     def stop(self) -> None:
-        """End for good; does not wait for a call under way, and nothing comes of it any more."""
+        """Stop permanently, without waiting for an in-flight call. Its result is discarded."""
         with self._changed:
             self._stopped = True
             self._fetched = []
@@ -138,7 +138,7 @@ class Watch:
                 self._on_news()
 
     def _note(self, after: Cursor, blocks: list[Block], no_way_on: PsError | None) -> bool:
-        """Keep an answer, unless something else is wanted by now; whether there is news."""
+        """Store a response unless the cursor has moved. Return whether the reader should be notified."""
         with self._changed:
             if self._stopped or after != self._end:
                 return False
@@ -153,7 +153,7 @@ class Watch:
             return
         fault = f"{type(error).__name__}: {error}"
         if not isinstance(error, PsError):
-            logger.error("watching for blocks failed", exc_info=error)
+            logger.error("failed to poll a shard for new blocks", exc_info=error)
         elif failures == 1:
             logger.info("%s", fault)
         self._fault = fault
@@ -164,5 +164,5 @@ class Watch:
 
 
 def _delay_s(failures: int) -> float:
-    """After so many in a row."""
+    """Return the retry delay after this many consecutive failures."""
     return min(_LAST_DELAY_S, _FIRST_DELAY_S * 2.0 ** min(failures - 1, 20))

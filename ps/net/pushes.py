@@ -1,7 +1,7 @@
-"""Pushes on their way to one shard, in the order begun: one stream of calls and answers.
+"""Send pushes to one shard in order, over a single bidirectional gRPC stream.
 
-One stream rather than a call for each: a server carries out calls of one connection in any order,
-on as many threads as it has, and a push that overtakes another leaves a gap.
+Separate calls could run in any order on the server's threads, and a push that overtook another would leave a
+gap in the offsets.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class PushUnderWay:
-    """A push that was sent, or is about to be."""
+    """An in-flight push."""
 
     def __init__(self, stream: PushStream, receipt: Future[PushReceipt], deadline_s: float) -> None:
         self._stream = stream
@@ -33,16 +33,15 @@ class PushUnderWay:
         self._deadline_s = deadline_s
 
     def result(self) -> PushReceipt:
-        """Its receipt; raises what the shard raised, or ShardUnavailableError."""
+        """Wait for the push's receipt. Raises the shard's error, or ShardUnavailableError."""
         return self._stream.wait_for(self._receipt, self._deadline_s)
 
 
 class PushStream:
-    """One stream, until a push is refused or the connection breaks; then all on it fail together.
+    """A thread-safe stream of pushes. If one is rejected or the connection breaks, all pending pushes fail.
 
-    open_stream: begins the gRPC call. named: our error for gRPC's, or for nothing heard in time.
-    heard: called whenever the shard has answered.
-    Safe to use from many threads.
+    open_stream: Starts the gRPC call. named: Converts a gRPC error, or None for a timeout, to a PsError.
+    heard: Called after every response from the shard.
     """
 
     def __init__(
@@ -63,7 +62,7 @@ class PushStream:
         threading.Thread(target=self._collect, name="receipts", daemon=True).start()
 
     def begin(self, request: bytes, deadline_s: float) -> PushUnderWay | None:
-        """Send a push, to be answered by a reading of the clock; None where the stream is over."""
+        """Send a push with a deadline on the monotonic clock. Return None if the stream has ended."""
         receipt: Future[PushReceipt] = Future()
         with self._changing:
             if self._over:
@@ -73,7 +72,7 @@ class PushStream:
         return PushUnderWay(self, receipt, deadline_s)
 
     def wait_for(self, receipt: Future[PushReceipt], deadline_s: float) -> PushReceipt:
-        """The receipt, once it is there. What is not there in time ends the stream."""
+        """Wait for a receipt. A timeout ends the whole stream."""
         try:
             return receipt.result(max(0.0, deadline_s - self._clock.monotonic_s()))
         except TimeoutError:
@@ -81,7 +80,7 @@ class PushStream:
         return receipt.result()
 
     def end(self, error: PsError) -> None:
-        """Fail what is under way, which may have taken effect; no effect where the stream is over."""
+        """End the stream and fail its pending pushes, which may have been applied anyway. Idempotent."""
         with self._changing:
             if self._over:
                 return
@@ -94,7 +93,7 @@ class PushStream:
         self._call.cancel()
 
     def _collect(self) -> None:
-        """Receive receipts until the stream is over; a thread's whole business."""
+        """Receive receipts until the stream ends. This runs in its own thread."""
         try:
             for answer in self._call:
                 self._heard()
@@ -104,15 +103,17 @@ class PushStream:
         except PsError as error:
             self.end(error)
         else:
-            self.end(CorruptMessageError("a stream of pushes ended, and no push was refused"))
+            self.end(
+                CorruptMessageError("the shard closed the push stream without reporting an error")
+            )
 
     def _settle(self, answer: bytes) -> None:
-        """Answer the oldest push under way. Raises what it was refused with, the push still there."""
+        """Complete the oldest pending push. If it was rejected, raise the error and leave it pending."""
         receipt = read_receipt_answer(answer)
         with self._changing:
             if not self._under_way:
                 if self._over:
                     return
-                raise CorruptMessageError("a receipt came for a push that was not sent")
+                raise CorruptMessageError("the shard sent a receipt although no push was pending")
             oldest = self._under_way.popleft()
         oldest.set_result(receipt)

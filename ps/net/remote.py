@@ -1,4 +1,4 @@
-"""A shard elsewhere: a handle that carries the calls to the process that holds it."""
+"""The gRPC client for a shard in another process."""
 
 from __future__ import annotations
 
@@ -40,18 +40,16 @@ if TYPE_CHECKING:
     from trilith.ps.net.selection import Selection
     from trilith.ps.stream import Positions
 
-# A base is as large as the shard: at the pace of a slow network, 100 GB in half an hour.
+# A base block is as large as the shard. This allows for 100 GB over a slow network.
 _BASE_DEADLINE_S = 1_800.0
 
 
 class RemoteShard:
-    """ShardHandle over a connection of its own, and what readers of blocks need. Safe to use from many
-    threads.
+    """A thread-safe ShardHandle and block source for a remote shard, with its own connection.
 
-    Every call raises what the shard raises, and ShardUnavailableError where it does not answer within
-    the deadline, or its process or machine is gone; then what was asked may have taken effect.
-    TokenRefusedError where it belongs to another job, CorruptMessageError where what came is no
-    answer.
+    Calls raise the shard's errors, TokenRefusedError if the shard belongs to another job, and
+    CorruptMessageError for an invalid response. They raise ShardUnavailableError on a timeout or a lost
+    connection, in which case the request may still have taken effect.
     """
 
     def __init__(
@@ -66,11 +64,10 @@ class RemoteShard:
         deadline_s: float = 10.0,
         generation: int | None = None,
     ) -> None:
-        """address: host:port of its data service. shard, shards: which of how many it must hold.
+        """Connect to the data service at `address`, which must hold shard `shard` of `shards`.
 
-        tls: None: plain text. generation: at which it must lead, to be pulled from and pushed to; None: at any.
-
-        The process keeps freed memory from now on (base.allocator).
+        generation: The generation that the leader must have for pulls and pushes, or None for any.
+        This also makes the process keep freed memory (base.allocator).
         """
         keep_freed_memory()
         self.address = address
@@ -96,7 +93,7 @@ class RemoteShard:
 
     @property
     def is_unavailable(self) -> bool:
-        """Whether a call has found nobody there, and none was answered since."""
+        """Whether a call has failed to reach the shard, with no successful call since."""
         return self._unavailable
 
     def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
@@ -109,15 +106,14 @@ class RemoteShard:
         return self.begin_push(push).result()
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> _PullUnderWay:
-        """Any number may be under way."""
+        """Start a pull. Any number of pulls may be in flight."""
         request = messages.pull_request(self._asked, fids, dense=dense)
         return _PullUnderWay(self, self._begin(self._pull, request))
 
     def begin_push(self, push: Push) -> PushUnderWay:
-        """Nothing of the arrays is needed any more once it returns.
+        """Start a push. Its arrays may be reused once this returns, and the caller limits in-flight pushes.
 
-        How many may be under way is for the caller to bound. Numbers that no shard would take are
-        refused here, so that they stop no push begun after.
+        Invalid gradients are rejected here, so that they do not fail the pushes that follow on the stream.
         """
         for table, part in push.rows.items():
             check_gradient(f"table {table!r}", part.grads)
@@ -149,24 +145,26 @@ class RemoteShard:
         return messages.read_window_answer(self.collect(self._begin(self._align, request)))
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
-        """Blocks that follow a cursor, in order; waits up to wait_s for the first, none if none came.
+        """Return the blocks after a cursor, or their selected parts, waiting up to wait_s for the first.
 
-        selection: the part of each block to send; None: all of it.
-        Raises BlockGapError, ForeignBlockError: start from base(); CorruptBlockError.
+        Raises CorruptBlockError, or BlockGapError or ForeignBlockError if the reader must restart from
+        base().
         """
         request = messages.read_request(self._asked, after, int(wait_s * 1_000), selection)
         return list(self._blocks(self._read, request, wait_s + self._deadline_s))
 
     def base(self, selection: Selection | None = None) -> Block:
-        """The whole state as of a sealed epoch, or the selected part. Raises CorruptBlockError."""
+        """Return the full state as of a sealed epoch, or its selected part. Raises CorruptBlockError."""
         request = messages.base_request(self._asked, selection)
         blocks = list(self._blocks(self._base, request, _BASE_DEADLINE_S))
         if len(blocks) != 1:
-            raise CorruptMessageError(f"{self._where} sent {len(blocks)} blocks for a base")
+            raise CorruptMessageError(
+                f"{self._where} sent {len(blocks)} blocks instead of one base block"
+            )
         return blocks[0]
 
     def close(self) -> None:
-        """End the connection; calls under way fail. May be called again."""
+        """Close the connection, which fails in-flight calls. Safe to call twice."""
         with self._changing:
             self._closed = True
             pushes = self._pushes
@@ -175,7 +173,7 @@ class RemoteShard:
         self._channel.close()
 
     def collect(self, call: Any) -> bytes:
-        """What comes of a call under way."""
+        """Wait for an in-flight call and return its response bytes."""
         try:
             answer: bytes = call.result()
         except grpc.RpcError as error:
@@ -188,7 +186,7 @@ class RemoteShard:
     def _begin(self, method: Any, request: bytes) -> Any:
         try:
             return method.future(request, timeout=self._deadline_s, metadata=self._metadata)
-        except ValueError as error:  # gRPC's word for a channel that was closed
+        except ValueError as error:  # gRPC raises this for a closed channel
             raise self._gone("this handle was closed") from error
 
     def _open_pushes(self, requests: Iterator[bytes]) -> Any:
@@ -216,35 +214,36 @@ class RemoteShard:
             data = np.empty(n_bytes, dtype=np.uint8).data
         except (MemoryError, ValueError) as error:
             raise CorruptMessageError(
-                f"{self._where} announces a block of {n_bytes:,} bytes, more than there is memory for"
+                f"{self._where} announced a block of {n_bytes:,} bytes, which does not fit in memory"
             ) from error
         at = 0
         while at < n_bytes:
             piece = next(frames, b"")
             if not 0 < len(piece) <= n_bytes - at:
                 raise CorruptMessageError(
-                    f"{self._where} sent {len(piece)} bytes at {at} of a block of {n_bytes}"
+                    f"{self._where} sent an unexpected piece of {len(piece)} bytes at offset {at} of a "
+                    f"block of {n_bytes} bytes"
                 )
             data[at : at + len(piece)] = piece
             at += len(piece)
         return decode_block(data)
 
     def _named(self, error: grpc.RpcError | None, deadline_s: float | None = None) -> PsError:
-        """The error of ours that a gRPC error means; None: nothing was heard in time."""
+        """Convert a gRPC error, or None for a timeout, to a PsError."""
         deadline_s = self._deadline_s if deadline_s is None else deadline_s
         if error is None:
-            return self._gone(f"no answer within {deadline_s:g} s")
-        # Every error of a call is a grpc.Call as well, which its type cannot say.
+            return self._gone(f"no response within {deadline_s:g} s")
+        # Every RpcError from a call is also a grpc.Call, which its type does not express.
         call: Any = error
         code: grpc.StatusCode = call.code()
         if code is grpc.StatusCode.UNAUTHENTICATED:
             return TokenRefusedError(self._where)
         if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
             return ShapeError(
-                f"{self._where} takes no message as large ({call.details()}); use smaller batches"
+                f"the message is too large for {self._where} ({call.details()}); use smaller batches"
             )
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            return self._gone(f"no answer within {deadline_s:g} s")
+            return self._gone(f"no response within {deadline_s:g} s")
         return self._gone(f"{code.name.lower()}: {call.details()}")
 
     def _answered(self) -> None:
@@ -257,13 +256,13 @@ class RemoteShard:
 
 @dataclass(frozen=True, slots=True)
 class _PullUnderWay:
-    """A pull that was sent."""
+    """An in-flight pull."""
 
     remote: RemoteShard
     call: Any
 
     def result(self) -> Pulled:
-        """The rows. The bytes came for this call alone, so the caller may write to them."""
+        """Wait for the rows. The caller owns the arrays and may modify them."""
         pulled = messages.read_pulled_answer(self.remote.collect(self.call))
         return Pulled(
             {table: for_kernel(rows) for table, rows in pulled.rows.items()},

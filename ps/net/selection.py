@@ -23,16 +23,16 @@ _CACHED_BLOCKS = 2
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The rows of some buckets of some tables, and the dense variables, without optimizer state or admission filters.
+    """The tables and buckets of a block that a replica needs, plus the dense weights. Filters are omitted.
 
-    tables: (name, the columns of optimizer state to keep), in order of names.
+    tables: Pairs of a table name and the optimizer state columns to keep, sorted by name.
     """
 
     tables: tuple[tuple[str, tuple[int, ...]], ...]
     buckets: BucketRange = ALL_BUCKETS
 
     def of(self, block: Block) -> Block:
-        """Return the selected part of a block, which may share its arrays. Raises ShapeError for a column it lacks."""
+        """Return the selected part of a block, possibly as views. Raises ShapeError for a missing column."""
         return replace(
             block,
             tables={
@@ -60,7 +60,7 @@ def selected(block: Block, selection: Selection | None) -> Block:
 
 @dataclass(slots=True)
 class _Encodings:
-    """The encoded selections of one block. lock: held while one is computed."""
+    """The encoded selections of one block. `lock` is held while one is computed."""
 
     block: Block
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -68,7 +68,7 @@ class _Encodings:
 
 
 class SelectionCache:
-    """Selects and encodes each of a shard's newest blocks once for all readers with equal selections. Thread-safe."""
+    """A thread-safe cache that encodes each of a shard's newest blocks once per distinct selection."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

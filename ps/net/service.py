@@ -1,4 +1,4 @@
-"""The data service: bytes in, bytes out, and a named refusal where anything is wrong."""
+"""The gRPC handlers of the shard data service, which decode requests and encode responses or errors."""
 
 from __future__ import annotations
 
@@ -23,26 +23,25 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Large enough that a message's own cost is small beside it, small enough to be on its way while the
-# next is made.
+# Large enough to amortize per-message overhead, and small enough to overlap sending with encoding.
 _PIECE_BYTES = 2 << 20
 
-# How long a reader who has gone away may still occupy a thread, and how long one waits before it must ask again.
+# How long a disconnected reader may occupy a thread, and the longest time that one read waits.
 _LONGEST_WAIT_S = 1.0
 _LONGEST_READ_S = 20.0
 
 
 class DataService:
-    """Hands calls on to a shard's process; called by any number of threads."""
+    """A thread-safe gRPC service that forwards calls to a ShardData."""
 
     def __init__(self, data: ShardData, token: str) -> None:
-        """token: every call must carry it."""
+        """Serve `data` to callers that present `token`."""
         self._data = data
         self._token = token.encode()
         self._selections = SelectionCache()
 
     def handlers(self) -> grpc.GenericRpcHandler:
-        """What a gRPC server is given."""
+        """Return the handler to register with a gRPC server."""
         unary, streamed = self._unary, self._streamed
         return grpc.method_handlers_generic_handler(
             connection.SERVICE,
@@ -60,9 +59,7 @@ class DataService:
     def _unary(
         self, answer: Callable[[bytes, grpc.ServicerContext], bytes]
     ) -> grpc.RpcMethodHandler[bytes, bytes]:
-        """A call with one request and one answer. To gRPC its requests are a stream, which it reads when asked: not
-        before the token is checked.
-        """
+        """Wrap a unary handler as a streaming one, so that the token is checked before the body is read."""
 
         def admitted(requests: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
             self._admit(context)
@@ -73,7 +70,7 @@ class DataService:
     def _streamed(
         self, answers: Callable[[bytes, grpc.ServicerContext], Iterator[bytes]]
     ) -> grpc.RpcMethodHandler[bytes, bytes]:
-        """The same with a stream of answers."""
+        """Wrap a handler like _unary(), but with a stream of responses."""
 
         def admitted(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
             self._admit(context)
@@ -82,7 +79,7 @@ class DataService:
         return grpc.stream_stream_rpc_method_handler(admitted)
 
     def pull(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-        """Rows, and dense variables if asked for."""
+        """Return the requested rows and, optionally, the dense variables."""
 
         def work() -> bytes:
             asked, fids, dense = messages.read_pull_request(request)
@@ -93,7 +90,7 @@ class DataService:
         return _answer("pull", work)
 
     def push(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-        """One push after another, in the order sent; the first refused is the last looked at."""
+        """Apply pushes in the order sent, and stop at the first that is rejected."""
         self._admit(context)
         for request in requests:
             try:
@@ -106,7 +103,7 @@ class DataService:
             yield answer
 
     def fence(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-        """Refuse former owners from now on."""
+        """Reject future pushes from former owners of the given partitions."""
 
         def work() -> bytes:
             asked, owners = messages.read_fence_request(request)
@@ -118,7 +115,7 @@ class DataService:
         return _answer("fence", work)
 
     def positions(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-        """How far the shard has come."""
+        """Return the shard's stream positions."""
 
         def work() -> bytes:
             self._check(messages.read_positions_request(request), "positions")
@@ -140,7 +137,7 @@ class DataService:
         return _answer("align", work)
 
     def read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
-        """The blocks after a cursor, waiting for the first as long as asked."""
+        """Stream the blocks after a cursor, waiting for the first as long as requested."""
         try:
             asked, after, wait_ms, selection = messages.read_read_request(request)
             self._check(asked, "read")
@@ -180,7 +177,7 @@ class DataService:
         self._data.check(asked.shard, asked.shards, call, asked.generation)
 
     def _admit(self, context: grpc.ServicerContext) -> None:
-        """End the call of whoever does not say the token. In constant time, so as not to give hints."""
+        """Abort a call that lacks the right token. The comparison takes constant time."""
         said = said_token(context.invocation_metadata())
         if not hmac.compare_digest(said, self._token):
             context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is wrong or missing")
@@ -210,7 +207,7 @@ def _regrouped(parts: list[bytes | memoryview]) -> Iterator[bytes]:
 
 def _refusal(call: Call, error: Exception) -> bytes:
     if isinstance(error, PsError):
-        logger.info("%s refused: %s", call, error)
+        logger.info("%s rejected: %s", call, error)
         return messages.refusal(error)
     logger.error("%s failed", call, exc_info=error)
     return messages.refusal(ShardFaultError(call, f"{type(error).__name__}: {error}"))

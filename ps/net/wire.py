@@ -1,9 +1,8 @@
-"""Messages as bytes: a msgpack head plus raw little-endian arrays, and a checksum over everything.
+"""The wire format of the shard data service: a msgpack head, raw little-endian arrays and a checksum.
 
     magic 2 | version u8 | kind u8 | head bytes u32 | body bytes u64 | head | body | xxh3-64
 
-Every array begins at a multiple of 8 from the start of the bytes. Nothing is ever unpickled, and
-nothing is read before the checksum has been verified and the sizes add up.
+Arrays are aligned to 8 bytes. Decoding uses no pickle, and verifies the checksum and sizes first.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ _BYTE = np.dtype("u1")
 
 
 class Kind(IntEnum):
-    """What a message says. The numbers are part of the format."""
+    """The type of a data service message. The numbers are part of the wire format."""
 
     PULL = 1
     PUSH = 2
@@ -62,14 +61,14 @@ class Kind(IntEnum):
 def seal_message(
     kind: Kind, head: Sequence[object], arrays: Sequence[npt.NDArray[Any]] = ()
 ) -> bytes:
-    """A message's bytes. arrays: C-contiguous and little-endian, as little() leaves them.
+    """Serialize a message. The arrays must be C-contiguous and little-endian (see little()).
 
-    Raises ShapeError where the head has a number that no message can hold.
+    Raises ShapeError if the head contains a value that msgpack cannot encode.
     """
     try:
         packed: bytes = msgpack.packb(head)
     except (OverflowError, ValueError, TypeError) as error:
-        raise ShapeError(f"a {kind.name.lower()} message cannot hold this ({error})") from error
+        raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
     body_bytes = sum(_padded(array.nbytes) for array in arrays)
     parts: list[bytes | memoryview] = [
         _PRELUDE.pack(MAGIC, VERSION, kind, len(packed), body_bytes),
@@ -86,50 +85,50 @@ def seal_message(
 
 
 def little(array: npt.NDArray[Any], dtype: np.dtype[Any], what: str) -> npt.NDArray[Any]:
-    """The array as a message holds it, copied only where it must be. Raises ShapeError."""
+    """Return a contiguous version of the array. Raises ShapeError if it does not have `dtype`."""
     if array.dtype != dtype:
-        raise ShapeError(f"{what}: {array.dtype.name}, expected {dtype.name}")
+        raise ShapeError(f"{what}: got dtype {array.dtype.name}, expected {dtype.name}")
     return np.ascontiguousarray(array, dtype=dtype)
 
 
 class Message:
-    """A whole, unaltered message: its kind, the fields of its head, and its arrays one by one.
+    """A verified message, whose head fields and arrays are read in order.
 
-    Raises CorruptMessageError where the bytes are anything else, or of another kind than expected.
+    Raises CorruptMessageError if the bytes are invalid or the message is of an unexpected kind.
     """
 
     def __init__(self, data: bytes | memoryview, *expected: Kind) -> None:
-        """data: must not change after; arrays are read-only views of it."""
+        """Verify and parse `data`, which must not change afterward because arrays are views of it."""
         view = memoryview(data).toreadonly()
         head_bytes, body_bytes, kind = _prelude(view)
         body_at = _padded(_PRELUDE.size + head_bytes)
         whole = body_at + body_bytes + _CHECKSUM.size
         if len(view) != whole:
-            raise CorruptMessageError(f"a message has {len(view)} bytes, it says {whole}")
+            raise CorruptMessageError(f"a message has {len(view)} bytes, but declares {whole}")
         (said,) = _CHECKSUM.unpack_from(view, whole - _CHECKSUM.size)
         found = xxhash.xxh3_64_intdigest(view[: whole - _CHECKSUM.size])
         if found != said:
             raise CorruptMessageError(
-                f"a message of {len(view)} bytes has checksum {found:016x}, it says {said:016x}"
+                f"a message of {len(view)} bytes has checksum {found:016x}, expected {said:016x}"
             )
         if kind not in expected:
             names = " or ".join(one.name.lower() for one in expected)
-            raise CorruptMessageError(f"a message of kind {kind}, expected {names}")
+            raise CorruptMessageError(f"received a message of kind {kind}, expected {names}")
         self.kind = Kind(kind)
         self._head = _unpacked(view[_PRELUDE.size : _PRELUDE.size + head_bytes])
         self._body = view[body_at : body_at + body_bytes]
         self._at = 0
 
     def array(self, dtype: np.dtype[Any], *shape: int) -> npt.NDArray[Any]:
-        """The next array of the body: a view of the message's bytes."""
+        """Return the next array of the body, as a view of the message's bytes."""
         count = 1
         for extent in shape:
             count *= extent
         size = count * dtype.itemsize
         if size > len(self._body) - self._at:
             raise CorruptMessageError(
-                f"a {self.kind.name.lower()} message has an array of {size} bytes at {self._at}, "
-                f"its body has {len(self._body)}"
+                f"a {self.kind.name.lower()} message has an array of {size} bytes at offset {self._at}, "
+                f"which overruns its body of {len(self._body)} bytes"
             )
         if count == 0:
             return np.empty(shape, dtype=dtype)
@@ -138,17 +137,18 @@ class Message:
 
     @contextmanager
     def reading(self, length: int) -> Iterator[Fields]:
-        """The head, a list of so many fields; on leaving, every array must have been read."""
+        """Yield the head, which must have `length` fields. On exit, check that all arrays were read."""
         name = self.kind.name.lower()
         try:
             yield Fields(name, self._head, "head", length)
         except CorruptFileError as error:
-            raise CorruptMessageError(f"a {name} message whose {error.fault}") from error
+            raise CorruptMessageError(f"invalid {name} message: its {error.fault}") from error
         except ValueError as error:
-            raise CorruptMessageError(f"a {name} message that makes no sense: {error}") from error
+            raise CorruptMessageError(f"invalid {name} message: {error}") from error
         if self._at != len(self._body):
             raise CorruptMessageError(
-                f"a {name} message whose arrays end at {self._at}, its body at {len(self._body)}"
+                f"invalid {name} message: its arrays end at offset {self._at}, but its body ends at "
+                f"{len(self._body)}"
             )
 
 
@@ -156,21 +156,21 @@ def _unpacked(packed: memoryview) -> object:
     try:
         head: object = msgpack.unpackb(packed, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
-        raise CorruptMessageError(f"a message's head is no msgpack ({error})") from error
+        raise CorruptMessageError(f"a message's head is not valid msgpack ({error})") from error
     return head
 
 
 def _prelude(view: memoryview) -> tuple[int, int, int]:
-    """Bytes of head and body, and the kind; of a message of this version."""
+    """Check the magic number and version, and return the head size, body size and kind."""
     if len(view) < _PRELUDE.size + _CHECKSUM.size:
-        raise CorruptMessageError(f"{len(view)} bytes are too few for a message")
+        raise CorruptMessageError(f"a message is truncated: it has only {len(view)} bytes")
     magic, version, kind, head_bytes, body_bytes = _PRELUDE.unpack_from(view)
     if magic != MAGIC:
         raise CorruptMessageError(f"a message begins with {magic!r}, expected {MAGIC!r}")
     if version != VERSION:
         raise CorruptMessageError(
-            f"a message of version {version}, this program speaks {VERSION}; run one release "
-            "everywhere"
+            f"received a message of protocol version {version}, but this process uses version "
+            f"{VERSION}; run the same release everywhere"
         )
     return head_bytes, body_bytes, kind
 

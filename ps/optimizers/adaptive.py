@@ -1,4 +1,4 @@
-"""Learning rates that adapt to the gradients seen: AdaGrad, row-wise AdaGrad, lazy Adam."""
+"""Optimizers with adaptive learning rates: AdaGrad, row-wise AdaGrad and lazy Adam."""
 
 from __future__ import annotations
 
@@ -42,7 +42,6 @@ class AdaGrad(Optimizer):
         check_denominator(self.name, self.initial_accumulator, self.epsilon)
 
     def state_width(self, width: int) -> int:
-        """One sum of squares per coordinate."""
         return width
 
     def hyper(self) -> F32:
@@ -73,7 +72,6 @@ class RowwiseAdaGrad(Optimizer):
         check_denominator(self.name, self.initial_accumulator, self.epsilon)
 
     def state_width(self, width: int) -> int:  # noqa: ARG002
-        """One sum of mean squares per row."""
         return 1
 
     def hyper(self) -> F32:
@@ -82,11 +80,10 @@ class RowwiseAdaGrad(Optimizer):
 
 @dataclass(frozen=True, slots=True)
 class Adam(Optimizer):
-    """Adam (Kingma and Ba 2015, Algorithm 1), applied lazily row by row.
+    """Adam (Kingma and Ba 2015, Algorithm 1), applied lazily to each row.
 
-    A row's moments rest while its fid does not occur, and its bias correction counts its own
-    updates, so a fid that is new today starts like one that was new at the beginning. State: first
-    moments, second moments, and the number of updates, 2 * width + 1 floats.
+    A row's moments change only when its feature ID occurs, and bias correction uses the row's own update
+    count, so every new ID starts the same way. State: both moments and the count, 2 * width + 1 floats.
     """
 
     learning_rate: float = 0.001
@@ -107,11 +104,9 @@ class Adam(Optimizer):
             )
 
     def state_width(self, width: int) -> int:
-        """Two moments per coordinate and the row's number of updates."""
         return 2 * width + 1
 
     def hyper(self) -> F32:
-        """learning_rate, beta1, beta2, epsilon, 1 - beta1, 1 - beta2, log(beta1), log(beta2)."""
         return packed(
             self.learning_rate,
             self.beta1,

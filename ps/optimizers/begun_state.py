@@ -1,4 +1,4 @@
-"""The optimizer state of rows that have weights already, and have learned nothing under this optimizer."""
+"""Initialize optimizer state for rows that already have weights, such as after an optimizer change."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 def begun_state(optimizer: Optimizer, weights: F32) -> F32:
-    """State as ps.kernels.optimize.init_state writes it: float32[n, width] -> float32[n, state_width].
+    """Return the initial optimizer state, float32[n, state_width], for weights, float32[n, width].
 
-    FTRL keeps no weights but what they follow from, so its state is centred on them; that of all others is the same
-    for every row.
+    This matches ps.kernels.optimize.init_state. FTRL derives weights from its state, so that is centered on
+    them.
     """
     width = weights.shape[1]
     words = np.empty(width + optimizer.state_width(width), np.float32)

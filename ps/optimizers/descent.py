@@ -35,8 +35,8 @@ class Sgd(Optimizer):
 class Momentum(Optimizer):
     """Gradient descent with momentum: v = momentum * v + g; w -= learning_rate * v.
 
-    With nesterov, w -= learning_rate * (g + momentum * v). Sutskever et al. 2013, in the form of
-    PyTorch's SGD. Lazy: a row's velocity rests while its fid does not occur. State: v, one per coordinate.
+    With nesterov, w -= learning_rate * (g + momentum * v), as in PyTorch's SGD (Sutskever et al. 2013). A
+    row's velocity changes only when its feature ID occurs. State: v, one per coordinate.
     """
 
     learning_rate: float = 0.01
@@ -51,7 +51,6 @@ class Momentum(Optimizer):
         check_decay(self.name, "momentum", self.momentum)
 
     def state_width(self, width: int) -> int:
-        """One velocity per coordinate."""
         return width
 
     def hyper(self) -> F32:

@@ -1,4 +1,4 @@
-"""Follow the regularised leader: FTRL-Proximal, and its sparse group lasso over rows."""
+"""Follow-the-regularized-leader optimizers: FTRL-Proximal and its sparse group lasso variant."""
 
 from __future__ import annotations
 
@@ -22,19 +22,18 @@ if TYPE_CHECKING:
 def _check_beta(owner: str, beta: float) -> None:
     if not SMALLEST_DENOMINATOR <= beta <= 1e6:
         raise SpecError(
-            f"{owner}: beta is {beta!r}; set it between {SMALLEST_DENOMINATOR:g} and 1e6 "
-            "(1 is usual): at 0 a coordinate's first step is alpha, however small its gradient"
+            f"{owner}: beta is {beta!r}; set it between {SMALLEST_DENOMINATOR:g} and 1e6 (typically 1). "
+            "At 0, a weight's first step would be alpha, however small its gradient"
         )
 
 
 @dataclass(frozen=True, slots=True)
 class FtrlProximal(Optimizer):
-    """Per-coordinate FTRL-Proximal with L1 and L2 (McMahan et al. 2013, Algorithm 1).
+    """Per-coordinate FTRL-Proximal with L1 and L2 regularization (McMahan et al. 2013, Algorithm 1).
 
-    The weight stored is the one the algorithm derives from z and n, so that serving reads it as it
-    is. A row that starts at weights other than 0 (the factors of an FM) has its first proximal term
-    centred there; from 0 this is the paper's algorithm to the letter. State: z, then n, one of each
-    per coordinate.
+    The weight derived from z and n is stored too, so that serving can read it directly. If a row starts at
+    nonzero weights, as FM factors do, its first proximal term is centered there. Otherwise this is exactly
+    the paper's algorithm. State: z, then n, per coordinate.
     """
 
     alpha: float = 0.05
@@ -52,14 +51,13 @@ class FtrlProximal(Optimizer):
         check_penalty(self.name, "l2", self.l2)
 
     def state_width(self, width: int) -> int:
-        """z and n per coordinate."""
         return 2 * width
 
     def hyper(self) -> F32:
         return packed(self.alpha, self.beta, self.l1, self.l2)
 
     def evidence(self, state: F32) -> F32:
-        """n of the first weight."""
+        """Return each row's sum of squared gradients, n, for its first weight."""
         return state[:, self.evidence_column(state.shape[1])].copy()
 
     def evidence_column(self, state_width: int) -> int:
@@ -71,14 +69,13 @@ class FtrlProximal(Optimizer):
 
 @dataclass(frozen=True, slots=True)
 class GroupLassoFtrl(FtrlProximal):
-    """FTRL-Proximal whose rows vanish as a whole: sparse group lasso, the row being the group.
+    """FTRL-Proximal with a sparse group lasso penalty, which can zero out whole rows.
 
-    Yue et al. 2021, "Adaptive Optimizers with Sparse Group Lasso for Neural Networks in CTR
-    Prediction" (arXiv 2107.14432): Group AdaGrad, also known as Sparse Group FTRL (compare Ni et al.
-    2019, G-FTRL). With s the part of -z that l1 leaves, the row is
-    max(0, 1 - sqrt(width) * group_l21 / |s|) * s / ((beta + sqrt(n)) / alpha + l2);
-    l2 counts as in McMahan (half the square), not as in Yue (the square). State: z, then n, one of
-    each per coordinate.
+    This is Group AdaGrad from Yue et al. 2021, "Adaptive Optimizers with Sparse Group Lasso for Neural
+    Networks in CTR Prediction" (arXiv 2107.14432); compare G-FTRL in Ni et al. 2019. With s as -z
+    soft-thresholded by l1, the row is
+    max(0, 1 - sqrt(width) * group_l21 / |s|) * s / ((beta + sqrt(n)) / alpha + l2).
+    l2 weights half the square, as in McMahan, not the square, as in Yue. State: z, then n, per coordinate.
     """
 
     group_l21: float = 0.0

@@ -1,4 +1,4 @@
-"""A diagonal Kalman filter: every weight knows how sure it is, and steps accordingly."""
+"""A diagonal Kalman filter optimizer, which scales each weight's step by its uncertainty."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from trilith.ps.optimizers.spec import Optimizer, check_penalty, check_rate, pac
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
-# Dense variables that learning by example keeps beside the weights: the observed rate of positives, where the
-# model starts from it, and for each feature, after a row that is no feature's, its gain less one and the mean
-# square of what moves it.
+# Extra dense variables for per-example training. BASE_RATE is the observed positive rate, if the model starts
+# from it. GAINS has one row that belongs to no feature, and then each feature's gain minus one and the mean
+# square of the gain's updates.
 BASE_RATE = "base_rate"
 GAINS = "gains"
 _LARGEST_FIELDS = 65_536
@@ -27,19 +27,18 @@ _SMALLEST_VARIANCE = np.float32(1e-12)
 
 @dataclass(frozen=True, slots=True)
 class Kalman(Optimizer):
-    """Each weight has a variance, which is its learning rate, and which what it has seen lowers.
+    """An extended Kalman filter with a diagonal covariance (compare Graepel et al. 2010, section 3).
 
-    An extended Kalman filter with a diagonal covariance (compare Graepel et al. 2010, section 3): the
-    logits of all examples are expected to vary by `variance` before anything is known, an equal share for
-    each of `fields` features, and the products of vectors by `interaction`. An example moves a logit at most
-    to where it had expected it. `forgetting` is what an occurrence adds to a variance again, so that learning
-    never ends. `redundancy`: features say the same thing several times, so variances fall faster, the more
-    features there are.
+    Each weight's variance acts as its learning rate, and shrinks with data. An update never moves a logit
+    past the example's target. State: the first weight's variance and trace, and one variance for the row's
+    others.
 
-    Learning by example also adapts a gain for each feature, by `gain_rate` (Sutton 1992, IDBD, with one gain
-    for all weights of a feature): one whose weights keep being corrected in one direction learns faster.
-
-    State: the variance of the first weight, its trace, and the one variance of all other weights of the row.
+    variance: The prior variance of a logit, divided equally among the `fields` features.
+    interaction: The prior variance of the embedding dot products.
+    forgetting: The variance added back per occurrence, so that the model keeps adapting.
+    redundancy: Shrinks variances faster with more features, because features carry overlapping information.
+    gain_rate: The rate at which per-example training adapts each feature's gain (IDBD, Sutton 1992). A
+        feature whose weights are repeatedly corrected in one direction learns faster.
     """
 
     variance: float = 2.0
@@ -64,11 +63,10 @@ class Kalman(Optimizer):
             )
 
     def state_width(self, width: int) -> int:
-        """Variance and trace of the first weight; the variance of the others where there are any."""
         return 2 if width == 1 else 3
 
     def hyper(self) -> F32:
-        """As ps.kernels.optimize reads it: see KALMAN_* there."""
+        """Return the hyperparameters in the order of the KALMAN_* indexes in ps.kernels.optimize."""
         pairs = max(self.fields * (self.fields - 1) / 2, 1.0)
         return packed(
             self.variance / self.fields,
@@ -93,17 +91,17 @@ class Kalman(Optimizer):
         return self.variance / self.fields
 
     def with_learning_rate(self, learning_rate: float) -> Kalman:
-        """The same with weights of this variance at first."""
+        """Return a copy in which each weight's prior variance is `learning_rate`."""
         return replace(self, variance=learning_rate * self.fields)
 
 
 @dataclass(frozen=True, slots=True)
 class RunningMean(Optimizer):
-    """A dense variable of means over the stream: what comes as a gradient are the means of a batch.
+    """A pseudo-optimizer for a dense variable of running means. Its "gradients" are batch means.
 
-    The variable consists of groups of `group` floats, how many examples are in it and then the means.
-    horizon: examples after which the past begins to fade. prior: how many examples `start` counts for, before
-    any was seen; the variable holds zeros then. No state.
+    group: The floats per group, an example count followed by the means. All start at zero.
+    horizon: The number of examples after which old data starts to fade.
+    prior: The number of examples that the initial value `start` counts for.
     """
 
     group: int = 2
@@ -115,9 +113,11 @@ class RunningMean(Optimizer):
     name: ClassVar[str] = "running_mean"
 
     def __post_init__(self) -> None:
-        # float32 counts examples, and takes a millionth of a difference as a step.
+        # A float32 must count the examples, and resolve a step of a millionth of a difference.
         if not (self.group >= 2 and 1.0 <= self.horizon <= 1e6 and math.isfinite(self.prior)):
-            raise SpecError(f"{self.name}: group is at least 2, horizon from 1 to 1e6: {self!r}")
+            raise SpecError(
+                f"{self.name}: group must be at least 2 and horizon between 1 and 1e6, but got {self!r}"
+            )
 
     def state_width(self, width: int) -> int:  # noqa: ARG002
         return 0
@@ -126,6 +126,6 @@ class RunningMean(Optimizer):
         return packed(self.group, self.horizon, self.prior, self.start)
 
     def with_learning_rate(self, learning_rate: float) -> RunningMean:
-        """There is no rate: the same."""
+        """Return self, because running means have no learning rate."""
         del learning_rate
         return self

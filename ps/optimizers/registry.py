@@ -1,4 +1,4 @@
-"""Optimizers by the names that job files use."""
+"""Look up and build optimizers by the names that job files use."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ OPTIMIZERS: Mapping[str, type[Optimizer]] = {
 
 
 def settings_of(optimizer: type[Optimizer]) -> dict[str, Any]:
-    """What may be set, with the defaults; not what a job's features decide."""
-    # Every optimizer is a dataclass; the type of its abstract base does not say so.
+    """Return an optimizer's configurable settings with their defaults, excluding derived fields."""
+    # Every optimizer is a dataclass, although the abstract base class is not typed as one.
     return {
         field.name: field.default
         for field in fields(optimizer)  # type: ignore[arg-type]
@@ -42,13 +42,15 @@ def settings_of(optimizer: type[Optimizer]) -> dict[str, Any]:
 
 
 def optimizer_from_mapping(settings: Mapping[str, object]) -> Optimizer:
-    """The optimizer that {"kind": name, key: value, ...} describes; keys left out take defaults.
+    """Build an optimizer from {"kind": name, key: value, ...}, using defaults for omitted keys.
 
-    Raises SpecError on an unknown kind or key, a value of the wrong type, or one out of range.
+    Raises SpecError for an unknown kind or key, or for a value of the wrong type or out of range.
     """
     kind = settings.get("kind")
     if not isinstance(kind, str) or kind not in OPTIMIZERS:
-        raise SpecError(f"optimizer kind is {kind!r}; set it to one of {', '.join(OPTIMIZERS)}")
+        raise SpecError(
+            f"unknown optimizer kind {kind!r}; set it to one of {', '.join(OPTIMIZERS)}"
+        )
     optimizer = OPTIMIZERS[kind]
     defaults = settings_of(optimizer)
     values: dict[str, Any] = {}

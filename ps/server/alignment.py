@@ -1,4 +1,4 @@
-"""The aligner of a shard server, for many threads: a report waits for its response."""
+"""A thread-safe wrapper of the event-time aligner, in which a report blocks until it has a response."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shard that a shard server holds, for many threads: calls take turns, epochs are gathered between them."""
+"""A thread-safe wrapper of a shard, which interleaves pulls and pushes with the sealing of epochs."""
 
 from __future__ import annotations
 
@@ -27,23 +27,24 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# Rows copied out in one turn: a few milliseconds.
+# The rows copied per lock acquisition, which takes a few milliseconds.
 _GATHER_ROWS = 32_768
-# What the turn that cuts an epoch copies out at once: some ten milliseconds. Whoever learns next would else copy the rows
-# that it meets, at several times the cost. Benchmark: benchmarks.staleness, sync_cost.
+# The bytes copied while an epoch is cut, which takes about 10 ms. Otherwise the next push would copy the rows
+# that it touches, at several times the cost. See sync_cost in benchmarks.staleness.
 _FIRST_TURN_BYTES = 32 << 20
-# Beside its floats, a row costs as much as a cache line and its key.
+# In addition to its floats, copying a row costs as much as a cache line and its key.
 _ROW_BYTES, _FLOAT_BYTES = 76, 4
 _ALL_ROWS = 1 << 62
-# While a longer call has the shard, glance() returns how it stood before.
+# If another call holds the lock longer than this, glance() returns the previous status.
 _GLANCE_S = 0.02
-# Among the owners of partitions, the generation of the latest rollback. So it reaches standbys with the rollback's block.
+# A pseudo-partition whose owner is the generation of the latest rollback, so that blocks carry it to
+# standbys.
 _ROLLBACK = "@rollback"
 
 
 @dataclass(frozen=True, slots=True)
 class ShardGlance:
-    """How the shard stood a moment ago."""
+    """A recent snapshot of a shard's cursor, positions and status."""
 
     cursor: Cursor
     positions: Positions
@@ -53,9 +54,9 @@ class ShardGlance:
 
 @dataclass(frozen=True, slots=True)
 class ShardServerLimits:
-    """How much a shard server keeps of what was sealed: for readers that are behind, and for the store.
+    """Limits on the sealed blocks that a shard server keeps for lagging readers and for the store.
 
-    has_readers, has_store: where there are none, nothing is kept for them.
+    has_readers, has_store: If False, no blocks are kept for that purpose.
     """
 
     log_bytes: int = 256 << 20
@@ -67,9 +68,9 @@ class ShardServerLimits:
 
 
 class ConcurrentShard:
-    """One shard of so many, its block log, and its unsaved blocks. Safe to use from many threads.
+    """A thread-safe shard, together with its block log and its unsaved blocks.
 
-    where: for messages. The shard is this object's own from here on.
+    It takes ownership of `shard`. `where` names the process in error messages.
     """
 
     def __init__(self, where: str, shard: Shard, shards: int, limits: ShardServerLimits) -> None:
@@ -86,14 +87,14 @@ class ConcurrentShard:
         self._sealing = threading.Lock()
         self._is_leading = False
         self._aligner = SharedAligner()
-        # What it learned since its last block is in no other copy.
+        # A shard that has led may hold updates since its last block that no other copy has.
         self._has_led = False
         # The highest epoch number that the current coordinator has used. The shard's own can be higher.
         self._requested_epoch = 0
-        # Of the epoch that was cut last: the rows alive then, and its block until it is handed on.
+        # The row counts of the last epoch that was cut, and its block until it is published.
         self._cut_rows: dict[str, int] = {}
         self._gathered: Block | None = None
-        # Where a reader may wait for the first block.
+        # The cursors at which a reader may wait for the first block.
         self._before_log = {begin.block.cursor}
         self._glance = _glance(shard, self._aligner)
         floats = max((one.width + one.state_width for one in self.spec.tables), default=0)
@@ -101,17 +102,17 @@ class ConcurrentShard:
 
     @property
     def generation(self) -> int:
-        """At which it leads, or the last that it followed."""
+        """The generation at which the shard leads, or the last one that it replicated."""
         return self._shard.cursor.generation
 
     @property
     def is_leading(self) -> bool:
-        """Whether it learns here."""
+        """Whether this copy is the shard's leader."""
         return self._is_leading
 
     @property
     def has_led(self) -> bool:
-        """Whether it ever learned here, so that it may have what no block has."""
+        """Whether this copy has ever been the leader, and so may hold updates that are in no block."""
         return self._has_led
 
     @property
@@ -119,7 +120,7 @@ class ConcurrentShard:
         return self.spec.shard
 
     def glance(self) -> ShardGlance:
-        """How it stands; where that takes a while, how it stood last."""
+        """Return the current status, or the previous one if the shard is busy."""
         if self._lock.acquire(_GLANCE_S):
             try:
                 self._glance = _glance(self._shard, self._aligner)
@@ -128,90 +129,91 @@ class ConcurrentShard:
         return self._glance
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
-        """Raises NotLeadingError, and what Shard.pull raises."""
+        """Call Shard.pull under the lock. Raises NotLeadingError unless this copy leads."""
         with self._lock:
             self._must_lead("a pull")
             return self._shard.begin_pull(fids, dense=dense).result()
 
     def push(self, push: Push) -> PushReceipt:
-        """Raises NotLeadingError, and what Shard.push raises."""
+        """Call Shard.push under the lock. Raises NotLeadingError unless this copy leads."""
         with self._lock:
             self._must_lead("a push")
             return self._shard.push(push)
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
-        """Raises NotLeadingError, and what Shard.learn_examples raises."""
+        """Call Shard.learn_examples under the lock. Raises NotLeadingError unless this copy leads."""
         with self._lock:
-            self._must_lead("learning by example")
+            self._must_lead("per-example training")
             return self._shard.learn_examples(examples)
 
     def weights(self, most_rows: int) -> ShardWeights | None:
-        """Others wait meanwhile. Raises NotLeadingError."""
+        """Copy the weights, blocking other calls. Raises NotLeadingError unless this copy leads."""
         with self._lock:
             self._must_lead("a copy of its weights")
             return self._shard.weights(most_rows)
 
     def positions(self) -> Positions:
-        """Raises NotLeadingError."""
+        """Return the stream positions. Raises NotLeadingError unless this copy leads."""
         with self._lock:
             self._must_lead("its positions")
             return self._shard.positions()
 
     def align(self, report: Report, wait_s: float, clock: Clock) -> Window | None:
-        """See SharedAligner.report. Pulls and pushes do not wait for it."""
+        """Pass a worker's report to SharedAligner.report, without blocking pulls and pushes."""
         return self._aligner.report(report, wait_s, clock, self._shard.trained)
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """Raises NotLeadingError."""
+        """Call Shard.fence under the lock. Raises NotLeadingError unless this copy leads."""
         with self._lock:
             self._must_lead("a fence")
             self._shard.fence(owners)
 
     def base(self, sealed_us: int) -> Block:
-        """The whole state, from which a reader goes on with the next block; others wait meanwhile.
+        """Export a base block from which a reader can continue with the next block. This blocks other calls.
 
-        What was learned since the last epoch is in it, and comes again with the next.
+        Updates since the last sealed epoch are included, and appear again in the next block.
         """
         with self._sealing:
             self._finish()
             with self._lock:
                 base = self._shard.export(sealed_us)
-                # Having been promoted, it numbers epochs on from where no reader can stand yet.
+                # After a promotion, the shard's own cursor is one that no reader can have yet.
                 at = self.uncommitted.end
                 return replace(base, epoch=at.epoch, generation=at.generation)
 
     def read(
         self, after: Cursor, wait_s: float, unless: Callable[[], bool] | None = None
     ) -> list[Block]:
-        """Blocks that follow a cursor, in order; none where none came within wait_s, or `unless` holds.
+        """Return the blocks after a cursor, or none if wait_s passes or `unless` returns True first.
 
-        Raises BlockGapError, ForeignBlockError: start again from a base. A reader that is ahead of a
-        restored shard waits instead: a base is of no use to it before the next epoch.
+        Raises BlockGapError or ForeignBlockError if the reader must reload a base block. A reader that is
+        ahead of a restored shard waits instead, because a base is useless to it before the next epoch.
         """
         at = self.uncommitted.end
         is_ahead = after.generation == at.generation and after.epoch > at.epoch
         if self.log.size_bytes == 0 and after not in self._before_log and not is_ahead:
             raise ForeignBlockError(
-                f"shard {self.number} is at epoch {at.epoch} of generation {at.generation}, the cursor "
-                f"at {after.epoch} of {after.generation}; start again from a base block"
+                f"shard {self.number} is at epoch {at.epoch} of generation {at.generation}, but the "
+                f"reader is at epoch {after.epoch} of generation {after.generation}; reload from a base "
+                "snapshot"
             )
         self.log.wait_for(after, wait_s, unless)
         return self.log.read(after)
 
     def digest(self) -> str:
-        """Others wait meanwhile."""
+        """Return the shard's digest, blocking other calls meanwhile."""
         with self._lock:
             return self._shard.digest()
 
     def cut(self, epoch: int | None, sealed_us: int, gather_rows: int = 0) -> None:
-        """Begin to seal: what is pushed from now on is in the next epoch. epoch: its number; None: the next.
+        """Begin to seal an epoch, by default the next one. Later pushes belong to the following epoch.
 
-        gather_rows: to copy out in the same turn. Raises NotLeadingError.
+        gather_rows: The rows to copy before releasing the lock. Raises NotLeadingError.
         """
         with self._sealing:
             self._finish()
             with self._lock:
-                self._must_lead("an epoch")
+                self._must_lead("sealing an epoch")
                 if epoch is not None and epoch <= self._requested_epoch:
                     return
                 self._cut_rows = _rows(self._shard)
@@ -222,16 +224,16 @@ class ConcurrentShard:
                     self._gathered = self._shard.gather(gather_rows)
 
     def seal(self, epoch: int | None, sealed_us: int) -> Cursor:
-        """End the current epoch as this one (None: the next), with turns of others between:
+        """Seal the current epoch, letting other calls run in between, and return the newest sealed cursor.
 
-        1. cut it
-        2. copy its rows out, piece by piece
-        3. hold it for the store
-        4. hand it to readers: whatever they have can be saved
+        1. Cut the epoch, numbering it `epoch` or, if that is None, the next number.
+        2. Copy out its rows in pieces.
+        3. Keep its block for the store.
+        4. Publish the block to readers, so that everything they have can be saved.
 
-        A repeated or late request has no effect. If the shard has used the number by itself (ps.server.unattended), it takes
-        the next one, because the caller needs all that was pushed until now. An epoch that an error left behind is
-        finished first. Returns the newest sealed cursor. Raises NotLeadingError.
+        A repeated or late request has no effect. If the shard has used the number itself
+        (ps.server.unattended), it takes the next one, because the caller needs all pushes so far. An epoch
+        that an error interrupted is finished first. Raises NotLeadingError.
         """
         self.cut(epoch, sealed_us, self._first_turn_rows)
         with self._sealing:
@@ -242,9 +244,7 @@ class ConcurrentShard:
         return self.uncommitted.end
 
     def follow(self, block: Block, still: Callable[[], bool]) -> bool:
-        """Apply a leader's block, unless `still` denies that it is to be followed; False where it was
-        applied before, or is not to be. Raises what Shard.apply raises.
-        """
+        """Apply a leader's block like Shard.apply. Return False if it is a repeat or still() is False."""
         with self._lock:
             if not still() or not self._shard.apply(block):
                 return False
@@ -252,7 +252,7 @@ class ConcurrentShard:
         return True
 
     def lead(self, generation: int, epoch: int, follows: Cursor | None) -> None:
-        """Learn from now on: see ShardPort.lead. Raises SpecError."""
+        """Become the leader (see ShardPort.lead). Raises SpecError."""
         with self._sealing:
             self._finish()
             with self._lock:
@@ -261,8 +261,8 @@ class ConcurrentShard:
                 if self._is_leading and at.generation == generation:
                     return
                 self._must_rise_to(generation)
-                # Where readers stand. An epoch that was never sealed under an earlier promotion has
-                # a cursor that nobody can stand at.
+                # Follow the readers' cursor. After an earlier promotion with no sealed epoch, the shard's own
+                # cursor is one that no reader can have.
                 after = follows or self.uncommitted.end
                 self._shard.promote(generation, epoch=max(epoch, at.epoch), follows=after)
                 self.uncommitted.bridge(after)
@@ -271,15 +271,12 @@ class ConcurrentShard:
                 self._is_leading = self._has_led = True
 
     def step_down(self) -> None:
-        """Take no more pushes and pulls; the one under way has been answered."""
+        """Wait for the current call, then stop accepting pulls and pushes."""
         with self._lock:
             self._is_leading = False
 
     def close(self) -> None:
-        """Another shard takes this one's place: no more pushes and pulls, and whoever waits is woken.
-
-        Does not wait for the call under way.
-        """
+        """Stop accepting pulls and pushes and wake all readers, without waiting for the current call."""
         self._is_leading = False
         self.log.close()
 
@@ -291,11 +288,10 @@ class ConcurrentShard:
         epoch: int,
         positions: Positions,
     ) -> None:
-        """Lead on with an earlier state of this shard, the difference being the next block.
+        """Continue leading from an earlier state, and publish the difference as the next block.
 
-        changed: every fid in which it may differ. positions: where the present must stand, for that
-        to be so. Raises SpecError where it stands elsewhere, or the generation is not a later one;
-        then nothing has changed.
+        changed: Every fid that may differ, which is valid only if the current shard is at `positions`.
+        Raises SpecError, and changes nothing, if the positions differ or the generation does not increase.
         """
         with self._sealing:
             self._finish()
@@ -304,7 +300,7 @@ class ConcurrentShard:
                 self._check_at(positions)
                 self._must_rise_to(generation)
                 restored.mark_changed(changed, present=present)
-                # Who owns the stream is nothing that was learned, and stays as it is.
+                # Partition ownership is not trained state, so it is not rolled back.
                 restored.fence({**present.owners(), _ROLLBACK: generation})
                 self._requested_epoch = epoch
                 epoch = max(epoch, present.cursor.epoch)
@@ -314,12 +310,12 @@ class ConcurrentShard:
                 self._is_leading = self._has_led = True
 
     def look(self, at: Callable[[Shard], T]) -> T:
-        """Have `at` read the shard, and change nothing; others wait meanwhile."""
+        """Call a read-only function on the shard under the lock, and return its result."""
         with self._lock:
             return at(self._shard)
 
     def expire(self, *, dry_run: bool = False) -> dict[str, int]:
-        """Free every row whose time is over (dry_run: only count them); how many, by table. Raises NotLeadingError."""
+        """Remove expired rows, or only count them with dry_run. Return the counts by table (leader only)."""
         with self._lock:
             self._must_lead("expiry")
             now_s = self._shard.stats().event_ts_us // 1_000_000
@@ -328,17 +324,17 @@ class ConcurrentShard:
             return self._shard.expire(now_s, _ALL_ROWS)
 
     def thin_out(self) -> None:
-        """Merge unsaved blocks where they have become many or large."""
+        """Merge the unsaved blocks if they exceed their limits."""
         if self.uncommitted.crowded():
             self.uncommitted.merge()
 
     def _finish(self) -> None:
-        """Gather the epoch under way to its end, if there is one."""
+        """Finish gathering the epoch that is being sealed, if any."""
         while True:
             with self._lock:
                 if self._gathered is None and not self._shard.is_sealing:
                     return
-                # The shard has forgotten a block once it is out: it is kept until it is handed on.
+                # The shard returns each block only once, so keep it until it is published.
                 self._gathered = self._gathered or self._shard.gather(_GATHER_ROWS)  # 2
                 if self._gathered is not None:
                     self._hand_on(self._gathered, self._cut_rows)
@@ -357,8 +353,8 @@ class ConcurrentShard:
         found = self._shard.positions()
         if found != dict(positions):
             raise SpecError(
-                f"{self._where}: shard {self.number} stands at {found}, and the newest checkpoint "
-                f"at {dict(positions)}; hold the workers and save before going back"
+                f"{self._where}: shard {self.number} is at {found}, but the newest checkpoint is at "
+                f"{dict(positions)}; pause the workers and save a checkpoint before rolling back"
             )
 
     def _must_rise_to(self, generation: int) -> None:
@@ -366,7 +362,7 @@ class ConcurrentShard:
         if at >= generation:
             raise SpecError(
                 f"{self._where}: shard {self.number} is at generation {at} and cannot lead at "
-                f"{generation}; draw a higher one"
+                f"generation {generation}; use a higher generation"
             )
 
     def _must_lead(self, asked: str) -> None:
@@ -374,7 +370,7 @@ class ConcurrentShard:
             raise NotLeadingError(
                 self._where,
                 asked,
-                f"it holds shard {self.number} of {self.shards} without leading it",
+                f"it holds shard {self.number} of {self.shards} but is not the leader",
             )
 
 

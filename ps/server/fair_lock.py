@@ -1,4 +1,4 @@
-"""A lock that is handed on in the order it was asked for."""
+"""A first-in, first-out lock."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections import deque
 
 
 class FairLock:
-    """One holder at a time, first come, first served. Not reentrant.
+    """A non-reentrant lock that is granted in the order of the requests.
 
-    An ordinary lock goes to whoever runs when it is free, which is the thread that has just let go of
-    it: one that seals millions of rows in small pieces would keep out everyone in between.
+    A standard lock usually goes back to the thread that has just released it. A thread that seals millions of
+    rows in small pieces would then starve all others.
     """
 
     def __init__(self) -> None:
@@ -19,7 +19,7 @@ class FairLock:
         self._held = False
 
     def acquire(self, timeout_s: float | None = None) -> bool:
-        """Wait for one's turn; False where it has not come within timeout_s (None: wait for it)."""
+        """Acquire the lock. Return False after timeout_s, or wait indefinitely if that is None."""
         with self._changing:
             if not self._held:
                 self._held = True
@@ -33,10 +33,10 @@ class FairLock:
             if turn in self._waiting:
                 self._waiting.remove(turn)
                 return False
-            return True  # it came just now
+            return True  # the lock was granted just as the wait timed out
 
     def release(self) -> None:
-        """Hand it to the next."""
+        """Release the lock to the longest-waiting thread."""
         with self._changing:
             if self._waiting:
                 self._waiting.popleft().release()

@@ -1,4 +1,4 @@
-"""Looking into the one shard that a shard server holds, for operators."""
+"""Inspect the shard that a shard server holds, for admin commands."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def tables(held: ConcurrentShard) -> list[TableStatus]:
 
 
 def inspect_fid(held: ConcurrentShard, fid: int, table: str | None) -> list[InspectedRow]:
-    """See ShardPort; nothing where another shard owns the fid. Raises UnknownTableError, SpecError."""
+    """Implement ShardPort.inspect_fid. The result is empty if another shard owns the fid."""
     bucket = int(bucket_of(np.array([fid], dtype=np.uint64))[0])
     if int(even_shard_map(held.shards)[bucket]) != held.number:
         return []
@@ -32,7 +32,7 @@ def inspect_fid(held: ConcurrentShard, fid: int, table: str | None) -> list[Insp
 def inspect_slot(
     held: ConcurrentShard, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
 ) -> list[InspectedSlot]:
-    """See ShardPort. Raises UnknownTableError, SpecError."""
+    """Implement ShardPort.inspect_slot. Raises UnknownTableError or SpecError."""
     found = held.look(lambda shard: inspection.inspect_slot([shard], slot, table, rows, order))
     return [
         replace(one, examples=[replace(row, shard=held.number) for row in one.examples])

@@ -1,4 +1,4 @@
-"""A shard server of this process, called directly: no bytes, no copies, no connection."""
+"""A handle that calls a shard server in the same process directly, without serialization."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 
 class LocalShard:
-    """One shard of so many, in a server of this process: a ShardHandle and a BlockSource.
+    """A thread-safe ShardHandle and BlockSource for a shard server in this process.
 
-    generation: at which the server must lead the shard, for calls that only a leader answers; None: at
-    any. Every call raises what ps.net.data.ShardData says. Safe to use from several threads.
+    generation: The generation that the leader must have for leader-only calls, or None for any.
+    Calls raise the errors that ps.net.data.ShardData documents.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class LocalShard:
         return selected(self._server.base(), selection)
 
     def close(self) -> None:
-        """Wake whoever waits for a block through this handle."""
+        """Wake the readers that are waiting for a block through this handle."""
         self._is_closed = True
         self._server.wake_readers()
 

@@ -1,4 +1,4 @@
-"""What the coordinator may ask of the process of a shard, wherever that runs."""
+"""The interface through which the coordinator controls a local or remote shard server."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.stream import Positions
 
-# empty: holds no shard. following: a standby, kept current from the leader's blocks. leading: learns.
+# "empty" holds no shard, "following" is a standby that replicates the leader, and "leading" accepts pushes.
 Role = Literal["empty", "following", "leading"]
 
 
 @dataclass(frozen=True, slots=True)
 class ShardServerStatus:
-    """One process of a shard at a glance.
+    """The status of one shard server process.
 
-    process: drawn anew whenever the process starts. address: of its data service. shard, shards: what
-    it holds, of how many; None while it holds nothing. cursor: its newest epoch; where it has just begun
-    to lead, that from which it numbers on, at its own generation. status: as an operator sees it.
-    fingerprint: of its code. last_error: why a standby cannot follow just now. rolled_back_at: the generation of the
-    latest rollback that its state has been through; 0: none.
+    process: A random ID for each start. address: Its data service. fingerprint: Its code version.
+    shard, shards: The shard that it holds and the total number, or None if it holds none.
+    cursor: Its newest epoch. For a new leader, this is the epoch that it continues from, at its own
+        generation.
+    last_error: Why a standby cannot replicate. rolled_back_at: The latest rollback's generation, or 0.
     """
 
     process: str
@@ -47,11 +47,10 @@ class ShardServerStatus:
 
 @dataclass(frozen=True, slots=True)
 class SavedBlock:
-    """What a shard server has written to the store: one block of everything sealed after a cursor.
+    """The result of saving a shard's sealed epochs to the store as one block.
 
-    head: the block without rows, dense variables and filters; its `follows` is the cursor asked for.
-    n_bytes: of the file. rows: alive, by table, as of the head. quiet: nothing happened since the
-    cursor, so nothing was written.
+    head: The block without parameters. It follows the requested cursor. n_bytes: The file size.
+    rows: The row count of each table. quiet: Whether nothing changed, so that no file was written.
     """
 
     head: Block
@@ -62,79 +61,78 @@ class SavedBlock:
 
 @dataclass(frozen=True, slots=True)
 class RolledBack:
-    """What a rollback changed in one shard: rows that are there, and rows that no longer are."""
+    """The number of rows that a rollback changed and removed in one shard."""
 
     rows_changed: int
     rows_removed: int
 
 
 class ShardPort(Protocol):
-    """A shard's process as the coordinator commands it.
+    """The thread-safe, idempotent commands that the coordinator sends to a shard server.
 
-    term: the coordinator's generation when it gave the command. A shard server obeys the highest it has
-    seen, and answers a lower one with StaleTermError. Every command may be repeated. A port to
-    another process raises ShardUnavailableError where it does not answer in time; the command may
-    then still take effect. Safe to call from several threads.
+    `term` is the coordinator's generation. A server rejects terms below the highest that it has seen with
+    StaleTermError. A remote port raises ShardUnavailableError on a timeout, although the command may still
+    take effect.
     """
 
     def hello(self) -> ShardServerStatus:
-        """Who is there; never waits for training."""
+        """Return the server's status, without waiting for training."""
         ...
 
     def restore(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None
     ) -> ShardServerStatus:
-        """Hold this shard as a checkpoint has it (None: as it begins), and wait to lead or follow:
-        its role is following, though it follows nobody yet.
+        """Load the shard from a checkpoint, or initialize it if `manifest` is None. Raises StoreError.
 
-        Whatever the process held before is dropped once the new one stands. Raises StoreError.
+        The previous shard is dropped once the new one is loaded. The role is "following" until lead() is
+        called.
         """
         ...
 
     def follow(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
     ) -> ShardServerStatus:
-        """Be the standby of the leader at this address: what is held goes on where it can, and begins
-        with a base from the store or the leader where it cannot. Returns before it has caught up.
+        """Become a standby of the leader at this address, and return before catching up.
+
+        The held shard is reused if possible. Otherwise the standby starts from the store or the leader's
+        base.
         """
         ...
 
     def lead(
         self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None
     ) -> ShardServerStatus:
-        """Learn from now on, at a generation of its own, epochs numbered on after `epoch`.
+        """Become the leader at a new generation, numbering epochs after `epoch`. See Shard.promote.
 
-        follows: see Shard.promote. A shard server that leads at that very generation already says so.
-        Raises SpecError where it holds no shard, or one that was promoted beyond.
+        Raises SpecError if the server holds no shard, or holds one at a later generation.
         """
         ...
 
     def step_down(self, term: int) -> ShardServerStatus:
-        """Take no more pushes and pulls; what is held and its blocks can still be read."""
+        """Stop accepting pulls and pushes. The shard and its blocks remain readable."""
         ...
 
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        """Begin to seal an epoch: what is learned from now on is not in it. seal() does the rest.
+        """Fix the end of an epoch, so that later pushes go to the next one. seal() completes it.
 
         Raises NotLeadingError.
         """
         ...
 
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        """End the current epoch as this one, and hand its block to all who follow.
+        """Seal the current epoch as `epoch`, publish its block, and return the newest sealed cursor.
 
-        If this coordinator has requested this epoch or a later one before: no effect. If the shard has used the
-        number by itself, the epoch gets the next one. Returns the newest sealed cursor. Pushes go on
-        while rows are gathered. Raises NotLeadingError.
+        This has no effect if this coordinator has already requested that epoch or a later one. If the shard
+        has used the number itself, it takes the next one. Pushes continue meanwhile. Raises NotLeadingError.
         """
         ...
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
-        """Have everything sealed after a cursor in the store, as one block, and say what it was.
+        """Write all sealed epochs after a cursor to the store, as one block.
 
-        `after` is where the store stands; blocks up to there are forgotten. upto: the last epoch to
-        save; None: the newest. Raises BlockGapError
-        where what follows the cursor is not held any more, StoreError.
+        after: The store's cursor. Older blocks are dropped. upto: The last epoch to save, by default the
+            newest.
+        Raises StoreError, or BlockGapError if the blocks after the cursor are no longer held.
         """
         ...
 
@@ -147,32 +145,30 @@ class ShardPort(Protocol):
         *,
         epoch: int,
     ) -> RolledBack:
-        """Lead on from an earlier checkpoint, as an ordinary next block for all who follow.
+        """Roll back to the checkpoint `manifest`, and publish the difference as an ordinary block.
 
-        manifest: where to. present: the newest checkpoint: what this shard stands at, since nothing
-        was learned after it. The difference is counted as changed, as in a rollback in one process.
-        Raises StoreError, SpecError.
+        present: The newest checkpoint, which must match the shard's state. Raises StoreError or SpecError.
         """
         ...
 
     def tables(self) -> list[TableStatus]:
-        """Its tables; rows_by_shard has this shard's number alone."""
+        """Return the status of this shard's tables. rows_by_shard has a single entry."""
         ...
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        """A fid it owns, in every table that knows its slot, or in the one named."""
+        """Look up one of this shard's fids in the named table, or in every table that has its slot."""
         ...
 
     def inspect_slot(
         self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
-        """A slot in every table that has it, or in the one named."""
+        """Summarize a slot in the named table, or in every table that has it."""
         ...
 
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
-        """Free every row whose time is over, now (dry_run: only count them); how many, by table."""
+        """Remove all expired rows now, or only count them with dry_run. Return the counts by table."""
         ...
 
     def digest(self) -> str:
-        """A hash of the shard's state."""
+        """Return a hash of the shard's state."""
         ...

@@ -1,4 +1,4 @@
-"""Following: a thread that keeps a standby current from its leader's blocks."""
+"""Keep a standby shard up to date by applying its leader's blocks in a background thread."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# One question to the leader lasts so long where it has nothing new.
+# The long-poll timeout for new blocks.
 _POLL_S = 10.0
-# After an error, or having begun anew to no avail, it is asked again so much later.
+# The retry delay after an error or after repeated failed restarts.
 _RETRY_S = 0.5
 _ATTEMPTS_AT_ONCE = 2
 
 
 class Replication:
-    """Keeps a standby current from one leader's blocks, from start() to end(). Where they do not fit, it makes a
-    new shard beside the present one.
+    """A thread that applies one leader's blocks to a standby, and rebuilds the standby if they do not fit.
 
-    A base also has what its leader has learned since its last epoch, which is in no block yet. A standby
-    that led on from there would never hand that to its readers. So a shard made from a base is installed
-    only after the next block, which has those changes again.
+    A base block includes the leader's updates since its last epoch, which a promoted standby would never
+    publish to readers. So a shard built from a base is installed only after the next block, which repeats
+    them.
 
-    held: the shard to go on with; None: make a new one. replaces: whether the shard server holds a shard, which
-    may still be asked to lead, and may be further on: then a new one is installed only once it is seen to fit the
-    leader. install: puts a new shard in its place; False where it is not wanted any more.
+    held: The shard to continue with, or None to build a new one.
+    replaces: Whether the server holds a shard that may still be promoted. If so, a new shard is installed
+        only after it is known to match the leader.
+    install: Installs a new shard, and returns False if it is no longer wanted.
     """
 
     def __init__(
@@ -70,12 +70,12 @@ class Replication:
         return not self._ended.is_set()
 
     def end(self) -> None:
-        """Apply nothing any more, from now on but for a block that is being applied. Returns at once."""
+        """Stop replicating after the block that is being applied, if any. This does not block."""
         self._ended.set()
         self._hang_up()
 
     def join(self, timeout_s: float) -> bool:
-        """Wait for the thread, after end(); False where it is still at something."""
+        """Wait for the thread to exit after end(). Return False on timeout."""
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
@@ -90,9 +90,11 @@ class Replication:
                     return
                 self.last_error = str(error)
                 if isinstance(error, PsError):
-                    logger.warning("cannot follow, for now: %s", error)
+                    logger.warning(
+                        "the standby cannot replicate its leader and will retry: %s", error
+                    )
                 else:
-                    logger.exception("cannot follow, for now")
+                    logger.exception("the standby cannot replicate its leader and will retry")
                 self._ended.wait(_RETRY_S)
 
     def _step(self, feed: BlockSource) -> None:
@@ -106,7 +108,7 @@ class Replication:
             for block in blocks:
                 held.follow(block, lambda: self.goes_on)
         except (BlockGapError, ForeignBlockError) as error:
-            logger.info("begins anew: %s", error)
+            logger.info("rebuilding the standby: %s", error)
             self._begin(feed)
             return
         self._attempts = 0
@@ -117,18 +119,18 @@ class Replication:
             self._thin_out(held)
 
     def _thin_out(self, held: ConcurrentShard) -> None:
-        """Drop what the store has before blocks are merged between which it may stand."""
+        """Drop saved blocks before merging, so that no merge spans the store's cursor."""
         try:
             saved = self._bootstrap.saved()
         except PsError as error:
-            logger.warning("cannot see what is saved, for now: %s", error)
+            logger.warning("cannot read the newest checkpoint to drop saved blocks: %s", error)
         else:
             if saved is not None:
                 held.uncommitted.forget(saved)
         held.thin_out()
 
     def _begin(self, feed: BlockSource) -> None:
-        """Anew: from the store, and from a base of the leader where that cannot be or did not help."""
+        """Rebuild the standby from the store or, if that fails or did not help, from the leader's base."""
         if self._attempts >= _ATTEMPTS_AT_ONCE:
             self._ended.wait(_RETRY_S)
         if self._ended.is_set():
@@ -138,12 +140,15 @@ class Replication:
             try:
                 held = self._bootstrap.from_store()
             except PsError as error:
-                logger.info("begins with a base of the leader: %s", error)
+                logger.info(
+                    "cannot start the standby from the store, using the leader's base snapshot: %s",
+                    error,
+                )
         self._attempts += 1
         self._begun_amid_epoch = held is None
         if held is None:
             held = self._bootstrap.from_base(feed.base())
-        trim_heap()  # of what reading the shard took
+        trim_heap()  # release the memory used for loading
         if self._replaces or self._begun_amid_epoch:
             self._begun = held
         else:
@@ -157,7 +162,7 @@ class Replication:
     def _connected(self) -> BlockSource:
         with self._feeding:
             if self._ended.is_set():
-                raise JobBusyError("it is followed no more")
+                raise JobBusyError("replication has been stopped")
             if self._feed is None:
                 self._feed = self._connect()
             return self._feed

@@ -1,4 +1,4 @@
-"""Saving: what a shard has sealed since the store's cursor, as one block in the store."""
+"""Save a shard's sealed epochs to the checkpoint store as a single block."""
 
 from __future__ import annotations
 
@@ -21,19 +21,16 @@ if TYPE_CHECKING:
 def save(
     location: Location, uncommitted: UncommittedBlocks, after: Cursor, upto: int | None = None
 ) -> SavedBlock:
-    """Write one block of everything sealed after a cursor, at which the store stands, up to an epoch:
+    """Write all sealed epochs after the store's cursor, up to the epoch `upto`, as one block.
 
-    1. forget what the store has
-    2. choose all blocks since, and remember where they end: the store may be there from 4 on
-    3. merge them
-    4. write the file
+    1. Drop the blocks that the store already has.
+    2. Select the later blocks, and remember their end, which may become the store's cursor.
+    3. Merge them.
+    4. Write the file, unless only the epoch numbers have changed (a quiet save).
 
-    What was written is held until a later save() shows that a checkpoint names it. Every step may
-    be repeated; a crash after 4 leaves a file that nobody names. Quiet, with nothing written, where
-    rows, dense variables, filters, positions, owners and event clock are what they were at the
-    cursor: epochs have been numbered, and nothing else; the store then stays where it is.
-
-    Raises BlockGapError where not all since the cursor is held, StoreError.
+    Blocks are kept until a later save() shows that a checkpoint includes them. Every step is idempotent, and
+    a crash after step 4 leaves an unreferenced file. Raises StoreError, or BlockGapError if a block is
+    missing.
     """
     uncommitted.forget(after)  # 1
     before, blocks = uncommitted.take(after, upto)  # 2
@@ -47,7 +44,7 @@ def save(
 
 
 def is_quiet(before: Block, blocks: Sequence[Block]) -> bool:
-    """Whether blocks leave everything but epoch and generation as `before` has it."""
+    """Return whether the blocks change nothing but the epoch and generation relative to `before`."""
     last = blocks[-1]
     return (
         dict(last.positions) == dict(before.positions)

@@ -1,4 +1,4 @@
-"""The shard that a process holds, as workers and readers see it."""
+"""Route the calls of workers and readers to the shard that this process currently holds."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 
 class ShardAccess:
-    """A ShardData of whichever shard this process holds by then. Safe from any thread.
+    """A thread-safe ShardData that delegates to the shard that this process currently holds.
 
-    Raises NotLeadingError while it holds none, and once it is closed.
+    Calls raise NotLeadingError if the process holds no shard or has been closed.
     """
 
     def __init__(self, seat: str, clock: Clock) -> None:
-        """seat: the name of the process, for messages."""
+        """Create an empty instance. `seat` names the process in error messages."""
         self._seat = seat
         self._clock = clock
         self._held: ConcurrentShard | None = None
@@ -45,7 +45,7 @@ class ShardAccess:
             raise self._not_leading(asked, f"it does not lead shard {shard} of {shards}")
         if asked in LEADERS_CALLS and generation not in (None, held.generation):
             raise self._not_leading(
-                f"{asked} at generation {generation}", f"it leads at {held.generation}"
+                f"{asked} at generation {generation}", f"it leads at generation {held.generation}"
             )
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
@@ -55,18 +55,18 @@ class ShardAccess:
         return self._holding("a push").push(push)
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
-        """For whoever is in this process."""
+        """Train on examples one at a time. Only callers in this process can use this."""
         return self._holding("a push").learn_examples(examples)
 
     def weights(self, most_rows: int) -> ShardWeights | None:
-        """For whoever is in this process."""
+        """Copy the weights. Only callers in this process can use this."""
         return self._holding("a pull").weights(most_rows)
 
     def positions(self) -> Positions:
         return self._holding("its positions").positions()
 
     def align(self, report: Report, wait_s: float) -> Window | None:
-        return self._holding("a window").align(report, wait_s, self._clock)
+        return self._holding("an event-time window").align(report, wait_s, self._clock)
 
     def fence(self, owners: Mapping[str, int]) -> None:
         self._holding("a fence").fence(owners)
@@ -74,23 +74,25 @@ class ShardAccess:
     def read(
         self, after: Cursor, wait_s: float, unless: Callable[[], bool] | None = None
     ) -> list[Block]:
-        """unless: why a reader in this process waits no more; see wake_readers()."""
+        """Return the blocks after a cursor. `unless` ends the wait early (see wake_readers())."""
         return self._holding("its blocks").read(after, wait_s, unless)
 
     def wake_readers(self) -> None:
-        """Have readers that wait for a block look whether they still want one."""
+        """Make waiting readers recheck their `unless` condition."""
         held = self._held
         if held is not None:
             held.log.wake()
 
     def base(self) -> Block:
-        """Pulls and pushes wait while it is copied."""
-        return self._holding("a base").base(self._clock.now_us())
+        """Export a base block. Pulls and pushes wait while it is copied."""
+        return self._holding("a base snapshot").base(self._clock.now_us())
 
     def _holding(self, asked: str) -> ConcurrentShard:
         held = self._held
         if held is None or self._closed:
-            raise self._not_leading(asked, "it is ending" if self._closed else "it holds no shard")
+            raise self._not_leading(
+                asked, "it is shutting down" if self._closed else "it holds no shard"
+            )
         return held
 
     def _not_leading(self, asked: str, holds: str) -> NotLeadingError:

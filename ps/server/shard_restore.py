@@ -1,4 +1,4 @@
-"""What a shard server reads from the job's store: checkpoints of its shard, and what changed between two."""
+"""Restore a shard server's shard from checkpoints, and find the fids that changed between two of them."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Only for cutting shards anew, which a shard server never does.
+# Used only for resharding, which a shard server never does.
 _MEMORY_BYTES = 64 << 20
 
 
 def restored_shard(
     store: Callable[[], Location], manifest: Manifest | None, spec: ShardSpec, shards: int
 ) -> Shard:
-    """One shard of so many as a checkpoint has it, round what is damaged; None: as it begins.
+    """Restore one shard from a checkpoint, bypassing corrupt files, or initialize it if there is none.
 
-    Raises StoreError, SpecError.
+    Raises StoreError or SpecError.
     """
     if manifest is None:
         return Shard(spec)
@@ -45,10 +45,10 @@ def restored_shard(
 
 
 def newest_manifest(location: Location, shards: int) -> Manifest:
-    """The newest checkpoint of so many shards. Raises NoCheckpointError, StoreError."""
+    """Return the newest intact checkpoint. Raises NoCheckpointError unless it has `shards` shards."""
     manifest = Catalog(location).newest_whole()
     if manifest is None or len(manifest.shards) != shards:
-        raise NoCheckpointError(f"store {location.url} has no checkpoint of {shards} shard(s)")
+        raise NoCheckpointError(f"store {location.url} has no checkpoint with {shards} shard(s)")
     return manifest
 
 
@@ -57,7 +57,7 @@ def chain_of(manifest: Manifest, shard: int) -> ShardChain:
 
 
 def cursor_of(manifest: Manifest | None, shard: int, shards: int) -> Cursor | None:
-    """Where a shard of so many stands in a checkpoint; None where that is of another number."""
+    """Return a shard's cursor in a checkpoint, or None if there is none with `shards` shards."""
     if manifest is None or len(manifest.shards) != shards:
         return None
     return chain_of(manifest, shard).cursor
@@ -70,15 +70,15 @@ def changed_in(
     restored: Shard,
     present: Callable[[], Shard],
 ) -> dict[str, U64]:
-    """Every fid in which one shard may differ between two checkpoints: uint64[n] by table.
+    """Return every fid in which a shard may differ between two checkpoints, as uint64[n] by table.
 
-    restored: the shard as of `earlier`; present: as of `later`, asked for only where blocks in between
-    are gone, so that it can be any fid. Raises StoreError.
+    restored: The shard at `earlier`. present: Returns the shard at `later`. It is called only if blocks in
+        between are gone, in which case all fids are returned. Raises StoreError.
     """
     number, shards = restored.spec.shard, len(earlier.shards)
     if shards == len(later.shards):
         manifests = Catalog(location).survey().manifests.values()
-        # Rows stay with their shard as long as the shards are not cut anew, which breaks the chain.
+        # Rows stay on their shard unless the job is resharded, which breaks the chain.
         own = [_of_one(one, number) for one in manifests if len(one.shards) == shards]
         changed = changed_between(
             location, own, _of_one(earlier, number), _of_one(later, number), shards
@@ -89,7 +89,7 @@ def changed_in(
 
 
 def count_changed(restored: Shard, changed: Mapping[str, U64]) -> tuple[int, int]:
-    """Of the fids that changed, how many have a row, and how many have none."""
+    """Return how many of the changed fids have a row in the restored shard, and how many do not."""
     here = sum(int(np.count_nonzero(restored.table(n).contains(f))) for n, f in changed.items())
     return here, sum(fids.size for fids in changed.values()) - here
 

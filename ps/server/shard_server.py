@@ -1,4 +1,4 @@
-"""The process of a shard: it learns, or follows the one that does, and does as the coordinator says."""
+"""The shard server, which leads or replicates one shard as the coordinator commands."""
 
 from __future__ import annotations
 
@@ -42,21 +42,21 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 
-    # The data service at an address, for one shard of so many.
+    # Connects to a data service, given its address, the shard and the number of shards.
     Connect = Callable[[str, int, int], BlockSource]
 
 _CLOSE_S = 5.0
 
 
 class ShardServer(ShardAccess):
-    """A ShardPort for the coordinator and a ShardData for everybody else. Safe from any thread.
+    """A thread-safe server that is a ShardPort to the coordinator and a ShardData to workers and readers.
 
-    seat: its name, for messages. open_store: called once, when the store is first needed; None: there
-    is none. prepare: compiles what a shard of a spec needs. connect:
-    reaches another shard server's data service. address: of its own, set once that listens.
+    Role changes (restore, follow, lead, roll_back) run one at a time, in order of arrival. seal() and save()
+    run concurrently with them, and hello() waits for none of these.
 
-    What changes who learns here (restore, follow, lead, roll_back) is carried out one at a time, in the
-    order it came; seal and save go on beside, and hello waits for none of them.
+    seat: Its name in messages. open_store: Opens the store on first use, or None if there is no store.
+    prepare: Compiles a spec's kernels. connect: Connects to another server's data service.
+    address: The address of its own data service, set once that is listening.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class ShardServer(ShardAccess):
         self.process = uuid.uuid4().hex
         self._fingerprint = code_fingerprint()
         self._ruling = FairLock()
-        self._changing = threading.Lock()  # of what is held and of the next four, together
+        self._changing = threading.Lock()  # protects the held shard and the next four attributes
         self._term = 0
         self._replication: Replication | None = None
         self._followed: tuple[str, ShardSpec, int] | None = None
@@ -110,7 +110,7 @@ class ShardServer(ShardAccess):
     def restore(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None
     ) -> ShardServerStatus:
-        """Until it leads or follows, it counts as following, and nobody changes it."""
+        """Load the shard from a checkpoint. It stays unchanged until lead() or follow() is called."""
         self._obey(term)
         with self._ruling:
             self._obey(term)
@@ -120,22 +120,21 @@ class ShardServer(ShardAccess):
                 self._must_obey(term)
                 self._stop_following()
                 self._replace(held)
-        trim_heap()  # of what reading the store took
+        trim_heap()  # release the memory used for loading
         return self.hello()
 
     def follow(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
     ) -> ShardServerStatus:
-        """See ShardPort:
+        """Become a standby of a leader (see ShardPort.follow).
 
-        1. take no more pushes and pulls
-        2. forget the blocks that the store has
-        3. follow nobody else any more
-        4. follow the leader, from what is held or anew
+        1. Stop accepting pulls and pushes.
+        2. Drop the blocks that the store has. A repeated call for the same leader stops here.
+        3. Stop replicating any other leader.
+        4. Replicate the leader, into the held shard or a new one.
 
-        Told again to follow the same leader, perhaps with a newer checkpoint, it does 2 and goes on.
-        A shard that has led does not go on as a standby, since what it learned after its last block is in
-        no other copy. It can still be asked to lead until a new one fits the leader.
+        A shard that has led is not reused, because no other copy has its updates since its last block. It can
+        still be promoted until a new shard matches the leader.
         """
         self.step_down(term)  # 1
         with self._ruling, self._changing:
@@ -151,13 +150,13 @@ class ShardServer(ShardAccess):
     def lead(
         self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None
     ) -> ShardServerStatus:
-        """See ShardPort:
+        """Become the leader (see ShardPort.lead).
 
-        1. obey
-        2. follow no more: a block that is being applied is the last
-        3. number epochs on at this generation, and take pulls and pushes
+        1. Check the coordinator's term.
+        2. Stop replicating after the current block.
+        3. Continue the epochs at this generation, and accept pulls and pushes.
 
-        Each may be repeated; a shard server that stops after 2 stands still and can be told again.
+        Each step is idempotent, so the command can be repeated after an interruption.
         """
         self._obey(term)
         with self._ruling:
@@ -176,20 +175,18 @@ class ShardServer(ShardAccess):
         return self.hello()
 
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        """Raises NotLeadingError."""
         self._obey(term)
-        self._holding("an epoch").cut(epoch, sealed_us)
+        self._holding("sealing an epoch").cut(epoch, sealed_us)
 
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        """Raises NotLeadingError."""
         self._obey(term)
         self._asked_to_seal_s = self._clock.monotonic_s()
-        return self._holding("an epoch").seal(epoch, sealed_us)
+        return self._holding("sealing an epoch").seal(epoch, sealed_us)
 
     def seal_unattended(self, after_s: float) -> Cursor | None:
-        """End the epoch if this shard leads and nobody has asked for that in after_s; None: not the time.
+        """Seal an epoch if this shard leads and no seal was requested for after_s. Otherwise return None.
 
-        Raises NotLeadingError where it has stopped to lead just now.
+        Raises NotLeadingError if the shard has just stepped down.
         """
         held = self._held
         is_time = self._clock.monotonic_s() >= self._asked_to_seal_s + after_s
@@ -199,26 +196,25 @@ class ShardServer(ShardAccess):
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
         self._obey(term)
-        held = self._holding("a block for the store")
+        held = self._holding("saving a block")
         with held.saving:
             return save(self._store(), held.uncommitted, after, upto)
 
     def roll_back(
         self, term: int, manifest: Manifest, present: Manifest, generation: int, *, epoch: int
     ) -> RolledBack:
-        """It learned what is gone back behind, or was restored as of `present`:
+        """Roll back to an earlier checkpoint (see ShardPort.roll_back). This needs twice the shard's memory.
 
-        1. restore the earlier state beside the present one, which can be read meanwhile
-        2. find every fid that changed since
-        3. lead on with the earlier state: where learning still stands at `present`, count those fids
-           as changed, and number epochs on at this generation
+        1. Restore the earlier state alongside the current one, which stays readable.
+        2. Find every fid that has changed since.
+        3. If the shard is still at `present`, mark those fids as changed and lead with the earlier state.
 
-        Until 3 nothing has changed. The next seal() makes the block of it. Memory: the shard twice.
+        Nothing changes before step 3. The next seal() publishes the difference.
         """
         self._obey(term)
         with self._ruling:
             self._obey(term)
-            held = self._must_hold("go back")
+            held = self._must_hold("roll back")
             if self._rolled_back is not None and self._rolled_back[0] == generation:
                 return self._rolled_back[1]
             restored = restored_shard(self._store, manifest, held.spec, held.shards)  # 1
@@ -230,33 +226,31 @@ class ShardServer(ShardAccess):
             positions = chain_of(present, held.number).positions
             held.roll_back(restored, changed, generation, epoch, positions)  # 3
             self._rolled_back = (generation, RolledBack(here, missing))
-        trim_heap()  # of what reading the store took
+        trim_heap()  # release the memory used for loading
         return RolledBack(here, missing)
 
     def tables(self) -> list[TableStatus]:
         return inspection.tables(self._holding("its tables"))
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        """Nothing where another shard owns it. Raises UnknownTableError, SpecError."""
-        return inspection.inspect_fid(self._holding("a fid"), fid, table)
+        """Look up a fid, returning nothing if another shard owns it. Raises UnknownTableError or SpecError."""
+        return inspection.inspect_fid(self._holding("inspecting a feature ID"), fid, table)
 
     def inspect_slot(
         self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
-        """Raises UnknownTableError, SpecError."""
-        return inspection.inspect_slot(self._holding("a slot"), slot, table, rows, order)
+        return inspection.inspect_slot(self._holding("inspecting a slot"), slot, table, rows, order)
 
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
-        """Raises NotLeadingError."""
         self._obey(term)
         return self._holding("expiry").expire(dry_run=dry_run)
 
     def digest(self) -> str:
-        """Pulls and pushes wait meanwhile."""
+        """Return the shard's digest. Pulls and pushes wait meanwhile."""
         return self._holding("its digest").digest()
 
     def close(self) -> None:
-        """Follow no more, take no calls any more, and wake whoever waits. The process is to end."""
+        """Stop replicating, reject further calls and wake all readers, before the process exits."""
         with self._changing:
             self._closed = True
             following = self._replication
@@ -266,7 +260,7 @@ class ShardServer(ShardAccess):
         if following is not None:
             following.join(_CLOSE_S)
 
-    # Where a standby begins: see ps.server.replication.
+    # See ps.server.replication for how a standby starts.
 
     def _follow(self, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str) -> None:
         held = self._held
@@ -316,14 +310,16 @@ class ShardServer(ShardAccess):
     def _changed(
         self, held: ConcurrentShard, manifest: Manifest, present: Manifest, restored: Shard
     ) -> dict[str, U64]:
-        # The shard itself is read here, without its turn: nobody pushes, or step 3 refuses.
+        # Reading without the lock is safe, because step 3 fails if anything was pushed meanwhile.
         return changed_in(
             self._store(), manifest, present, restored, lambda: held.look(lambda shard: shard)
         )
 
     def _must_hold(self, to: str) -> ConcurrentShard:
         if self._held is None:
-            raise SpecError(f"{self._seat} holds no shard to {to} with; restore one first")
+            raise SpecError(
+                f"{self._seat} cannot {to} because it holds no shard; restore one first"
+            )
         return self._held
 
     def _obey(self, term: int) -> None:

@@ -1,4 +1,4 @@
-"""Where a standby begins: at a checkpoint, or with a base of the leader."""
+"""Build the initial state of a standby, from a checkpoint or from the leader's base block."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 
 class StandbyBootstrap:
-    """Where a standby of one shard, of so many, can begin. Each method raises PsError where it cannot.
+    """A factory for the initial state of one shard's standby. Its methods raise PsError on failure.
 
-    manifest: the checkpoint to begin at for the first time, None: from nothing; after that, or from
-    the first time on where `newest` is asked for, it is the newest there is.
+    manifest: The checkpoint for the first attempt, or None to start empty. Later attempts use the newest
+        checkpoint, as does the first if `newest` is set.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class StandbyBootstrap:
         self._newest = newest
 
     def from_store(self) -> ConcurrentShard:
-        """As a checkpoint has it. What the shard will need is compiled first."""
+        """Compile the shard's kernels, then restore it from a checkpoint."""
         self._prepare(self._spec)
         manifest = newest_manifest(self._store(), self._shards) if self._newest else self._manifest
         self._newest = True
@@ -53,13 +53,13 @@ class StandbyBootstrap:
         return self._hold(shard, self._shards)
 
     def from_base(self, base: Block) -> ConcurrentShard:
-        """As a base of the leader has it."""
+        """Build the shard from the leader's base block."""
         shard = Shard(self._spec)
         shard.apply(base)
         return self._hold(shard, self._shards)
 
     def saved(self) -> Cursor | None:
-        """Where the store stands; None where it has no checkpoint."""
+        """Return the shard's cursor in the newest checkpoint, or None if there is no checkpoint."""
         try:
             manifest = newest_manifest(self._store(), self._shards)
         except (NoCheckpointError, NoStoreError):

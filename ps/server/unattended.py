@@ -1,4 +1,4 @@
-"""Epochs while no coordinator asks for any: users get what is learned, though whoever decides hangs."""
+"""Keep sealing epochs while the coordinator is unresponsive, so that replicas still get updates."""
 
 from __future__ import annotations
 
@@ -10,19 +10,18 @@ from trilith.base.errors import NotLeadingError
 if TYPE_CHECKING:
     from trilith.ps.server.shard_server import ShardServer
 
-# A coordinator that is replaced, or has much to do, may be late by so much.
+# The allowed delay of a coordinator that is busy or being replaced.
 _PATIENCE_S = 2.0
 
 
 class UnattendedEpochs:
-    """A thread that has a shard server seal by itself once nobody has asked it to for an interval and some patience.
+    """A thread that makes a shard server seal epochs by itself if the coordinator's requests are overdue.
 
-    The numbers go on from the shard's own. A coordinator that comes back learns of them from the first answer, and
-    counts on from the highest.
+    Epoch numbers continue from the shard's own. A returning coordinator continues from the highest one.
     """
 
     def __init__(self, server: ShardServer, every_s: float) -> None:
-        """every_s: the interval at which the job seals."""
+        """Start the thread. every_s is the job's sync interval."""
         self._server = server
         self._every_s = every_s
         self._stopped = threading.Event()
@@ -38,4 +37,4 @@ class UnattendedEpochs:
             try:
                 self._server.seal_unattended(after_s)
             except NotLeadingError:
-                continue  # it has been replaced meanwhile
+                continue  # the shard has just been replaced

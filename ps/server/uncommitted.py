@@ -1,4 +1,4 @@
-"""What a shard has sealed, or followed, since the store last had all of it."""
+"""Track the blocks that a shard has sealed or replicated but that are not yet in a checkpoint."""
 
 from __future__ import annotations
 
@@ -16,32 +16,30 @@ if TYPE_CHECKING:
 
     from trilith.ps.block.block import Block, Cursor
 
-# These newest blocks are never merged: the store may stand between any two of them without our
-# knowing it yet, where it was another process that saved.
+# The newest blocks are never merged, because another process may have saved up to any of them.
 _KEPT_APART = 8
-# A commit may have been made though its writer was not told so: the store then stands where one of the
-# last few saves ended, and may be asked to go on from any of them.
+# A commit can succeed without its writer hearing so. The store's cursor may therefore be the end of any of
+# the last few saves.
 _SAVES_REMEMBERED = 8
 
 
 @dataclass(frozen=True, slots=True)
 class SealedBlock:
-    """One block, and the rows that were alive after it, by table."""
+    """A sealed block and each table's row count after it."""
 
     block: Block
     rows: Mapping[str, int]
 
     @property
     def head(self) -> Block:
-        """The block without anything it holds."""
+        """The block without its rows, dense variables and filters."""
         return replace(self.block, tables={}, dense={}, filters={})
 
 
 class UncommittedBlocks:
-    """Blocks in order, from where the store stands on. Safe to use from several threads.
+    """A thread-safe, ordered list of the blocks after the store's cursor, which is initially `begin`.
 
-    begin: where the shard stands now, and nothing is unsaved. Beyond max_bytes or max_blocks they are
-    crowded(): then merge(), which keeps a row that was touched in several once.
+    Beyond max_bytes or max_blocks, crowded() is True, and merge() removes duplicate rows.
     """
 
     def __init__(
@@ -58,12 +56,12 @@ class UncommittedBlocks:
 
     @property
     def begin(self) -> Cursor:
-        """Where the store stood when it was last heard of."""
+        """The store's last known cursor."""
         return self._begin.block.cursor
 
     @property
     def end(self) -> Cursor:
-        """The newest block's; where the store stands if there is none."""
+        """The newest block's cursor, or the store's cursor if there are no blocks."""
         with self._changing:
             return (self._blocks[-1] if self._blocks else self._begin).block.cursor
 
@@ -71,7 +69,7 @@ class UncommittedBlocks:
         return len(self._blocks)
 
     def add(self, block: Block, rows: Mapping[str, int]) -> None:
-        """The next block. Raises BlockGapError where it does not follow the newest."""
+        """Append a block. Raises BlockGapError if it does not follow the newest one."""
         with self._changing:
             newest = self._blocks[-1] if self._blocks else self._begin
             if block.follows != newest.block.cursor:
@@ -79,7 +77,7 @@ class UncommittedBlocks:
             self._blocks.append(SealedBlock(block, rows))
 
     def bridge(self, to: Cursor) -> None:
-        """Nothing happened between the newest block and a cursor, and what comes next follows that."""
+        """Append an empty block that leads to the cursor `to`, so that the next block can follow it."""
         with self._changing:
             newest = self._blocks[-1] if self._blocks else self._begin
             at = newest.block.cursor
@@ -88,9 +86,7 @@ class UncommittedBlocks:
                 self._blocks.append(SealedBlock(replace(head, ingest_us=None), newest.rows))
 
     def forget(self, after: Cursor) -> bool:
-        """The store stands there: what is older is not needed any more. False where no block that is
-        held ends there; then nothing is forgotten.
-        """
+        """Drop the blocks up to the store's cursor. Return False, and drop none, if no block ends there."""
         with self._changing:
             number = self._number_after(after)
             if number:
@@ -103,10 +99,10 @@ class UncommittedBlocks:
     def take(
         self, after: Cursor, upto: int | None = None
     ) -> tuple[SealedBlock, Sequence[SealedBlock]]:
-        """How things stood at a cursor, and all blocks since, to be saved together.
+        """Return the header at a cursor and the blocks after it, to be saved together.
 
-        upto: the last epoch to take; None, or if no block ends there any more: the newest. Raises
-        BlockGapError if they are not held.
+        upto: The last epoch to take. If it is None or no block ends there, all blocks are taken.
+        Raises BlockGapError if the blocks are no longer held.
         """
         with self._changing:
             number = self._number_after(after)
@@ -122,20 +118,17 @@ class UncommittedBlocks:
             return (self._blocks[number - 1] if number else self._begin), blocks
 
     def crowded(self) -> bool:
-        """Whether they are so many, or so large, that they are to be merged."""
+        """Return whether the blocks are numerous or large enough to be merged."""
         with self._changing:
             size = sum(block_bytes(sealed.block) for sealed in self._blocks)
-            # Merging must have something to gain: twice what the last merge left, or too many.
+            # Merge only if it can help: the size has doubled since the last merge, or there are too many.
             limit = max(self._max_bytes, 2 * self._merged_bytes)
             return len(self._blocks) > max(self._max_blocks, 2 * _KEPT_APART) or (
                 size > limit and len(self._blocks) > _KEPT_APART + 1
             )
 
     def merge(self) -> None:
-        """Make one block of each run of blocks between which the store cannot stand.
-
-        Others may add and take blocks meanwhile.
-        """
+        """Merge each run of blocks that cannot contain the store's cursor. Other calls may run meanwhile."""
         with self._merging:
             with self._changing:
                 runs = self._runs()
@@ -155,12 +148,12 @@ class UncommittedBlocks:
     def _replace(self, run: list[SealedBlock], merged: SealedBlock) -> None:
         first = next((i for i, one in enumerate(self._blocks) if one is run[0]), None)
         if first is None or any(one.block.cursor in self._saves for one in run[:-1]):
-            return  # the store has got on meanwhile, or is about to
+            return  # the store's cursor has moved into this run, or is about to
         self._blocks[first : first + len(run)] = [merged]
         self._merged_bytes = block_bytes(merged.block)
 
     def _number_after(self, after: Cursor) -> int | None:
-        """How many blocks lead up to a cursor; None where none ends there."""
+        """Return the number of blocks up to a cursor, or None if no block ends there."""
         if after == self.begin:
             return 0
         ends = (i for i, one in enumerate(self._blocks, start=1) if one.block.cursor == after)

@@ -1,7 +1,7 @@
-"""How old checkpoints are, where the wall clock may have been set.
+"""Estimate the ages of checkpoints safely, even if the wall clock has been changed.
 
-A checkpoint that is deleted too early is lost; one that is deleted too late costs space. So an age
-is at least what is said here, and a time of which nobody knows whether it passed does not count.
+Deleting a checkpoint too early loses it, while deleting it late only costs space. So these ages are lower
+bounds, which exclude any time that may not really have passed.
 """
 
 from __future__ import annotations
@@ -18,15 +18,14 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest
 
 _MICROSECONDS = 1_000_000
-# Clocks of machines that share a store may differ by so much.
+# The allowed clock skew between machines that share a store.
 _TOLERANCE_US = 60 * _MICROSECONDS
 
 
 def ages_by_stamps(newest_first: Sequence[Manifest], now_us: int) -> Mapping[Cursor, float] | None:
-    """The ages in seconds, by the wall times at which checkpoints were made; None: no telling.
+    """Return the checkpoints' ages in seconds from their timestamps, or None if those are unreliable.
 
-    So it is if one of them was made later than now, or before one that is older: then the clock was
-    set in between.
+    They are unreliable if one lies in the future or they are out of order, because the clock was changed.
     """
     later_us = now_us
     for manifest in newest_first:
@@ -37,12 +36,10 @@ def ages_by_stamps(newest_first: Sequence[Manifest], now_us: int) -> Mapping[Cur
 
 
 class CheckpointAges:
-    """Ages as a process knows them that makes checkpoints, whatever is done to its wall clock.
+    """Checkpoint ages as tracked by the writing process, independent of wall clock changes.
 
-    Own checkpoints go by the monotonic clock. Those before them are older by the difference of
-    their wall times, unless that is longer than the limit of age itself: then the job stood still,
-    or the clock was set, and the time in between does not count. Any thread may call note(), one at
-    a time ages().
+    Its own checkpoints use the monotonic clock. Earlier ones add the gaps between their timestamps, ignoring
+    gaps above the age limit, which indicate downtime or a clock change. note() is thread-safe, ages() is not.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -51,25 +48,25 @@ class CheckpointAges:
         self._made_s: dict[Cursor, float] = {}
 
     def __len__(self) -> int:
-        """How many own checkpoints it remembers."""
+        """Return the number of this process's checkpoints that are being tracked."""
         return len(self._made_s)
 
     def note(self, manifest: Manifest) -> None:
-        """This process has just made a checkpoint."""
+        """Record that this process has just written a checkpoint."""
         self._made_s[manifest.at] = self._clock.monotonic_s()
 
     def forget(self, newest_first: Sequence[Manifest]) -> None:
-        """Forget own checkpoints that the store has no more, given all that it has."""
+        """Stop tracking checkpoints that are missing from this full listing of the store."""
         if not newest_first:
             return
         kept, newest = {manifest.at for manifest in newest_first}, age_order(newest_first[0].at)
         for at in list(self._made_s):
-            # What was made since the store was listed is not among them yet.
+            # Checkpoints written after the listing are not in it yet.
             if at not in kept and age_order(at) < newest:
                 del self._made_s[at]
 
     def ages(self, newest_first: Sequence[Manifest], limit_s: float) -> Mapping[Cursor, float]:
-        """The ages in seconds. limit_s: that of the retention policy."""
+        """Return the checkpoints' ages in seconds. limit_s is the retention policy's age limit."""
         now_s = self._clock.monotonic_s()
         found: dict[Cursor, float] = {}
         newer: Manifest | None = None

@@ -1,14 +1,14 @@
-"""The format of a base file: a prelude, sections of rows, a header, and a footer that locates them.
+"""The file format of a base snapshot: a prelude, sections of rows, a header and a footer.
 
-    prelude 64 | sections of rows | header | footer | xxh3-128 of prelude, footer, its length | length u64 | end
+  prelude 64 | sections of rows | header | footer | xxh3-128 of prelude, footer, length | length u64 | end
 
-A section holds the rows of one table in a contiguous range of buckets, as raw little-endian arrays
-fids uint64[n] | last_seen_s uint32[n] | weights float32[n, width] | state float32[n, state_width], each
-padded with zeros to a multiple of 64. The sections of a table are in order of their buckets and
-together cover all buckets; tables are in order of their names. The header is a base block without
-rows (ps.block.codec), padded too. The footer has the checksums of every section and of the header,
-so every byte of the file is under one checksum and any section can be read alone. A section's
-offset is the sum of the sizes before it; the file stores no offsets that could be wrong.
+A section holds one table's rows for a contiguous range of buckets, as the raw little-endian arrays fids
+uint64[n], last_seen_s uint32[n], weights float32[n, width] and state float32[n, state_width]. Each is
+zero-padded to a multiple of 64 bytes. Tables are sorted by name, and a table's sections cover all buckets in
+order. The header is a padded base block without rows (ps.block.codec).
+
+The footer has a checksum for each section and the header, so every byte is covered and any section can be
+read alone. Offsets are not stored, but computed from the sizes.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ PRELUDE_BYTES = 64
 TRAILER_BYTES = 32
 CHECKSUM_BYTES = 16
 
-# Largest expected size of a section. A section is read, verified and changed as a whole, so this
-# bounds the memory of readers. Halving gives sections of at least half this size.
+# The largest expected section size. Sections are processed whole, so this bounds a reader's memory. Halving
+# gives sections of at least half this size.
 SECTION_BYTES = 4 << 20
 
 _MAGIC = b"TLBS"
@@ -44,14 +44,14 @@ _END = b"TLBS.end"
 _PRELUDE = struct.Struct("<4sHH40x16s")
 _TRAILER = struct.Struct("<16sQ8s")
 _LENGTH = struct.Struct("<Q")
-# Bounds on what a footer may claim, far above any real base.
+# Limits on footer values, far above any real base snapshot.
 _MAX_ROWS = 1 << 40
 _MAX_WIDTH = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """Where the rows of buckets [first_bucket, end_bucket) of one table are in the file."""
+    """The location in a base file of one table's rows for the buckets [first_bucket, end_bucket)."""
 
     first_bucket: int
     end_bucket: int
@@ -63,7 +63,7 @@ class Section:
 
 @dataclass(frozen=True, slots=True)
 class BaseTable:
-    """One table of a base: the shape of its rows and its sections, in order of their buckets."""
+    """One table in a base file: its row shape, and its sections in bucket order."""
 
     width: int
     state_width: int
@@ -74,7 +74,7 @@ class BaseTable:
         return sum(section.rows for section in self.sections)
 
     def rows_between(self, first_bucket: int, end_bucket: int) -> float:
-        """Estimated rows in buckets [first_bucket, end_bucket): hashing spreads rows evenly."""
+        """Estimate the rows in the buckets [first_bucket, end_bucket), assuming an even spread."""
         rows = 0.0
         for s in self.sections:
             shared = min(end_bucket, s.end_bucket) - max(first_bucket, s.first_bucket)
@@ -84,7 +84,7 @@ class BaseTable:
 
 @dataclass(frozen=True, slots=True)
 class Footer:
-    """What the file contains. header_bytes: without padding; header_checksum: with it."""
+    """The table of contents of a base file. header_checksum covers the padding, but header_bytes does not."""
 
     model: str
     shard: int
@@ -95,13 +95,13 @@ class Footer:
 
     @property
     def header_offset(self) -> int:
-        """Where the header begins: after the last section."""
+        """The file offset of the header, which follows the last section."""
         sections = (s for table in self.tables.values() for s in table.sections)
         return PRELUDE_BYTES + sum(section.size_bytes for section in sections)
 
 
 def padded(size: int) -> int:
-    """The size rounded up to a multiple of ALIGNMENT."""
+    """Round a size up to a multiple of ALIGNMENT."""
     return -(-size // ALIGNMENT) * ALIGNMENT
 
 
@@ -110,20 +110,20 @@ def row_bytes(width: int, state_width: int) -> int:
 
 
 def column_bytes(rows: int, width: int, state_width: int) -> tuple[int, int, int, int]:
-    """Bytes of the four arrays of a section, without padding."""
+    """Return the byte sizes of a section's four arrays, without padding."""
     return 8 * rows, 4 * rows, 4 * width * rows, 4 * state_width * rows
 
 
 def section_bytes(rows: int, width: int, state_width: int) -> int:
-    """Bytes of a section, with padding."""
+    """Return the byte size of a section, including padding."""
     return sum(padded(size) for size in column_bytes(rows, width, state_width))
 
 
 def section_ends(rows: F64, row_bytes: int, first_bucket: int, end_bucket: int) -> list[int]:
-    """Cut buckets [first_bucket, end_bucket) into sections; the bucket at which each ends.
+    """Split a power-of-two range of buckets into sections, and return each section's end bucket.
 
-    rows: float64[1024], expected in every bucket. The range is halved until a section is expected
-    to have at most SECTION_BYTES, or is one bucket; end_bucket - first_bucket is a power of two.
+    The range is halved until a section is expected to fit SECTION_BYTES or is a single bucket.
+    rows: The expected row count of each bucket, float64[1024].
     """
     expected_bytes = float(rows[first_bucket:end_bucket].sum()) * row_bytes
     if expected_bytes <= SECTION_BYTES or end_bucket - first_bucket == 1:
@@ -136,7 +136,7 @@ def section_ends(rows: F64, row_bytes: int, first_bucket: int, end_bucket: int) 
 
 
 def prelude() -> bytes:
-    """The first bytes of every base file of this version."""
+    """Return the bytes with which every base file of this format version begins."""
     return _prelude(VERSION)
 
 
@@ -146,18 +146,18 @@ def _prelude(version: int) -> bytes:
 
 
 def check_prelude(name: str, found: bytes) -> None:
-    """Raise CorruptFileError if it is not a base's, ForeignFileError if it is another version's."""
+    """Raise CorruptFileError for an invalid prelude, or ForeignFileError for another format version."""
     if found == prelude():
         return
     if len(found) == PRELUDE_BYTES:
         magic, version, _, _ = _PRELUDE.unpack(found)
         if magic == _MAGIC and found == _prelude(version):
             raise ForeignFileError(name, version, VERSION)
-    raise CorruptFileError(name, f"begins with {found[:4]!r}, not as a base does")
+    raise CorruptFileError(name, f"is not a base snapshot: it begins with {found[:4]!r}")
 
 
 def encode_footer(footer: Footer) -> bytes:
-    """Footer and trailer: the end of the file."""
+    """Serialize the footer and trailer that end a base file."""
     packed = msgpack.packb(
         [
             footer.model,
@@ -181,19 +181,23 @@ def encode_footer(footer: Footer) -> bytes:
 
 
 def footer_bytes(name: str, trailer: bytes, file_bytes: int) -> int:
-    """The footer's length, from the last TRAILER_BYTES of the file. Raises CorruptFileError."""
+    """Return the footer's length from the file's last TRAILER_BYTES. Raises CorruptFileError."""
     if len(trailer) != TRAILER_BYTES or trailer[-len(_END) :] != _END:
-        raise CorruptFileError(name, f"its {file_bytes:,} bytes do not end as a base does")
+        raise CorruptFileError(
+            name, f"has no base snapshot trailer at the end of its {file_bytes:,} bytes"
+        )
     length: int = _TRAILER.unpack(trailer)[1]
     if length > file_bytes - PRELUDE_BYTES - TRAILER_BYTES:
-        raise CorruptFileError(name, f"a footer of {length:,} bytes in {file_bytes:,}")
+        raise CorruptFileError(
+            name, f"declares a footer of {length:,} bytes, but has only {file_bytes:,} bytes"
+        )
     return length
 
 
 def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> Footer:
-    """The footer in `packed`, whose length the trailer gave.
+    """Verify and parse a base file's footer.
 
-    Raises CorruptFileError if it is damaged, invalid, or does not describe a file of file_bytes.
+    Raises CorruptFileError if it is corrupt, invalid, or does not match the file size.
     """
     if _footer_checksum(packed) != _TRAILER.unpack(trailer)[0]:
         raise CorruptFileError(name, "its footer does not match its checksum")
@@ -212,7 +216,9 @@ def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> 
         raise CorruptFileError(name, f"its footer is invalid: {error}") from error
     expected = footer.header_offset + padded(footer.header_bytes) + len(packed) + TRAILER_BYTES
     if file_bytes != expected:
-        raise CorruptFileError(name, f"has {file_bytes:,} bytes, its footer says {expected:,}")
+        raise CorruptFileError(
+            name, f"has {file_bytes:,} bytes, but its footer declares {expected:,}"
+        )
     return footer
 
 
@@ -223,7 +229,7 @@ def _read_tables(found: object) -> Iterator[tuple[str, BaseTable]]:
         name, width, state_width, entries = _list(entry)
         table = BaseTable(_integer(width, _MAX_WIDTH), _integer(state_width, _MAX_WIDTH))
         if last is not None and _text(name) <= last:
-            raise ValueError(f"table {name!r} after {last!r}")
+            raise ValueError(f"table {name!r} is out of order after {last!r}")
         last = _text(name)
         sections = []
         first = 0
@@ -231,13 +237,13 @@ def _read_tables(found: object) -> Iterator[tuple[str, BaseTable]]:
             end, rows, checksum = _list(section)
             end, rows = _integer(end, BUCKETS), _integer(rows, _MAX_ROWS)
             if end <= first:
-                raise ValueError(f"buckets [{first}, {end}) of table {last!r}")
+                raise ValueError(f"table {last!r} has the invalid bucket range [{first}, {end})")
             size = section_bytes(rows, table.width, table.state_width)
             sections.append(Section(first, end, rows, offset, size, _checksum(checksum)))
             offset += size
             first = end
         if first != BUCKETS:
-            raise ValueError(f"table {last!r} ends at bucket {first}")
+            raise ValueError(f"table {last!r} ends early, at bucket {first}")
         yield last, BaseTable(table.width, table.state_width, tuple(sections))
 
 
@@ -256,7 +262,7 @@ def _list(found: object) -> list[object]:
 
 def _text(found: object) -> str:
     if not isinstance(found, str):
-        raise TypeError(f"{found!r:.50} is not text")
+        raise TypeError(f"{found!r:.50} is not a string")
     return found
 
 

@@ -1,4 +1,4 @@
-"""Reader of base files: the whole state of one shard at one cursor, section by section."""
+"""Read base snapshot files, which hold one shard's full state, one section at a time."""
 
 from __future__ import annotations
 
@@ -28,10 +28,9 @@ if TYPE_CHECKING:
 
 
 class FileRanges:
-    """A file that is read in ranges. Safe to use from many threads.
+    """A thread-safe reader of byte ranges from a file in the store.
 
-    Raises FileMissingError, StoreUnavailableError; CorruptFileError if the file has become shorter
-    since it was opened.
+    Raises FileMissingError, StoreUnavailableError, or CorruptFileError if the file is shorter than expected.
     """
 
     def __init__(self, location: Location, name: str) -> None:
@@ -42,26 +41,22 @@ class FileRanges:
     def read(self, offset: int, size: int) -> bytes:
         data = self._location.read_range(self.name, offset, size)
         if len(data) != size:
-            raise CorruptFileError(
-                self.name, f"ends after {offset + len(data):,} bytes, in the middle of a piece"
-            )
+            raise CorruptFileError(self.name, f"is truncated after {offset + len(data):,} bytes")
         return data
 
     def read_into(self, offset: int, buffer: U8) -> None:
-        """Fill the buffer, uint8[n] contiguous, from `offset`."""
+        """Fill a contiguous uint8 buffer with the bytes at `offset`."""
         found = self._location.read_into(self.name, offset, buffer.data)
         if found != buffer.size:
-            raise CorruptFileError(
-                self.name, f"ends after {offset + found:,} bytes, in the middle of a piece"
-            )
+            raise CorruptFileError(self.name, f"is truncated after {offset + found:,} bytes")
 
 
-# Contains the footer of most bases, which saves one read.
+# This covers the footer of most base files, which saves one read.
 _TAIL_BYTES = 64 << 10
 
 
 class LoadedSection(NamedTuple):
-    """One section in memory. raw: uint8, its bytes. rows: writable views of raw."""
+    """A section in memory: its raw bytes, and its rows as writable views of those bytes."""
 
     table: str
     section: Section
@@ -70,11 +65,10 @@ class LoadedSection(NamedTuple):
 
 
 class BaseReader:
-    """An open base file. Its footer is verified at once, sections when they are read.
+    """An open base snapshot file. The footer is verified on opening, and each section when it is read.
 
-    The constructor, and every method that reads, raise CorruptFileError if the file is damaged or
-    is not the base its name says, ForeignFileError if it is of another version, FileMissingError,
-    StoreUnavailableError.
+    Reads raise CorruptFileError if the file is corrupt or does not match its name, ForeignFileError for
+    another format version, FileMissingError or StoreUnavailableError.
     """
 
     def __init__(self, location: Location, shard: int, at: Cursor) -> None:
@@ -85,8 +79,8 @@ class BaseReader:
         if (self._footer.shard, found) != (shard, at):
             raise CorruptFileError(
                 self.name,
-                f"is the base of shard {self._footer.shard} at epoch {found.epoch} of generation "
-                f"{found.generation}",
+                f"unexpectedly holds the base snapshot of shard {self._footer.shard} at epoch "
+                f"{found.epoch} of generation {found.generation}",
             )
 
     @property
@@ -123,10 +117,10 @@ class BaseReader:
         end_bucket: int = BUCKETS,
         tables: Collection[str] | None = None,
     ) -> Iterator[LoadedSection]:
-        """The non-empty sections that overlap [first_bucket, end_bucket), each whole, one by one.
+        """Yield the non-empty sections that overlap a bucket range, optionally of some tables only.
 
-        tables: only sections of these. The next section is read and verified while the caller works
-        on this one. Asking for the next section overwrites this one. Memory: two sections.
+        The next section is prefetched in the background, so two are in memory. Each section's buffer is
+        overwritten once the next one is requested.
         """
         wanted = [
             (name, section)
@@ -156,7 +150,7 @@ class BaseReader:
         end_bucket: int = BUCKETS,
         tables: Collection[str] | None = None,
     ) -> Iterator[tuple[str, TableDelta]]:
-        """The rows of those buckets with their table, section by section; see sections()."""
+        """Yield (table, rows) for exactly this bucket range, one section at a time. See sections()."""
         for loaded in self.sections(first_bucket, end_bucket, tables):
             section, rows = loaded.section, loaded.rows
             if section.first_bucket < first_bucket or section.end_bucket > end_bucket:
@@ -164,7 +158,7 @@ class BaseReader:
             yield loaded.table, rows
 
     def read_section(self, table: str, section: Section, buffer: U8) -> LoadedSection:
-        """One section, as a view of the beginning of `buffer`, into which it is read."""
+        """Read and verify one section into the start of `buffer`, and return views of it."""
         raw = buffer[: section.size_bytes]
         what = f"buckets {section.first_bucket} to {section.end_bucket - 1} of table {table!r}"
         self._read_checked(section.offset, raw, section.checksum, what)
@@ -184,7 +178,7 @@ class BaseReader:
     def _read_footer(self) -> Footer:
         size = self._ranges.size_bytes
         if size < base_format.PRELUDE_BYTES + base_format.TRAILER_BYTES:
-            raise CorruptFileError(self.name, f"{size} bytes are too few for a base")
+            raise CorruptFileError(self.name, f"is too short for a base snapshot ({size} bytes)")
         base_format.check_prelude(self.name, self._ranges.read(0, base_format.PRELUDE_BYTES))
         tail = self._ranges.read(max(0, size - _TAIL_BYTES), min(size, _TAIL_BYTES))
         trailer = tail[-base_format.TRAILER_BYTES :]
@@ -197,7 +191,7 @@ class BaseReader:
 
 
 def _columns(raw: U8, rows: int, shape: BaseTable) -> TableDelta:
-    """A section's arrays, as views of its bytes."""
+    """Return a section's arrays as views of its bytes."""
     at = 0
     columns: list[npt.NDArray[Any]] = []
     sizes = base_format.column_bytes(rows, shape.width, shape.state_width)

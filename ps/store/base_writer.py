@@ -1,4 +1,4 @@
-"""Writer of base files, section by section."""
+"""Write base snapshot files, one section at a time."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
 
 class BaseWriter:
-    """Writes a base: tables in order of names, sections in order of buckets, then finish().
+    """A context manager that writes a base file, with tables in name order and sections in bucket order.
 
-    A context manager: the file appears when the context is left without an error after finish(),
-    and not otherwise. Every method that writes raises StoreUnavailableError.
+    The file appears only if finish() is called and the context exits without an error. Writes may raise
+    StoreUnavailableError.
     """
 
     def __init__(self, location: Location, shard: int, at: Cursor) -> None:
@@ -57,21 +57,23 @@ class BaseWriter:
         traceback: TracebackType | None,
     ) -> bool | None:
         if kind is None and not self._finished:
-            error = RuntimeError("a base was left before it was finished")
+            error = RuntimeError("the base snapshot writer was closed before finish() was called")
             self._stack.__exit__(RuntimeError, error, None)
             raise error
         return self._stack.__exit__(kind, error, traceback)
 
     def begin_table(self, name: str, width: int, state_width: int) -> None:
-        """Begin a table, to which the next sections belong. Raises ShapeError if out of order."""
+        """Start the table that the next sections belong to. Raises ShapeError if it is out of order."""
         self._end_table()
         if self._footer.tables and name <= self._table:
-            raise ShapeError(f"table {name!r} after {self._table!r}: write them in order")
+            raise ShapeError(
+                f"table {name!r} cannot follow {self._table!r}; write tables in name order"
+            )
         self._table = name
         self._footer.tables[name] = BaseTable(width, state_width)
 
     def write_section(self, end_bucket: int, *pieces: TableDelta) -> None:
-        """Write the rows, given in pieces, of the buckets from the last section to end_bucket."""
+        """Write a section from pieces of rows, covering the buckets after the last section up to end_bucket."""
         shape = self._footer.tables[self._table]
         checksum = xxhash.xxh3_128()
         begin = self.written_bytes
@@ -82,21 +84,23 @@ class BaseWriter:
             for piece in pieces:
                 array = (piece.fids, piece.last_seen_s, piece.weights, piece.state)[column]
                 if array.size != piece.fids.size * widths[column]:
-                    raise ShapeError(f"table {self._table!r} is of {shape.width} weights")
+                    raise ShapeError(
+                        f"the rows do not match table {self._table!r}, which has {shape.width} weights"
+                    )
                 self._write(_raw(array), checksum)
             self._write(bytes(base_format.padded(size) - size), checksum)
         self._add(end_bucket, rows, begin, checksum.digest())
 
     def copy_section(self, end_bucket: int, loaded: LoadedSection) -> None:
-        """Copy a section of another base."""
+        """Copy a section from another base file."""
         begin = self.written_bytes
         self._write(loaded.raw.data)
         self._add(end_bucket, loaded.section.rows, begin, loaded.section.checksum)
 
     def finish(self, header: Block) -> int:
-        """Write the header of a base block at this file's cursor, and the footer; the file's bytes.
+        """Write the header and the footer, and return the file size in bytes.
 
-        Raises ShapeError if the header is of another shard or cursor.
+        Raises ShapeError if the header is not a base block for this file's shard and cursor.
         """
         self._end_table()
         if (header.base, header.shard, header.cursor) != (
@@ -104,7 +108,9 @@ class BaseWriter:
             self._footer.shard,
             self._footer.cursor,
         ):
-            raise ShapeError(f"header of shard {header.shard} at {header.cursor} for another base")
+            raise ShapeError(
+                f"the header of shard {header.shard} at {header.cursor} belongs to another base snapshot"
+            )
         checksum = xxhash.xxh3_128()
         begin = self.written_bytes
         for part in encoded_parts(header_of(header)):
@@ -141,5 +147,5 @@ class BaseWriter:
 
 
 def _raw(array: npt.NDArray[Any]) -> memoryview:
-    """The array's bytes; copied only if it is not contiguous."""
+    """Return the array's bytes, copying only if it is not contiguous."""
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data

@@ -1,4 +1,4 @@
-"""Block files: one sealed epoch of one shard each, encoded by ps.block.codec."""
+"""Read and write block files, each of which holds one block encoded by ps.block.codec."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
 
 
-# The same in every version of the format: see ps.block.codec.
+# These are the same in every format version (see ps.block.codec).
 _CHECKSUM_BYTES = 16
 _VERSION_AT = 4
 
 
 def read_block(location: Location, shard: int, at: Cursor, model: str | None = None) -> Block:
-    """The block of a shard that ends at a cursor; its arrays are read-only.
+    """Read the shard's block that ends at a cursor. Its arrays are read-only.
 
-    model: the fingerprint it must have; None: any. Raises CorruptFileError if the file is damaged
-    or is not the block its name says, ForeignFileError if it is of another version,
-    ForeignBlockError if it is of another model, FileMissingError, StoreUnavailableError.
+    Raises CorruptFileError if the file is corrupt or does not match its name, ForeignFileError for another
+    format version, ForeignBlockError if `model` is given and differs, FileMissingError or
+    StoreUnavailableError.
     """
     return read_block_sized(location, shard, at, model)[0]
 
@@ -40,7 +40,7 @@ def read_block(location: Location, shard: int, at: Cursor, model: str | None = N
 def read_block_sized(
     location: Location, shard: int, at: Cursor, model: str | None = None
 ) -> tuple[Block, int]:
-    """read_block(), with the file's size in bytes."""
+    """Read a block like read_block(), and also return the file size in bytes."""
     name = block_name(shard, at)
     data = location.read(name)
     try:
@@ -56,18 +56,18 @@ def read_block_sized(
     if (block.shard, block.cursor, block.base) != (shard, at, False):
         raise CorruptFileError(
             name,
-            f"holds {'the base' if block.base else 'the block'} of shard {block.shard} at epoch "
-            f"{block.epoch} of generation {block.generation}",
+            f"unexpectedly holds {'the base' if block.base else 'the block'} of shard {block.shard} at "
+            f"epoch {block.epoch} of generation {block.generation}",
         )
     if model is not None and block.model != model:
-        raise ForeignBlockError(f"{name} is of model {block.model}, not {model}")
+        raise ForeignBlockError(f"{name} belongs to model {block.model}, not {model}")
     return block, len(data)
 
 
 def write_block(location: Location, block: Block) -> int:
-    """Write an ordinary block under its name, piece by piece; the file's bytes.
+    """Write an incremental block to its file, and return the file size in bytes.
 
-    Raises ShapeError if its arrays disagree, StoreUnavailableError; then no file appears.
+    Raises ShapeError or StoreUnavailableError, in which case no file appears.
     """
     written = 0
 

@@ -1,4 +1,4 @@
-"""The catalog of a store: its checkpoints, and the files that each needs."""
+"""List and look up the checkpoints in a store, and the files that each one needs."""
 
 from __future__ import annotations
 
@@ -38,16 +38,17 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain, Snapshot
     from trilith.ps.stream import Positions
 
-# Concurrent reads of small files from a remote store.
+# The number of concurrent reads of small files from a remote store.
 _READERS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointInfo:
-    """One checkpoint, as listed. rows: over all tables. bytes_to_read: of its bases and blocks.
+    """A summary of one checkpoint.
 
-    pinned_by: names of the snapshots that keep it. missing_files: how many of its files are
-    missing.
+    rows: The total over all tables. bytes_to_read: The size of its bases and blocks.
+    pinned_by: The names of the snapshots that keep it. missing_files: The number of its files that are
+        missing.
     """
 
     at: Cursor
@@ -64,10 +65,10 @@ class CheckpointInfo:
 
 
 class Catalog:
-    """Reads a store's manifests, and caches them, since they never change. Owned by one thread.
+    """A caching reader of a store's checkpoint manifests. Not thread-safe.
 
-    A damaged manifest or snapshot is skipped and reported (faults()), never fatal. Every method
-    raises StoreUnavailableError.
+    Corrupt manifests and snapshots are skipped and reported by faults(). Methods may raise
+    StoreUnavailableError.
     """
 
     def __init__(self, location: Location) -> None:
@@ -77,14 +78,13 @@ class Catalog:
         self._description: ModelDescription | None = None
 
     def survey(self) -> Inventory:
-        """Everything that the store holds now."""
-        # List manifests before the files they name: a writer writes them in the other order.
+        """List all of the store's current files and manifests."""
+        # List manifests before the files that they reference, because writers use the opposite order.
         manifests, snapshots = self._manifest_files()
         faults: dict[str, str] = {}
         foreign: set[str] = set()
         found = self._read_all([*manifests, *snapshots], faults, foreign)
-        # A snapshot contains its manifest, and replaces a manifest's file that is missing or
-        # damaged.
+        # A snapshot contains its manifest, so it can stand in for a missing or corrupt manifest file.
         by_cursor = {
             found[name].at: found[name] for name in (*snapshots, *manifests) if name in found
         }
@@ -101,20 +101,20 @@ class Catalog:
         )
 
     def positions(self) -> list[Positions]:
-        """Those of all checkpoints, whether their files are there or not."""
+        """Return the stream positions of all checkpoints, including those with missing files."""
         names = [name for files in self._manifest_files() for name in files]
         return [manifest.positions for manifest in self._read_all(names, {}, set()).values()]
 
     def checkpoints(self) -> list[CheckpointInfo]:
-        """The checkpoints, newest last."""
+        """Return the checkpoints, oldest first."""
         return checkpoints_of(self.survey())
 
     def faults(self) -> dict[str, str]:
-        """What is wrong with unreadable manifests and snapshots, by name of the file."""
+        """Return the error of each unreadable manifest or snapshot, by file name."""
         return dict(self.survey().faults)
 
     def read(self, at: Cursor) -> Manifest:
-        """A full manifest. Raises NoCheckpointError, CorruptFileError, ForeignFileError."""
+        """Read a full manifest. Raises NoCheckpointError, CorruptFileError or ForeignFileError."""
         name = manifest_name(at)
         try:
             return decode_manifest(self.location.read(name), name)
@@ -127,10 +127,9 @@ class Catalog:
             raise self._no_checkpoint(at.epoch) from error
 
     def read_epoch(self, epoch: int) -> Manifest:
-        """The checkpoint of an epoch, of the newest generation that has one.
+        """Read an epoch's checkpoint from the newest generation that has it.
 
-        Raises NoCheckpointError, which names the nearest epochs, CorruptFileError,
-        ForeignFileError.
+        Raises CorruptFileError, ForeignFileError, or NoCheckpointError with the nearest epochs.
         """
         known = self._cursors(MANIFESTS) + list(self.survey().pins.values())
         for at in newest_first(at for at in known if at.epoch == epoch):
@@ -138,18 +137,15 @@ class Catalog:
         raise self._no_checkpoint(epoch)
 
     def named(self, which: str) -> Manifest:
-        """The checkpoint find() finds. If files it names are damaged and others can replace them, it names those.
+        """Read the checkpoint for a snapshot name or epoch, substituting for missing files where possible.
 
-        Raises NoCheckpointError, CorruptFileError, ForeignFileError.
+        Raises NoCheckpointError, CorruptFileError or ForeignFileError.
         """
         manifest = self.read(self.find(which))
         return self.chain_without(manifest, ()) or manifest
 
     def find(self, which: str) -> Cursor:
-        """The checkpoint of a snapshot, or of an epoch in the newest generation that has it.
-
-        Raises NoCheckpointError.
-        """
+        """Resolve a snapshot name or epoch number to its newest checkpoint. Raises NoCheckpointError."""
         inventory = self.survey()
         if which in inventory.pins:
             return inventory.pins[which]
@@ -161,27 +157,26 @@ class Catalog:
         have = f"epochs {epochs[0]} to {epochs[-1]}" if epochs else "no checkpoint"
         named = f", and snapshots {', '.join(sorted(inventory.pins))}" if inventory.pins else ""
         raise NoCheckpointError(
-            f"store {self.location.url} has no checkpoint {which!r}; it has {have}{named}: see "
-            "ps-admin list"
+            f"store {self.location.url} has no checkpoint {which!r}; it has {have}{named} (see ps-admin "
+            "list)"
         )
 
     def newest_cursor(self) -> Cursor:
-        """The highest epoch and generation of any file, damaged or not; (0, 0) if empty."""
+        """Return the highest epoch and generation of any file, even a corrupt one, or (0, 0) if none."""
         seen = [at for folder in (BLOCKS, BASES, MANIFESTS) for at in self._cursors(folder)]
         generations = [at.generation for at in seen] + self._fencing_tokens()
         return Cursor(max((at.epoch for at in seen), default=0), max(generations, default=0))
 
     def chain_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
-        """The same checkpoint restored from undamaged files; None if impossible. See Inventory."""
+        """Return a manifest for the same checkpoint that avoids the damaged files, or None if impossible."""
         return self.survey().chain_without(manifest, damaged)
 
     def newest_whole(
         self, damaged: Collection[str] = (), *, at_most: Cursor | None = None
     ) -> Manifest | None:
-        """The newest checkpoint that can be restored without the damaged files, if any.
+        """Return the newest checkpoint, up to `at_most`, that can be restored, or None.
 
-        damaged: files found to be damaged; missing files need not be named. A checkpoint whose
-        manifest is damaged does not count. at_most: skip newer checkpoints.
+        damaged: Files that are known to be corrupt. Missing files and corrupt manifests are detected here.
         """
         newest = None if damaged or at_most is not None else self._newest_if_whole()
         if newest is not None:
@@ -197,11 +192,11 @@ class Catalog:
                 return None
             try:
                 return replace(found, worker=self.read(found.at).worker)
-            except (NoCheckpointError, CorruptFileError):  # since the survey
+            except (NoCheckpointError, CorruptFileError):  # lost since the listing
                 gone.add(found.at)
 
     def _newest_if_whole(self) -> Manifest | None:
-        """The newest manifest if it misses no file: the common case, without a survey."""
+        """Return the newest manifest if all its files exist. This common case needs no full survey."""
         known = self._cursors(MANIFESTS)
         pinned = [snapshot.manifest.at for snapshot in self.snapshots()]
         if not known or newest_first(known)[0] != newest_first(known + pinned)[0]:
@@ -216,7 +211,7 @@ class Catalog:
         return None if there.missing(manifest) else manifest
 
     def _manifest_files(self) -> tuple[dict[str, FileInfo], dict[str, FileInfo]]:
-        """The files of manifests and of snapshots, by name."""
+        """List the manifest files and the snapshot files, by name."""
         listed = {i.name: i for i in self.location.list(MANIFESTS)}
         manifests = {n: i for n, i in listed.items() if n == manifest_name(_cursor(n))}
         snapshots = {i.name: i for i in self.location.list(SNAPSHOTS) if snapshot_of(i.name)}
@@ -229,7 +224,7 @@ class Catalog:
     def _read_all(
         self, names: list[str], faults: dict[str, str], foreign: set[str]
     ) -> dict[str, Manifest]:
-        """The manifests in manifest and snapshot files, without their `worker`."""
+        """Read the manifests in these manifest and snapshot files, dropping their `worker` state."""
 
         def read(name: str) -> Manifest | CorruptFileError | ForeignFileError | None:
             try:
@@ -242,7 +237,7 @@ class Catalog:
             except (CorruptFileError, ForeignFileError) as error:
                 return error
 
-        # A snapshot's name may be reused for another checkpoint; a manifest's never is.
+        # A snapshot name may be reused for another checkpoint, so only manifest files stay cached.
         listed = {name for name in names if snapshot_of(name) is None}
         self._manifests = {name: c for name, c in self._manifests.items() if name in listed}
         wanted = [name for name in names if name not in self._manifests]
@@ -262,7 +257,7 @@ class Catalog:
         return self._manifests
 
     def _compact(self, manifest: Manifest) -> Manifest:
-        """The manifest, sharing objects with the ones before it: there may be thousands."""
+        """Share a manifest's objects with earlier manifests to save memory, as there may be thousands."""
         if manifest.description == self._description:
             manifest = replace(manifest, description=self._description)
         self._description = manifest.description
@@ -297,7 +292,7 @@ class Catalog:
         return None
 
     def snapshots(self) -> Iterator[Snapshot]:
-        """The readable snapshots."""
+        """Yield the readable snapshots."""
         for info in self.location.list(SNAPSHOTS):
             try:
                 yield decode_snapshot(self.location.read(info.name), info.name)
@@ -317,7 +312,7 @@ class Catalog:
 
 
 def checkpoints_of(inventory: Inventory) -> list[CheckpointInfo]:
-    """The checkpoints of an inventory, newest last."""
+    """Summarize the checkpoints of an inventory, oldest first."""
     pinned: dict[Cursor, list[str]] = {}
     for name, at in sorted(inventory.pins.items()):
         pinned.setdefault(at, []).append(name)
@@ -350,7 +345,7 @@ def checkpoints_of(inventory: Inventory) -> list[CheckpointInfo]:
 def _reach(
     inventory: Inventory, previous: tuple[ShardChain, int, int] | None, chain: ShardChain
 ) -> tuple[ShardChain, int, int]:
-    """(chain, bytes of its files that exist, number of files that do not)."""
+    """Return the chain, the total size of its existing files, and the number of missing files."""
     added = None if previous is None else blocks_added(previous[0], chain)
     if previous is None or added is None:
         base = (0 if chain.base is None else inventory.bases.get((chain.shard, chain.base)),)

@@ -1,4 +1,4 @@
-"""Readers of a checkpoint: one shard's chain, or all shards' rows by bucket. Builds no table."""
+"""Read a checkpoint's files by shard or by bucket range, without building tables in memory."""
 
 from __future__ import annotations
 
@@ -23,14 +23,12 @@ if TYPE_CHECKING:
 
 
 class ChainReader:
-    """Reads the files of one shard's chain: its base, then its blocks in order.
+    """A reader of one shard's chain, which is its base snapshot followed by its blocks.
 
-    models: the known fingerprints by generation; every file read is checked against them and adds
-    to them. A job changes only between generations, so a file of another model than the rest of its
-    generation is another store's.
-
-    Raises CorruptFileError if a file is damaged, another model's, or does not follow the one before
-    it, and whatever else BaseReader and read_block raise.
+    models: The known model fingerprints by generation, which each file is checked against and added to. A job
+        changes only between generations, so a mismatch means that the file came from another store.
+    Raises CorruptFileError for a mismatched or out-of-order file, and the errors of BaseReader and
+    read_block.
     """
 
     def __init__(
@@ -44,11 +42,11 @@ class ChainReader:
             self._check_model(self.base.name, chain.base, self.base.model)
 
     def blocks(self) -> Iterator[Block]:
-        """The blocks, each read and verified when it is asked for."""
+        """Yield the chain's blocks, reading and verifying each on demand."""
         return (block for block, _ in self.sized_blocks())
 
     def sized_blocks(self) -> Iterator[tuple[Block, int]]:
-        """blocks(), each with the size of its file in bytes."""
+        """Yield the chain's blocks with their file sizes in bytes."""
         cursor = self.chain.base
         for at in self.chain.blocks:
             block, size_bytes = read_block_sized(self._location, self.chain.shard, at)
@@ -57,9 +55,13 @@ class ChainReader:
             if block.follows != cursor and (cursor is not None or block.follows.epoch != 0):
                 raise CorruptFileError(
                     name,
-                    f"follows epoch {block.follows.epoch} of generation "
-                    f"{block.follows.generation}, and is read after "
-                    + (f"epoch {cursor.epoch} of {cursor.generation}" if cursor else "nothing"),
+                    f"follows epoch {block.follows.epoch} of generation {block.follows.generation}, but "
+                    "is listed after "
+                    + (
+                        f"epoch {cursor.epoch} of generation {cursor.generation}"
+                        if cursor
+                        else "nothing"
+                    ),
                 )
             cursor = at
             yield block, size_bytes
@@ -69,7 +71,7 @@ class ChainReader:
         if known != model:
             raise CorruptFileError(
                 name,
-                f"is of model {model}, and generation {at.generation} of {known}",
+                f"belongs to model {model}, but generation {at.generation} belongs to model {known}",
             )
 
     def block_bytes(self) -> int:
@@ -80,7 +82,7 @@ class ChainReader:
         return self.block_bytes() + (0 if self.base is None else self.base.size_bytes)
 
     def header(self) -> Block | None:
-        """The header at the chain's cursor; None if nothing was sealed. Reads every block."""
+        """Read all blocks and return the header at the chain's end, or None if the chain is empty."""
         header = None if self.base is None else self.base.header
         for block in self.blocks():
             header = fold_onto_base(header, block)
@@ -88,10 +90,10 @@ class ChainReader:
 
 
 class CheckpointReader:
-    """Reads one checkpoint: bases by section, blocks whole, one after another.
+    """A reader of one checkpoint's rows and dense variables across all shards.
 
-    Rows are as stored: an expired row is included until it was freed. Every method that reads
-    raises what BaseReader and read_block raise, and ShapeError if a table changed its shape.
+    Expired rows that were not yet freed are included. Reads raise the errors of BaseReader and read_block,
+    and ShapeError if a table's shape changes within a chain.
     """
 
     def __init__(self, location: Location, manifest: Manifest) -> None:
@@ -105,14 +107,14 @@ class CheckpointReader:
         self._headers: dict[int, Block | None] = {}
 
     def shard_of(self, bucket: int) -> int:
-        """The shard that owns a bucket."""
+        """Return the shard that owns a bucket."""
         return next(i for i, (_, own) in enumerate(self.chains) if own.first <= bucket < own.end)
 
     def size_bytes(self) -> int:
         return sum(chain.size_bytes() for chain, _ in self.chains)
 
     def header(self, shard: int) -> Block | None:
-        """One shard's header; None if it had sealed nothing."""
+        """Return a shard's header, or None if the shard had sealed nothing."""
         if shard not in self._headers:
             self._headers[shard] = self.chains[shard][0].header()
         return self._headers[shard]
@@ -125,7 +127,7 @@ class CheckpointReader:
     def rows(
         self, first_bucket: int, end_bucket: int, tables: Collection[str] | None = None
     ) -> dict[str, TableDelta]:
-        """The rows of those buckets by table, in order of their fids; removed is empty."""
+        """Return each table's rows in a bucket range, sorted by fid."""
         wanted = BucketRange(first_bucket, end_bucket)
         parts: dict[str, list[TableDelta]] = {}
         for shard, (chain, own) in enumerate(self.chains):
@@ -137,7 +139,7 @@ class CheckpointReader:
                     # The next section overwrites this one.
                     parts.setdefault(name, []).append(_copied(rows))
             for block in chain.blocks():
-                # The blocks are being read, so fold the header on the way.
+                # Fold the header now, to avoid reading the blocks again.
                 header = fold_onto_base(header, block) if shard not in self._headers else None
                 for name, rows in block.tables.items():
                     if tables is None or name in tables:
@@ -147,13 +149,13 @@ class CheckpointReader:
 
 
 def bucket_windows(size_bytes: int, memory_bytes: int) -> Iterator[BucketRange]:
-    """All buckets in ranges, each of about memory_bytes at most if size_bytes are spread evenly."""
+    """Split all buckets into ranges of about memory_bytes each, assuming size_bytes spread evenly."""
     count = min(BUCKETS, max(1, -(-size_bytes // max(1, memory_bytes))))
     yield from bucket_ranges(count)
 
 
 def _own(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDelta:
-    """Copies of the rows of those buckets, which keep no other memory alive."""
+    """Copy the rows in a bucket range, so that they keep no larger buffer alive."""
     inside = in_buckets(rows, first_bucket, end_bucket)
     return _copied(inside) if inside is rows else inside
 
@@ -171,6 +173,8 @@ def _copied(rows: TableDelta) -> TableDelta:
 def _together(name: str, parts: list[TableDelta]) -> TableDelta:
     shapes = {(rows.weights.shape[1], rows.state.shape[1]) for rows in parts}
     if len(shapes) > 1:
-        raise ShapeError(f"table {name!r} changed its shape along the chain: {sorted(shapes)}")
+        raise ShapeError(
+            f"table {name!r} has different row shapes within one checkpoint: {sorted(shapes)}"
+        )
     rows = newest(parts)
     return replace(rows, removed=rows.removed[:0])

@@ -1,4 +1,4 @@
-"""Compaction: turns a shard's base and the blocks after it into one new base, beside training."""
+"""Compact a shard's base snapshot and later blocks into a new base snapshot, while training continues."""
 
 from __future__ import annotations
 
@@ -23,19 +23,18 @@ def compact(
     memory_bytes: int,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> int:
-    """Write the base at a chain's cursor; its bytes, or 0 if the chain is only a base already.
+    """Write a base snapshot at a chain's cursor. Return its size, or 0 if the chain has no blocks.
 
-    The base is complete before anything can name it; nothing else is written or deleted.
-    memory_bytes: for the blocks' changes (ps.store.rebase). on_progress: called with the bytes
-    written so far, and the estimated total.
-
-    Raises CorruptFileError, ForeignFileError, FileMissingError if the chain cannot be read,
-    ShapeError if a table changed its shape, SpecError if the chain is empty, StoreUnavailableError;
-    then no file appears.
+    The file appears atomically, and nothing else is written or deleted. Raises the errors of ChainReader,
+    ShapeError if a table changed shape, and SpecError for an empty chain.
+    memory_bytes: The budget for the blocks' changes (ps.store.rebase).
+    on_progress: Called with the bytes written so far and the estimated total.
     """
     if not chain.blocks:
         if chain.base is None:
-            raise SpecError(f"shard {chain.shard} has sealed nothing; there is nothing to compact")
+            raise SpecError(
+                f"shard {chain.shard} has no saved blocks, so there is nothing to compact"
+            )
         return 0
     source = ChainReader(location, chain)
     about_bytes = source.block_bytes() if source.base is None else source.base.size_bytes
@@ -58,5 +57,5 @@ def compact(
 def _only_header(sources: Sequence[Source]) -> Block:
     header = sources[0].header
     if header is None:
-        raise SpecError("the chain is empty")  # compact() has checked
+        raise SpecError("the chain is empty")  # compact() has ruled this out
     return header

@@ -1,13 +1,12 @@
-"""Exclusive creation on a remote store: of several callers one succeeds, whatever the store can do.
+"""Create a file on a remote store exclusively, so that at most one of several callers succeeds.
 
-Most stores create a file on the condition that there is none: S3 and Azure by If-None-Match, Google Cloud Storage by a
-generation. Some that speak S3 refuse the condition, others ignore it without a word. So the first file is written
-twice: a store that heeds the condition refuses the second time.
+Most stores support conditional writes: S3 and Azure by If-None-Match, Google Cloud Storage by generation.
+Some S3-compatible stores reject the condition or silently ignore it. So the first file is written twice, and
+a store that honors the condition rejects the second write.
 
-Where it is not heeded, a file counts as created if it still holds the caller's data SETTLE_S after it was written. It
-must be written within SETTLE_S of the moment in which it was seen to be missing, or the caller gives up. So a caller
-who replaces another's file does it before the other looks, and two never succeed. That takes a store that answers a
-read with what was written last, and nothing else.
+Without conditional writes, a caller succeeds if the file still holds its data SETTLE_S after writing. The
+write must finish within SETTLE_S of seeing the file missing, so any overwrite happens before the other caller
+checks. This needs only read-after-write consistency.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ if TYPE_CHECKING:
 
 SETTLE_S = 3.0
 
-# Two equal answers settle what a store does with the condition; one may be a fault that passes.
+# Two equal results establish how a store treats the condition. A single one may be a transient error.
 _MOST_ATTEMPTS = 4
-# Pauses before a write is repeated that met another at the same moment.
+# The delays before retrying a write that conflicted with a concurrent one.
 _PAUSES_S = (0.1, 0.3, 1.0)
 
 
@@ -42,7 +41,7 @@ class _Answer(Enum):
 
 
 class ExclusiveCreation:
-    """Creates files on one store. Safe to use from several threads. wait: stands still for so many seconds."""
+    """A thread-safe creator of exclusive files on one remote store. `wait` is the sleep function."""
 
     def __init__(
         self,
@@ -53,11 +52,11 @@ class ExclusiveCreation:
         self._remote = remote
         self._clock = clock or SystemClock()
         self._wait = wait or threading.Event().wait
-        # As far as is known; what is heeded once always is.
+        # Once the store is seen to honor the condition, it is assumed to always do so.
         self._heeds_condition = False
 
     def create(self, name: str, path: str, data: bytes) -> bool:
-        """Write a file that does not exist; False if it does, with other data. Raises StoreUnavailableError."""
+        """Create a file, or return False if it exists with other data. Raises StoreUnavailableError."""
         if self._heeds_condition:
             answer = self._put_if_new(name, path, data)
             return answer is _Answer.WRITTEN or self._holds(name, path, data)
@@ -71,15 +70,15 @@ class ExclusiveCreation:
         took_s = self._clock.monotonic_s() - began_s
         if took_s > SETTLE_S:
             raise StoreUnavailableError(
-                f"{self._remote.url}/{name} took {took_s:.1f} s to write. This store does not heed If-None-Match, so "
-                f"that only a file written within {SETTLE_S:g} s is sure to be nobody else's: try again once it "
-                "answers faster, or use a store that heeds it"
+                f"{self._remote.url}/{name} took {took_s:.1f} s to write. This store does not support "
+                f"If-None-Match, so a write must finish within {SETTLE_S:g} s to be exclusive. Try "
+                "again when the store responds faster, or use a store that supports conditional writes"
             )
         self._wait(SETTLE_S)
         return self._holds(name, path, data)
 
     def _is_condition_heeded(self, name: str, path: str, data: bytes) -> bool:
-        """Write the file until the store refuses because it exists, or has answered otherwise twice."""
+        """Write the file repeatedly, and return whether the store rejects it because it exists."""
         before = None
         for _ in range(_MOST_ATTEMPTS):
             answer = self._put_if_new(name, path, data)
@@ -101,11 +100,11 @@ class ExclusiveCreation:
                     return _Answer.EXISTS
                 except OSError as error:
                     status = http_status(error)
-                    if status == 412:  # the condition does not hold
+                    if status == 412:  # precondition failed
                         return _Answer.EXISTS
-                    if status in {400, 405, 501}:  # a header that the server does not know
+                    if status in {400, 405, 501}:  # the server does not support the header
                         return _Answer.UNKNOWN_CONDITION
-                    if status != 409 or pause_s is None:  # 409: another write at the same moment
+                    if status != 409 or pause_s is None:  # 409: a concurrent write
                         raise
                     self._wait(pause_s)
                 else:
@@ -115,14 +114,14 @@ class ExclusiveCreation:
         try:
             return remote.call(name, "written", put)
         except StoreUnavailableError:
-            # The answer may have been lost, not the file.
+            # The write may have succeeded although its response was lost.
             with suppress(StoreUnavailableError):
                 if self._holds(name, path, data):
                     return _Answer.WRITTEN
             raise
 
     def _holds(self, name: str, path: str, data: bytes) -> bool:
-        """Whether the file is there and has these data."""
+        """Return whether the file exists with exactly this data."""
         try:
             found: bytes = self._remote.call(
                 name, "read", lambda: self._remote.fs.cat_file(path), len(data)

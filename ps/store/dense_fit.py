@@ -1,11 +1,11 @@
-"""Dense variables of a checkpoint, fitted to a job whose features are others or in another order.
+"""Adapt a checkpoint's dense variables to a job whose features were added, removed or reordered.
 
-An axis of a dense variable may consist of named parts: the inputs of a first layer, one part for each
-feature. What was learned of a part goes where the job has that part now, with its optimizer state; a part
-that is gone is dropped. A new part begins as in a new model if it reads rows, which are close to zero then;
-from zero it would learn slowly (added to a DCN-v2 under AdaGrad, a feature that decides the label was of no
-use for 60 batches, and so at once). A part that reads a number begins at zero: numbers may be large, and
-their weights learn from the first example on.
+An axis of a dense variable may have named parts, such as one per input feature of a first layer. Each part's
+weights and optimizer state move to its new position, and removed parts are dropped.
+
+A new part for an embedding gets the usual initialization, since new embeddings are near zero. From zero it
+would learn slowly: a decisive feature added to a DCN-v2 with AdaGrad took 60 batches to help. A new part for
+a numeric input starts at zero, because inputs may be large and the weights learn from the first example.
 """
 
 from __future__ import annotations
@@ -29,10 +29,7 @@ if TYPE_CHECKING:
 
 
 class PartNames:
-    """Which part of the store a part of the job goes on with.
-
-    Renamed features go on with the old one's part, features that are reset with none.
-    """
+    """A mapping from the job's parts to the stored parts, which accounts for renamed and reset features."""
 
     def __init__(
         self, stored: Features | None, job: Features | None, reset: Collection[str]
@@ -44,26 +41,25 @@ class PartNames:
         self._numbers = frozenset(one.name for one in job or () if one.slot is None)
 
     def is_number(self, part: str) -> bool:
-        """Whether a part of the job reads a number, and not the rows of a feature."""
+        """Return whether a part reads a numeric input rather than an embedding."""
         return part.rpartition("\t")[2] in self._numbers
 
     def before(self, part: str) -> str | None:
-        """The name in the store of a part of the job; None: it begins afresh."""
+        """Return a part's name in the store, or None if its feature is reset."""
         made, tab, feature = part.rpartition("\t")
         if feature in self._reset:
             return None
         return f"{made}{tab}{self._names.get(feature, feature)}"
 
 
-# Along one axis: indices of the job's variable, and those of the stored one that go there.
+# For one axis, indexes into the job's variable and the matching indexes into the stored one.
 _Axis = tuple["I64", "I64"]
 
 
 class DenseFit:
-    """Fits the dense variables of one checkpoint to a job.
+    """A callable that adapts a checkpoint's dense variables to the given shards of a job.
 
-    specs: of any of the job's shards; only their own variables are fitted. A variable that cannot be
-    fitted is left as it is: ps.store.description.differences() refuses it.
+    A variable that cannot be adapted is left unchanged, and ps.store.differences.differences() rejects it.
     """
 
     def __init__(
@@ -83,11 +79,11 @@ class DenseFit:
 
     @property
     def changed(self) -> frozenset[str]:
-        """Names of the variables that are not taken over as they are."""
+        """The names of the variables that need to be adapted."""
         return frozenset(self._fits)
 
     def __call__(self, name: str, stored: DenseDelta) -> DenseDelta:
-        """A stored variable as the job has it; `stored` itself where nothing changed."""
+        """Return a stored variable in the job's layout, or `stored` itself if nothing changed."""
         if name not in self._fits:
             return stored
         spec, axes = self._fits[name]
@@ -98,15 +94,15 @@ class DenseFit:
             _by_element(begun, by_element), _by_element(stored, by_element), strict=True
         ):
             new[into] = old[out_of]
-        # The rest is of the variable as a whole, as the number of its steps.
+        # The remaining state, such as the step count, belongs to the whole variable.
         begun.state[by_element * begun.weights.size :] = stored.state[
             by_element * stored.weights.size :
         ]
         return begun
 
     def _begun(self, spec: DenseSpec) -> DenseDelta:
-        """The variable as it is where nothing has been learned."""
-        # Imported here: its kernels take longer to import than an offline command may take in all.
+        """Return the variable's initial value, with zeros for the parts that read numeric inputs."""
+        # Imported lazily, because loading its kernels is too slow for offline commands.
         from trilith.ps.dense import DenseStore
 
         begun, at_zero = (
@@ -128,14 +124,14 @@ class DenseFit:
 
 
 def can_fit(stored: DenseDescription, job: DenseDescription, names: PartNames) -> bool:
-    """Whether a stored variable can go on as the job's: something of it is kept, and all that is fits."""
+    """Return whether a stored variable can be adapted: it must share parts, all of unchanged size."""
     return _axes(stored, job, names) is not None
 
 
 def _axes(
     stored: DenseDescription, job: DenseSpec | DenseDescription, names: PartNames
 ) -> list[_Axis] | None:
-    """How the stored variable goes into the job's, axis by axis; None: it does not."""
+    """Return the index mapping of each axis, or None if the variable cannot be adapted."""
     if len(stored.shape) != len(job.shape):
         return None
     axes = []
@@ -156,7 +152,7 @@ def _axes(
 
 
 def _matched(stored: Parts, job: Parts, names: PartNames) -> _Axis | None:
-    """The indices of the parts that both have; None: there are none, or one has another extent."""
+    """Return the indexes of the shared parts, or None if there are none or one has changed size."""
     before = {name: (begin, extent) for name, begin, extent in _with_begins(stored)}
     into, out_of = [], []
     for name, begin, extent in _with_begins(job):
@@ -181,18 +177,18 @@ def _with_begins(parts: Parts) -> Iterator[tuple[str, int, int]]:
 
 
 def _is_whole(extent_before: int, extent: int, axis: _Axis) -> bool:
-    """Whether an axis is taken over as it is."""
+    """Return whether an axis is unchanged."""
     every = np.arange(extent)
     return extent_before == extent and all(np.array_equal(side, every) for side in axis)
 
 
 def _states_by_element(spec: DenseSpec) -> int:
-    """How many states the optimizer keeps for each weight."""
+    """Return the number of optimizer state values per weight."""
     return spec.optimizer.state_width(3) - spec.optimizer.state_width(2)
 
 
 def _by_element(variable: DenseDelta, states: int) -> list[F32]:
-    """The weights, and every state that the optimizer keeps for each of them, as views of one shape."""
+    """Return the weights and each per-weight optimizer state, as views with the same shape."""
     weights = variable.weights
     kept = variable.state[: states * weights.size].reshape(states, *weights.shape)
     return [weights, *kept]

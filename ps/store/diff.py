@@ -1,4 +1,4 @@
-"""Differences between two checkpoints of a store: rows, weights, dense variables, positions."""
+"""Compare the rows, dense variables and stream positions of two checkpoints."""
 
 from __future__ import annotations
 
@@ -23,11 +23,10 @@ _DEFAULT_MEMORY_BYTES = 256 << 20
 
 @dataclass(frozen=True, slots=True)
 class TableDiff:
-    """One table. changed: rows in both checkpoints whose weights, state or last_seen_s differ.
+    """The differences in one table between two checkpoints.
 
-    largest_change: the largest absolute change of one weight of such a row, 0 if none changed;
-    largest_fid: that row's fid. If the width differs, all rows in both count as changed, and both
-    are None.
+    changed: Shared rows whose weights, state or last_seen_s differ, or all shared rows if the width differs.
+    largest_change, largest_fid: The largest absolute weight change and its fid, or None if the width differs.
     """
 
     table: str
@@ -42,9 +41,10 @@ class TableDiff:
 
 @dataclass(frozen=True, slots=True)
 class DenseDiff:
-    """One dense variable. largest_change: of one weight; None if shapes differ or one is missing.
+    """The difference in one dense variable between two checkpoints.
 
-    If only the optimizer's state differs, the variable is changed, with a largest change of 0.
+    largest_change: The largest weight change. It is 0 if only optimizer state differs, None if not
+        comparable.
     """
 
     variable: str
@@ -54,10 +54,9 @@ class DenseDiff:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointDiff:
-    """What changed from checkpoint `before` to `after`.
+    """The differences between two checkpoints.
 
-    positions: (before, after) by partition, if they differ; None: the checkpoint lacks the
-    partition.
+    positions: The (before, after) offsets of each partition that differs, with None for a missing partition.
     """
 
     before_epoch: int
@@ -77,15 +76,14 @@ def diff_checkpoints(
     memory_bytes: int = _DEFAULT_MEMORY_BYTES,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> CheckpointDiff:
-    """What changed from one checkpoint to another; their numbers of shards may differ.
+    """Compare two checkpoints, which may have different numbers of shards.
 
-    memory_bytes: approximate memory of the rows compared at a time; every such step reads all
-    blocks. on_progress: called with the buckets compared so far, and their total. Raises what
-    ps.store.checkpoint_reader raises.
+    memory_bytes: The approximate budget for the rows compared in one pass. Each pass reads all blocks.
+    on_progress: Called with the buckets compared so far and the total. Raises the errors of CheckpointReader.
     """
     readers = CheckpointReader(location, before), CheckpointReader(location, after)
     tables: dict[str, TableDiff] = {}
-    # Rows exist three times: as read, merged, and in order.
+    # Rows are held three times: as read, merged and sorted.
     memory_needed = 3 * sum(reader.size_bytes() for reader in readers)
     for window in bucket_windows(memory_needed, memory_bytes):
         old, new = (reader.rows(*window) for reader in readers)
@@ -110,7 +108,7 @@ def diff_checkpoints(
 
 
 def _compared(so_far: TableDiff, old: TableDelta | None, new: TableDelta | None) -> TableDiff:
-    """A table's differences so far, plus those among more rows, in order of fids."""
+    """Add the differences between two fid-sorted sets of rows to a table's running totals."""
     old = _or_none(old, new)
     new = _or_none(new, old)
     both, at_old, at_new = np.intersect1d(
@@ -150,7 +148,7 @@ def _or_none(rows: TableDelta | None, other: TableDelta | None) -> TableDelta:
 
 
 def _distance(left: np.ndarray, right: np.ndarray) -> np.ndarray:
-    """Absolute differences; infinite where only one side is NaN."""
+    """Return the absolute differences, with infinity where only one side is NaN."""
     with np.errstate(invalid="ignore", over="ignore"):
         far: np.ndarray = np.abs(left.astype(np.float64) - right)
     far[np.isnan(far)] = np.inf

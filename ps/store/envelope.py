@@ -1,9 +1,9 @@
-"""Records: the small files of a store, which are leases, manifests, snapshots and its identity.
+"""The container format of a store's small files: leases, manifests, snapshots and its identity.
 
     magic 4 | version u16 | kind u16 | payload bytes u32 | payload (msgpack) | xxh3-128
 
-In every version of the format the checksum covers everything before it, which distinguishes a
-record of another version from a damaged one. Nothing is unpickled.
+In every format version, the checksum covers everything before it. That distinguishes a record of another
+version from a corrupt one. Decoding uses no pickle.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from trilith.base.errors import CorruptFileError, ForeignFileError
 
 MAGIC = b"TLRC"
 VERSION = 2
-# Version 1 differs in its manifests' fields alone (ps.store.manifest).
+# Version 1 differs only in the fields of manifests (ps.store.manifest).
 _OLDEST_VERSION = 1
 
 _PRELUDE = struct.Struct("<4sHHI")
@@ -26,7 +26,7 @@ _CHECKSUM_BYTES = 16
 
 
 class Kind(IntEnum):
-    """Kinds of record. The numbers are part of the format."""
+    """The type of a record file. The numbers are part of the format."""
 
     IDENTITY = 1
     LEASE = 2
@@ -36,38 +36,38 @@ class Kind(IntEnum):
 
 
 def seal_record(kind: Kind, fields: list[object]) -> bytes:
-    """A record's bytes; equal fields give equal bytes."""
+    """Serialize a record deterministically."""
     payload: bytes = msgpack.packb(fields)
     content = _PRELUDE.pack(MAGIC, VERSION, kind, len(payload)) + payload
     return content + xxhash.xxh3_128_digest(content)
 
 
 def open_record(kind: Kind, data: bytes, name: str) -> object:
-    """The fields given to seal_record(), as msgpack returns them. name: the file's, for messages.
+    """Verify a record and return its fields. `name` is the file name for error messages.
 
-    Raises CorruptFileError if the bytes are not a whole, unaltered record of that kind,
-    ForeignFileError if they are a record of another version; nothing else, whatever the bytes.
+    Raises only CorruptFileError for invalid bytes or another kind, or ForeignFileError for another version.
     """
     if len(data) < _PRELUDE.size + _CHECKSUM_BYTES:
-        raise CorruptFileError(name, f"{len(data)} bytes are too few for a record")
+        raise CorruptFileError(name, f"is too short for a record ({len(data)} bytes)")
     magic, version, found_kind, payload_bytes = _PRELUDE.unpack_from(data)
     if magic != MAGIC:
         raise CorruptFileError(name, f"begins with {magic!r}, expected {MAGIC!r}")
     whole = _PRELUDE.size + payload_bytes + _CHECKSUM_BYTES
     is_known = _OLDEST_VERSION <= version <= VERSION
     if is_known and len(data) < whole:
-        raise CorruptFileError(name, f"cut short: {len(data):,} of {whole:,} bytes are there")
+        raise CorruptFileError(name, f"is truncated: it has {len(data):,} of {whole:,} bytes")
     content, said = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     found = xxhash.xxh3_128_digest(content)
     if found != said:
         raise CorruptFileError(
-            name, f"{len(data)} bytes have checksum {found.hex()}, the file says {said.hex()}"
+            name, f"its {len(data)} bytes have checksum {found.hex()}, expected {said.hex()}"
         )
     if not is_known:
         raise ForeignFileError(name, version, VERSION)
     if len(content) - _PRELUDE.size != payload_bytes:
         raise CorruptFileError(
-            name, f"has a payload of {len(content) - _PRELUDE.size} bytes, it says {payload_bytes}"
+            name,
+            f"has a payload of {len(content) - _PRELUDE.size} bytes, but declares {payload_bytes}",
         )
     if found_kind != kind:
         raise CorruptFileError(name, f"is a record of kind {found_kind}, expected {int(kind)}")

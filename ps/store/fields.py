@@ -1,4 +1,4 @@
-"""Validating reader for decoded msgpack lists."""
+"""Read and validate the fields of decoded msgpack lists."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MOST = (1 << 63) - 1
 
 
 class Fields:
-    """Reads the fields of one list in order. Every method raises CorruptFileError."""
+    """A reader of one list's fields in order. Its methods raise CorruptFileError for invalid fields."""
 
     def __init__(self, name: str, found: object, what: str, length: int | None = None) -> None:
         self._name = name
@@ -26,13 +26,13 @@ class Fields:
         self.length = len(found)
 
     def malformed(self, how: str) -> CorruptFileError:
-        """The error to raise about these fields; how: what is wrong, as a predicate."""
+        """Build an error about this list. `how` is a predicate such as "has no shards"."""
         return CorruptFileError(self._name, f"{self._what} {how}")
 
     def text(self) -> str:
         found = self._next()
         if not isinstance(found, str):
-            raise self.malformed(f"has {type(found).__name__}, expected text")
+            raise self.malformed(f"has {type(found).__name__}, expected a string")
         return found
 
     def octets(self) -> bytes:
@@ -52,39 +52,39 @@ class Fields:
         return None if found is None else Fields(self._name, [found], self._what).text()
 
     def integer(self, least: int = 0, most: int = _MOST) -> int:
-        """The next field, an integer from least to most, both included."""
+        """Read an integer between `least` and `most`, inclusive."""
         found = self._next()
         if not isinstance(found, int) or isinstance(found, bool) or not least <= found <= most:
             raise self.malformed(f"has {found!r:.40}, expected an integer from {least} to {most}")
         return found
 
     def optional_integer(self) -> int | None:
-        """The next field, an integer from 0, or null."""
+        """Read a non-negative integer or null."""
         found = self._next()
         return None if found is None else Fields(self._name, [found], self._what).integer()
 
     def time_us(self) -> int:
-        """The next field, microseconds since 1970; may be negative."""
+        """Read a time in microseconds since the Unix epoch, which may be negative."""
         return self.integer(least=_LEAST)
 
     def optional_time_us(self) -> int | None:
-        """The next field, a time or null."""
+        """Read a time or null."""
         found = self._next()
         if found is None:
             return None
         return Fields(self._name, [found], self._what).time_us()
 
     def cursor(self) -> Cursor:
-        """The next two fields, epoch and generation."""
+        """Read a cursor from the next two fields, epoch and generation."""
         return Cursor(self.integer(), self.integer())
 
     def optional_cursor(self) -> Cursor | None:
-        """The next field, a list of epoch and generation, or null."""
+        """Read a list of epoch and generation, or null."""
         found = self._next()
         return None if found is None else Fields(self._name, found, "cursor", 2).cursor()
 
     def take(self) -> object:
-        """The next field, unvalidated."""
+        """Read the next field without validating it."""
         return self._next()
 
     def inner(self, what: str, length: int | None = None) -> Fields:
@@ -95,12 +95,12 @@ class Fields:
         return None if found is None else Fields(self._name, found, what)
 
     def entries(self, what: str, length: int | None) -> Iterator[Fields]:
-        """The next field, a list of lists of that length; None: of any length."""
+        """Read a list of lists, each of which must have `length` fields unless that is None."""
         among = self.inner(what)
         return (among.inner(what, length) for _ in range(among.length))
 
     def named(self, what: str, length: int | None) -> Iterator[tuple[str, Fields]]:
-        """The next field, a list of lists that begin with strictly ascending names."""
+        """Read a list of lists whose first fields are strictly ascending names."""
         last: str | None = None
         for entry in self.entries(what, length):
             name = entry.text()
@@ -113,5 +113,5 @@ class Fields:
         try:
             found: object = next(self._left)
         except StopIteration:
-            raise self.malformed(f"ends after {self.length}") from None
+            raise self.malformed(f"ends after only {self.length} fields") from None
         return found

@@ -1,4 +1,4 @@
-"""An fsspec filesystem with deadlines, the store's errors, and atomic writes."""
+"""A wrapper of fsspec filesystems that adds timeouts, store errors and atomic writes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 # Protocols whose put replaces a file atomically.
 _ATOMIC = {"memory", "s3", "s3a", "gs", "gcs", "az", "abfs", "abfss"}
-# A call that moves bytes may exceed its deadline by their number divided by this.
+# A transfer's timeout is extended by its size at this rate.
 _BYTES_PER_S = 1 << 20
 # The client retries failed connections within the deadline.
 _S3_CLIENT = {
@@ -31,15 +31,15 @@ _S3_CLIENT = {
     "read_timeout": 30,
     "retries": {"max_attempts": 3, "mode": "standard"},
 }
-# Many servers that speak S3 refuse the checksums that newer clients add, or store them among the data. Every file
-# of a store has a checksum of its own, and what is sent is signed. A client does as its user has set.
+# Many S3-compatible servers reject the checksums that newer clients add, or store them in the data. Store
+# files have their own checksums and requests are signed, so these are off unless the user sets them.
 _S3_CHECKSUMS = {
     "request_checksum_calculation": "AWS_REQUEST_CHECKSUM_CALCULATION",
     "response_checksum_validation": "AWS_RESPONSE_CHECKSUM_VALIDATION",
 }
-# What a bucket says that takes no file without one, as those that lock objects do.
+# Matches the error from buckets that require a checksum, such as those with object lock.
 _ASKS_FOR_CHECKSUMS = re.compile(r"content-md5|x-amz-checksum", re.IGNORECASE)
-# Arguments of pipe_file() with which it creates a file and replaces none, by the parameter that a client has.
+# The pipe_file() arguments that prevent overwriting. Each client supports at most some of them.
 _CONDITIONS: dict[str, object] = {"mode": "create", "overwrite": False}
 _DRIVERS = {
     "s3": "trilith[s3]",
@@ -50,22 +50,23 @@ _DRIVERS = {
     "abfs": "adlfs",
     "abfss": "adlfs",
 }
-# Of what a client says, which may be a whole page.
+# The maximum length of a quoted client error, which may be a whole HTML page.
 _SAID = 400
 
 
 class BoundedFilesystem:
-    """An fsspec filesystem, used through call() only. fs, root: as fsspec returns them. url: for people.
+    """An fsspec filesystem whose operations run through call(), with a timeout. Raises SpecError for a bad
+    URL.
 
-    in_memory: it is this process's memory. puts_at_once: pipe_file() is atomic. condition: arguments with which
-    pipe_file() is to replace no file; empty: it has none. Raises SpecError for a URL that fsspec cannot open.
+    url: The redacted URL. in_memory: Whether it is memory://. puts_at_once: Whether pipe_file() is atomic.
+    condition: The pipe_file() arguments that prevent overwriting, if the client has any.
     """
 
     def __init__(self, url: str, *, deadline_s: float) -> None:
         scheme, _, place = url.partition("://")
         if not place.strip("/") and scheme != "memory":
             raise SpecError(
-                f"store {printable_url(url)} names no bucket or host; write {scheme}://NAME/FOLDER"
+                f"store {printable_url(url)} has no bucket or host; use {scheme}://NAME/FOLDER"
             )
         options: dict[str, Any] = {}
         self._may_add_checksums = scheme in {"s3", "s3a"}
@@ -75,14 +76,14 @@ class BoundedFilesystem:
                 for key, variable in _S3_CHECKSUMS.items()
                 if variable not in os.environ
             }
-            # Listings are not cached: other processes' files must be visible at once.
+            # Do not cache listings, because other processes' files must be visible immediately.
             options = {"config_kwargs": {**_S3_CLIENT, **plain}, "use_listings_cache": False}
         self.url = printable_url(url).rstrip("/")
         self._driver = _DRIVERS.get(scheme)
         self._opened_url = url
         self._secrets = secrets_of(url)
         self._deadline_s = deadline_s
-        # Some clients connect at once, so opening has a deadline too.
+        # Some clients connect immediately, so opening needs a timeout too.
         self.fs, root = self._opened(lambda: fsspec.core.url_to_fs(url, **options))
         self.root = root.rstrip("/")
         protocols = {self.fs.protocol} if isinstance(self.fs.protocol, str) else self.fs.protocol
@@ -92,7 +93,7 @@ class BoundedFilesystem:
         self.condition = {key: value for key, value in _CONDITIONS.items() if key in known}
 
     def _opened(self, connect: Callable[[], tuple[Any, str]]) -> tuple[Any, str]:
-        """What connect() returns within the deadline. Raises SpecError, StoreUnavailableError."""
+        """Call connect() with a timeout. Raises SpecError or StoreUnavailableError."""
         try:
             return _within(self._deadline_s, "opened", connect)
         except ImportError as error:
@@ -102,24 +103,24 @@ class BoundedFilesystem:
             ) from error
         except ValueError as error:
             raise SpecError(
-                f"store {self.url!r} is not a URL that fsspec knows: {self._said(error)}"
+                f"store {self.url!r} is not a URL that fsspec supports: {self._said(error)}"
             ) from error
         except _NoAnswerError as error:
             raise StoreUnavailableError(
                 f"store {self.url} could not be opened within {self._deadline_s:.3g} s; check that "
                 "its host can be reached"
             ) from error
-        # Clients raise errors of any type: see call().
+        # Clients raise errors of any type (see call()).
         except Exception as error:
             raise StoreUnavailableError(
-                f"store {self.url} could not be opened: {type(error).__name__}: {self._said(error)}; check the "
-                "URL, that its host can be reached, and that it takes these credentials"
+                f"store {self.url} could not be opened: {type(error).__name__}: {self._said(error)}; "
+                "check the URL, the network connection and the credentials"
             ) from error
 
     def call(self, name: str, what: str, function: Callable[[], T], size: int = 0) -> T:
-        """The function's result within the deadline. what: for messages. size: bytes moved.
+        """Run a filesystem operation with a timeout. Raises FileMissingError or StoreUnavailableError.
 
-        Raises FileMissingError, StoreUnavailableError.
+        what: A past participle for messages, such as "read". size: The bytes transferred.
         """
         deadline_s = self._deadline_s + size / _BYTES_PER_S
         try:
@@ -135,9 +136,12 @@ class BoundedFilesystem:
             ) from error
         except PermissionError as error:
             raise self._unavailable(
-                name, what, error, "let these credentials read, write, list and delete there"
+                name,
+                what,
+                error,
+                "grant these credentials read, write, list and delete permissions there",
             ) from error
-        # Clients raise errors of any type: their own, their transport's, their parser's.
+        # Clients raise errors of any type, including those of their transport and parser.
         except Exception as error:
             if self._may_add_checksums and _ASKS_FOR_CHECKSUMS.search(str(error)):
                 self._add_checksums()
@@ -145,7 +149,7 @@ class BoundedFilesystem:
             raise self._unavailable(name, what, error) from error
 
     def _add_checksums(self) -> None:
-        """Go on with a client that adds checksums to what it writes."""
+        """Switch to a client that adds checksums to its writes."""
         self._may_add_checksums = False
         config = {**_S3_CLIENT, "request_checksum_calculation": "when_supported"}
         self.fs, _ = self._opened(
@@ -155,12 +159,12 @@ class BoundedFilesystem:
         )
 
     def exists(self, path: str) -> bool:
-        """Whether a path exists now. Call it inside call()."""
+        """Return whether a path exists, bypassing caches. Use this inside call()."""
         self.fs.invalidate_cache(path)
         return bool(self.fs.exists(path))
 
     def put(self, path: str, data: bytes) -> None:
-        """Write a whole file, atomically if the filesystem can. Call it inside call()."""
+        """Write a whole file, atomically if the filesystem allows. Use this inside call()."""
         if self.puts_at_once:
             self.fs.pipe_file(path, data)
             return
@@ -176,12 +180,12 @@ class BoundedFilesystem:
             forget(beside)
 
     def beside(self, path: str) -> str:
-        """A temporary path for a file that is written and then moved. Call it inside call()."""
+        """Return a temporary path from which a file is moved into place. Use this inside call()."""
         self.fs.makedirs(path.rpartition("/")[0], exist_ok=True)
         return name_beside(path)
 
     def _said(self, error: Exception) -> str:
-        """What a client says, in one line, without the credentials of the URL that it may repeat."""
+        """Format a client's error as one short line, without credentials."""
         said = " ".join(redacted(str(error), *self._secrets).split())
         return said if len(said) <= _SAID else f"{said[:_SAID]}…"
 
@@ -190,9 +194,9 @@ class BoundedFilesystem:
         name: str,
         what: str,
         error: Exception,
-        usual: str = "check that the store can be reached, exists and takes these credentials",
+        usual: str = "check that the store exists, is reachable and accepts these credentials",
     ) -> StoreUnavailableError:
-        """usual: the advice where the server's answer allows no better."""
+        """Build the error for a failed operation. `usual` is the advice if there is none for its code."""
         code = error_code(error)
         return StoreUnavailableError(
             f"{self.url}/{name} could not be {what}: {code or type(error).__name__}: {self._said(error)}; "
@@ -201,11 +205,11 @@ class BoundedFilesystem:
 
 
 class _NoAnswerError(Exception):
-    """A call that has not returned within its deadline."""
+    """A filesystem operation has timed out."""
 
 
 def _within(deadline_s: float, what: str, function: Callable[[], T]) -> T:
-    """The function's result, or what it raises; _NoAnswerError if it takes longer."""
+    """Run a function in a thread, and raise _NoAnswerError if it exceeds the timeout."""
     outcome: Future[T] = Future()
 
     def run() -> None:
@@ -214,7 +218,7 @@ def _within(deadline_s: float, what: str, function: Callable[[], T]) -> T:
         except BaseException as error:  # noqa: BLE001 - raised again by result(), below
             outcome.set_exception(error)
 
-    # A daemon thread: a call that never returns must not keep the process alive.
+    # Use a daemon thread, so that a hung call does not keep the process alive.
     threading.Thread(target=run, name=f"store {what}", daemon=True).start()
     try:
         return outcome.result(timeout=deadline_s)
@@ -224,37 +228,37 @@ def _within(deadline_s: float, what: str, function: Callable[[], T]) -> T:
         raise _NoAnswerError from error
 
 
-# By the code of the error that an S3 server answered with.
+# Advice for each S3 error code.
 _ADVICE = {
     "AuthorizationHeaderMalformed": "set AWS_DEFAULT_REGION to the region of the bucket",
     "IllegalLocationConstraintException": "set AWS_DEFAULT_REGION to the region of the bucket",
     "PermanentRedirect": "set AWS_DEFAULT_REGION to the region of the bucket",
-    "SecondLevelDomainForbidden": "set addressing_style = virtual below s3 = in ~/.aws/config",
-    "RequestTimeTooSkewed": "set the clock of this machine",
+    "SecondLevelDomainForbidden": "set addressing_style = virtual under s3 = in ~/.aws/config",
+    "RequestTimeTooSkewed": "correct this machine's clock",
     "SignatureDoesNotMatch": "check the secret key, and that no proxy changes headers",
-    "SlowDown": "let the job save less often (store.checkpoint_every)",
+    "SlowDown": "save checkpoints less often (store.checkpoint_every)",
     "NotImplemented": "this server lacks a part of S3 that stores need: see docs/guides/checkpoints.md",
 }
 
 
 def http_status(error: BaseException) -> int | None:
-    """The status that the server answered with; None if it did not."""
+    """Return the HTTP status of an S3 error, or None if there was no response."""
     status = _answer(error).get("ResponseMetadata", {}).get("HTTPStatusCode")
     return status if isinstance(status, int) else None
 
 
 def error_code(error: BaseException) -> str | None:
-    """The name that S3 has for the error, as in NoSuchBucket; None if the server sent none."""
+    """Return an S3 error's code, such as NoSuchBucket, or None if the server sent none."""
     code = _answer(error).get("Error", {}).get("Code")
     return code if isinstance(code, str) and not code.isdecimal() else None
 
 
 def advice(code: str | None) -> str | None:
-    """What to do about an error of that name; None where it says too little."""
+    """Return advice for an S3 error code, or None if there is none."""
     return _ADVICE.get(code or "")
 
 
 def _answer(error: BaseException) -> dict[str, Any]:
-    """The answer as botocore has parsed it; s3fs hides it behind an error of the operating system."""
+    """Return botocore's parsed response, which s3fs wraps in an OSError."""
     found = getattr(error.__cause__, "response", None)
     return found if isinstance(found, dict) else {}

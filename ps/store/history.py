@@ -1,4 +1,4 @@
-"""The fids that changed between two checkpoints of a store, by shard."""
+"""Find the fids that changed between two checkpoints, by shard."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 
-# Per shard: fids uint64[n] by table.
+# For each shard, the uint64[n] fids by table.
 FidsByShard = list[dict[str, "U64"]]
 
 
@@ -30,11 +30,10 @@ def changed_between(
     later: Manifest,
     shards: int,
 ) -> FidsByShard | None:
-    """The fids that any block between two checkpoints changed or removed.
+    """Return the fids that the blocks between two checkpoints changed or removed.
 
-    manifests: all that are known, in any order; they say which block follows which. None if the
-    blocks between are not all known: some were pruned, or the model was resharded in between.
-    Raises StoreUnavailableError.
+    Returns None if some blocks were pruned, or the model was resharded. Raises StoreUnavailableError.
+    manifests: All known manifests in any order, from which the order of the blocks is derived.
     """
     blocks = _path(manifests, earlier, later)
     if blocks is None:
@@ -46,9 +45,9 @@ def changed_between(
 
 
 def changed_fids(location: Location, blocks: Iterable[tuple[int, Cursor]]) -> dict[str, U64]:
-    """Fids by table that any of the blocks changed or removed: uint64[n], ascending.
+    """Return the sorted fids that these blocks changed or removed, by table. Raises as read_block does.
 
-    Memory: the fids of one table twice, and one block. Raises what read_block raises.
+    Peak memory is one block plus twice the fids of one table.
     """
     found: dict[str, U64] = {}
     for shard, at in blocks:
@@ -59,7 +58,7 @@ def changed_fids(location: Location, blocks: Iterable[tuple[int, Cursor]]) -> di
 
 
 def all_fids(present: Sequence[Shard], restored: Sequence[Shard]) -> FidsByShard:
-    """Every fid that has a row in `present` or `restored`, by its shard in the latter."""
+    """Return every fid that has a row in `present` or `restored`, grouped by the shards of `restored`."""
     found: dict[str, list[U64]] = {}
     for shard in (*present, *restored):
         for table in shard.spec.tables:
@@ -72,7 +71,7 @@ def all_fids(present: Sequence[Shard], restored: Sequence[Shard]) -> FidsByShard
 def _path(
     manifests: Iterable[Manifest], earlier: Manifest, later: Manifest
 ) -> list[tuple[int, Cursor]] | None:
-    """The blocks (shard, cursor) from `earlier` to `later`; None if some are unknown."""
+    """Return the (shard, cursor) of each block from `earlier` to `later`, or None if any is unknown."""
     if len(earlier.shards) != len(later.shards):
         return None
     before: dict[tuple[int, Cursor], Cursor] = {}

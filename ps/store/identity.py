@@ -1,4 +1,4 @@
-"""The identity of a store: the record that makes a folder a store of one layout version."""
+"""The identity file, which marks a folder as a checkpoint store and records its layout version."""
 
 from __future__ import annotations
 
@@ -13,23 +13,22 @@ from trilith.ps.store.names import IDENTITY
 if TYPE_CHECKING:
     from trilith.ps.store.location import Location
 
-# Version of the folders and names (ps.store.names), and of the meaning of manifests.
+# The version of the folder layout (ps.store.names) and of the meaning of manifests.
 LAYOUT_VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
 class StoreIdentity:
-    """created_us: when the first writer took the store."""
+    """A store's layout version, and the time at which its first writer opened it."""
 
     layout_version: int
     created_us: int
 
 
 def read_identity(location: Location) -> StoreIdentity | None:
-    """The store's identity; None if the folder is no store yet.
+    """Return the store's identity, or None if the folder is not a store yet.
 
-    Raises ForeignFileError if the store has another layout version, CorruptFileError if the record
-    is damaged, StoreUnavailableError.
+    Raises ForeignFileError for another layout version, CorruptFileError or StoreUnavailableError.
     """
     try:
         payload = open_record(Kind.IDENTITY, location.read(IDENTITY), IDENTITY)
@@ -43,14 +42,11 @@ def read_identity(location: Location) -> StoreIdentity | None:
 
 
 def ensure_identity(location: Location, now_us: int) -> None:
-    """Write the identity if it is missing or damaged.
-
-    Raises ForeignFileError, StoreUnavailableError.
-    """
+    """Write the identity if it is missing or corrupt. Raises ForeignFileError or StoreUnavailableError."""
     try:
         if read_identity(location) is not None:
             return
     except CorruptFileError:
-        # Nothing in it is lost by writing it anew.
+        # Rewriting the file loses nothing important.
         pass
     location.write(IDENTITY, [seal_record(Kind.IDENTITY, [LAYOUT_VERSION, now_us])])

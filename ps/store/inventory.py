@@ -1,4 +1,4 @@
-"""Inventory: what a store holds at one moment, and what follows from that. Reads no file."""
+"""An in-memory listing of a store's files, and queries on it that need no I/O."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """The files of a store.
+    """The files of a store at one moment.
 
-    blocks, bases: size in bytes by shard and cursor. manifests: the readable ones by cursor, those
-    in snapshots included, without their `worker`, which only a restore needs. manifest_files: all
-    of them by cursor, damaged ones included. pins: the cursor that a snapshot keeps, by the
-    snapshot's name. snapshot_files: by name of the file. faults: what is wrong with a manifest or
-    snapshot, by name of the file. foreign: manifests and snapshots of another release.
-    fencing_tokens: of all leases.
+    blocks, bases: Sizes in bytes, by shard and cursor. manifest_files: All manifest files, even corrupt ones.
+    manifests: The readable manifests, including those in snapshots, without their `worker` state.
+    pins: The cursor of each named snapshot. snapshot_files: The snapshot files by file name.
+    faults: The error of each unreadable manifest or snapshot. foreign: Those written in another format
+        version.
+    fencing_tokens: The tokens of all leases.
     """
 
     blocks: Mapping[tuple[int, Cursor], int] = field(default_factory=dict)
@@ -38,7 +38,7 @@ class Inventory:
     fencing_tokens: tuple[int, ...] = ()
 
     def oldest_first(self) -> list[Manifest]:
-        """The readable manifests, oldest first."""
+        """Return the readable manifests, oldest first."""
         return [self.manifests[at] for at in reversed(newest_first(self.manifests))]
 
     @property
@@ -49,7 +49,7 @@ class Inventory:
         )
 
     def missing(self, manifest: Manifest) -> list[str]:
-        """The files that a manifest names and the store lacks."""
+        """Return the files that a manifest references but the store lacks."""
         found = []
         for chain in manifest.shards:
             if chain.base is not None and (chain.shard, chain.base) not in self.bases:
@@ -62,10 +62,10 @@ class Inventory:
         return found
 
     def chain_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
-        """The same checkpoint, restored only from existing, undamaged files; None if impossible.
+        """Return a manifest for the same checkpoint that uses only intact files, or None if impossible.
 
-        A base replaces everything before its cursor. A damaged base is replaced by the base and
-        blocks that it was made of. This repeats as far back as files are kept.
+        A base snapshot can replace everything before its cursor. A damaged base can be replaced by the base
+        and blocks that it was compacted from, as far back as those are kept.
         """
         chains = [self._intact(chain, manifest, damaged) for chain in manifest.shards]
         found = [chain for chain in chains if chain is not None]
@@ -74,10 +74,7 @@ class Inventory:
     def newest_whole(
         self, damaged: Collection[str], *, at_most: Cursor | None = None
     ) -> Manifest | None:
-        """The newest checkpoint that can be restored without the damaged files; no `worker`.
-
-        at_most: skip newer checkpoints.
-        """
+        """Return the newest checkpoint, up to `at_most`, that can be restored without the damaged files."""
         for at in newest_first(self.manifests):
             if at_most is not None and age_order(at) > age_order(at_most):
                 continue
@@ -110,9 +107,9 @@ class Inventory:
         return replace(chain, base=at, blocks=tuple(reversed(blocks)))
 
     def _predecessors(self, shard: int, manifest: Manifest) -> dict[Cursor, Cursor | None]:
-        """The cursor that each block of a shard follows, in any chain; None: an empty shard.
+        """Map each of a shard's blocks to the cursor that it follows, or to None for a first block.
 
-        A cursor names one block only, so all chains that have it agree.
+        A cursor identifies a single block, so all chains agree.
         """
         found: dict[Cursor, Cursor | None] = {}
         for other in (manifest, *self.manifests.values()):
@@ -123,20 +120,20 @@ class Inventory:
 
 
 def age_order(at: Cursor) -> tuple[int, int]:
-    """The key by which checkpoints are ordered: generation first, then epoch.
+    """Return the sort key of a checkpoint: its generation, then its epoch.
 
-    What a fenced writer still managed to commit is older than anything its successor committed.
+    A late commit by a fenced writer therefore counts as older than anything its successor committed.
     """
     return at.generation, at.epoch
 
 
 def newest_first(cursors: Iterable[Cursor]) -> list[Cursor]:
-    """Cursors of checkpoints, newest first."""
+    """Sort checkpoint cursors from newest to oldest."""
     return sorted(cursors, key=age_order, reverse=True)
 
 
 def names_of(manifest: Manifest) -> list[str]:
-    """Every file that a manifest names: by shard, its base, then its blocks."""
+    """Return the names of all files that a manifest references: each shard's base, then its blocks."""
     names = []
     for chain in manifest.shards:
         if chain.base is not None:
@@ -146,10 +143,9 @@ def names_of(manifest: Manifest) -> list[str]:
 
 
 def blocks_added(previous: ShardChain | None, chain: ShardChain) -> tuple[Cursor, ...] | None:
-    """The blocks by which a chain extends the previous one; None if it does not extend it.
+    """Return the blocks by which a chain extends the previous one, or None if it is no extension.
 
-    Each of thousands of checkpoints extends the one before, so looking only at what was added makes
-    going through all of them linear.
+    Each checkpoint usually extends its predecessor, so this makes a scan of thousands of checkpoints linear.
     """
     if previous is None or previous.base != chain.base:
         return None
@@ -158,9 +154,9 @@ def blocks_added(previous: ShardChain | None, chain: ShardChain) -> tuple[Cursor
 
 
 class ReachableFiles:
-    """The files that some checkpoints need. blocks, bases: by shard and cursor. bytes: of those that exist.
+    """The set of block and base files that some checkpoints need, and the total size of those that exist.
 
-    Add checkpoints newest first: then most add nothing, which is seen without looking at each file.
+    Add checkpoints newest first. Most then add nothing, which is detected without checking each file.
     """
 
     def __init__(self, inventory: Inventory) -> None:
@@ -168,11 +164,11 @@ class ReachableFiles:
         self.bases: set[tuple[int, Cursor]] = set()
         self.bytes = 0
         self._inventory = inventory
-        # By shard, the last chain added that is no prefix of the one before it.
+        # For each shard, the last chain added that is not a prefix of the one before it.
         self._last_chains: dict[int, ShardChain] = {}
 
     def added(self, manifest: Manifest) -> int:
-        """The bytes that a checkpoint would add."""
+        """Return the number of bytes that a checkpoint would add."""
         return sum(self._new(chain)[2] for chain in manifest.shards)
 
     def add(self, chains: Iterable[ShardChain]) -> None:
@@ -189,11 +185,11 @@ class ReachableFiles:
     def _new(
         self, chain: ShardChain
     ) -> tuple[set[tuple[int, Cursor]], set[tuple[int, Cursor]], int]:
-        """The blocks, the bases and the bytes that a chain would add."""
+        """Return the blocks, bases and bytes that a chain would add."""
         shard = chain.shard
         last = self._last_chains.get(shard)
         if last is not None and blocks_added(chain, last) is not None:
-            return set(), set(), 0  # a prefix of what was added
+            return set(), set(), 0  # a prefix of a chain that was already added
         blocks = {(shard, at) for at in chain.blocks} - self.blocks
         bases = set() if chain.base is None else {(shard, chain.base)} - self.bases
         size = sum(self._inventory.blocks.get(key, 0) for key in blocks)

@@ -1,16 +1,14 @@
-"""The lease of a store: the right to write to it, held by one process at a time.
+"""The lease that gives one process at a time the right to write to a checkpoint store.
 
-Who holds it: the process whose record (ps.store.lease_record) has the highest fencing token. Every
-block and manifest that a holder writes bears its token as the generation.
+The holder is the process whose record (ps.store.lease_record) has the highest fencing token. That token is
+the generation of every block and manifest that it writes, and each manifest renews the lease.
 
-End: a lease ends when it is released or when its process is seen to be dead. Where neither can be
-seen (another machine, a store without locks) it ends when it has not been renewed for its length.
-Renewal: writing a manifest renews the lease.
+A lease ends when it is released or its process is seen to be dead. If that cannot be seen, on another machine
+or in a store without locks, the lease expires unless it is renewed.
 
-Fencing: a new holder creates the record of the next token exclusively, and the old holder checks
-for a higher token before and after it writes. A process that was thought dead and wakes up finds
-the higher token and stops; whatever it still writes bears the older token and is never taken as the
-newest.
+A new holder creates the next token's record exclusively, and every holder checks for a higher token before
+and after it writes. A process that was presumed dead therefore stops when it wakes up, and anything it still
+writes has an older token and never counts as the newest.
 """
 
 from __future__ import annotations
@@ -49,14 +47,13 @@ if TYPE_CHECKING:
     from trilith.ps.store.lease_record import LeaseHolder, LockState
     from trilith.ps.store.location import Location
 
-# How long a job's lease holds without renewal, for processes that cannot see whether it is alive.
+# How long a lease lasts without renewal, for processes that cannot see whether its holder is alive.
 LEASE_S = 60.0
 
 _MICROSECONDS = 1_000_000
-# Attempts to create the next record; each failure means that another process was faster.
+# The attempts to create the next record. Each failure means that another process was faster.
 _ATTEMPTS = 16
-# A lease is renewed once 1 / _RENEWALS_PER_LEASE of its length has passed: on other machines nothing else says that its
-# holder lives.
+# A lease is renewed after this fraction of its duration. Other machines have no other sign of life.
 _RENEWALS_PER_LEASE = 15
 
 
@@ -70,20 +67,20 @@ def acquire_lease(
     above: int = 0,
     is_current: Callable[[], bool] | None = None,
 ) -> Lease:
-    """Become the store's writer:
+    """Become the store's only writer.
 
-    1. refuse a store of another version; make the folder a store if it is none yet
-    2. take the lock if the store is local: success proves that its last owner is gone
-    3. read the newest lease; stop if it is in force, unless this is a takeover; then stop if this process has been replaced
-    4. create the record of the next fencing token, exclusively; if another was faster, go back to 3
-    5. read the records again: ours is the newest, and still ours
+    1. Reject a store of another version, or initialize a new one.
+    2. Try to take a local store's lock. Success proves that its last owner is gone.
+    3. Read the newest lease. Fail if it is valid and `takeover` is not set, or if this process was replaced.
+    4. Create the next fencing token's record exclusively. If another process was faster, go back to 3.
+    5. Check that this record is still the newest and still belongs to this process.
 
-    A crash after 4 leaves a lease whose process is dead. lease_s: how long the lease holds without
-    renewal, for those who cannot see whether its process lives. above: the fencing token must exceed this, even if no lease had it
-    (Catalog.newest_cursor()). is_current: returns False once a successor of this process may have been started. It is asked
-    between reading and writing, so a successor's lease either makes step 4 or 5 fail, or comes later and wins.
+    A crash after step 4 leaves a lease whose process is dead. Raises StoreInUseError, ForeignFileError or
+    StoreUnavailableError.
 
-    Raises StoreInUseError, naming the holder; ForeignFileError, StoreUnavailableError.
+    lease_s: The lease's duration. above: A value that the token must exceed (Catalog.newest_cursor()).
+    is_current: Returns False once a successor may have been started. It is called between steps 3 and 4, so a
+        successor's lease either makes step 4 or 5 fail, or comes later and wins.
     """
     ensure_identity(location, clock.now_us())  # 1
     lock, lock_state = _StoreLock.try_take(location)  # 2
@@ -98,7 +95,7 @@ def acquire_lease(
 
 
 def current_holder(location: Location, now_us: int) -> LeaseHolder | None:
-    """Who keeps acquire_lease() from succeeding now; None: nobody. Writes no lease. Raises StoreUnavailableError."""
+    """Return the holder that would block acquire_lease() now, or None. Raises StoreUnavailableError."""
     _, record = newest_lease(location)
     if record is None or record.released:
         return None
@@ -119,7 +116,7 @@ def _next_lease(
     lock: _StoreLock | None,
     lock_state: LockState,
 ) -> Lease:
-    """Steps 3 to 5 of acquire_lease(). The lease owns the lock, if there is one."""
+    """Run steps 3 to 5 of acquire_lease(). The returned lease takes ownership of the lock."""
     for _ in range(_ATTEMPTS):
         newest, record = newest_lease(location)  # 3
         is_ours = record is not None and record.holder.nonce == holder.nonce
@@ -150,13 +147,13 @@ def _next_lease(
             raise StoreInUseError(location.url, _newest_holder(location)) from error
         return lease
     raise StoreUnavailableError(
-        f"store {location.url}: {_ATTEMPTS} other processes took its lease one after the other; find "
-        "out what starts them"
+        f"store {location.url}: {_ATTEMPTS} other processes took the lease in a row; find out what is "
+        "starting them"
     )
 
 
 class Lease:
-    """The right to write to a store, until another process takes it. Owned by one thread."""
+    """The right to write to a store until another process takes it over. Not thread-safe."""
 
     def __init__(
         self, location: Location, record: LeaseRecord, clock: Clock, lock: _StoreLock | None
@@ -176,13 +173,13 @@ class Lease:
 
     @property
     def fencing_token(self) -> int:
-        """The generation that this writer's blocks and manifests bear."""
+        """The generation of the blocks and manifests that this writer writes."""
         return self._record.fencing_token
 
     def check(self) -> None:
-        """Make sure that no other process has taken the lease.
+        """Raise FencedError if another process has taken the lease.
 
-        Raises FencedError, StoreError if the lease's file was deleted, StoreUnavailableError.
+        Also raises StoreError if the lease file was deleted, or StoreUnavailableError.
         """
         own = self.fencing_token
         newest = max(fencing_tokens(self._location), default=0)
@@ -197,21 +194,21 @@ class Lease:
         try:
             found = decode_lease(self._location.read(name), name)
         except CorruptFileError:
-            # Damage is no takeover; the next renewal writes the record anew.
+            # Corruption is not a takeover. The next renewal rewrites the record.
             return
         except FileMissingError as error:
             raise StoreError(
-                f"{self._location.full_name(name)}, the lease that lets this process write, has "
-                "been deleted; start again once the store is in order"
+                f"the lease file {self._location.full_name(name)} has been deleted, so this process may "
+                "no longer write; check the store and restart the job"
             ) from error
         if found.holder.nonce != self._record.holder.nonce:
             raise FencedError(self._location.url, own, found.fencing_token)
 
     def renew(self, admin: str | None = None) -> None:
-        """Postpone the expiry, and publish the admin service's address if it is new.
+        """Extend the lease, and publish the admin service's address if it has changed.
 
-        Call it with every manifest, and more often than the lease is long; it writes only once a
-        part of the lease has passed. Raises what check() raises.
+        Call this often, including with every manifest. It writes only when a renewal is due. Raises as
+        check() does.
         """
         now_us = self._clock.now_us()
         holder = self._record.holder
@@ -220,16 +217,16 @@ class Lease:
         elif now_us - self._record.renewed_us < self._record.lease_us // _RENEWALS_PER_LEASE:
             return
         if self._lock is None:
-            # After a takeover the process before may still have had it.
+            # At a takeover, the previous process may still have held the lock.
             self._lock, _ = _StoreLock.try_take(self._location)
         locked = self._lock is not None
         self._write(replace(self._record, holder=holder, renewed_us=now_us, locked=locked))
 
     def release(self) -> None:
-        """Give the lease up, so that the next process may take it at once.
+        """Release the lease so that another process can take it immediately. Idempotent.
 
-        Has no effect if released already, or fenced. Raises StoreUnavailableError; then the lease
-        ends by expiry or with its process.
+        This has no effect if the lease was taken over. After StoreUnavailableError, the lease ends by expiry
+        or when the process exits.
         """
         try:
             if not self._record.released:
@@ -241,10 +238,10 @@ class Lease:
                 self._lock.release()
 
     def advance(self) -> int:
-        """Take the very next fencing token, so that no other holder can have come in between, and return it.
+        """Take and return the very next fencing token, which proves that no other holder came in between.
 
-        Raises FencedError if another process has taken the lease. After StoreUnavailableError the lease is still held,
-        under the old token or the new one.
+        Raises FencedError if another process has taken the lease. After StoreUnavailableError, the lease is
+        still held under the old or the new token.
         """
         self.check()
         now_us, token = self._clock.now_us(), self.fencing_token + 1
@@ -267,10 +264,9 @@ class Lease:
 
 
 class StoreLease(Lease):
-    """A job's lease for as long as its process lives, through any number of fencing tokens.
+    """A thread-safe lease that a job holds for its process's lifetime, across any number of fencing tokens.
 
-    What is written bears the newest token. Safe to use from several threads: a check sees either
-    the lease before advance() or the one after.
+    Writes use the newest token. A concurrent check sees the lease either before or after advance().
     """
 
     def __init__(
@@ -283,10 +279,9 @@ class StoreLease(Lease):
         successor: bool = False,
         is_current: Callable[[], bool] | None = None,
     ) -> None:
-        """Take the first lease. successor: this process replaces one of the same job, dead or not.
-        is_current: see acquire_lease.
+        """Acquire the lease, raising the same errors as acquire_lease().
 
-        Raises StoreInUseError, StoreUnavailableError, ForeignFileError.
+        successor: Take over from a process of the same job, even a live one. is_current: See acquire_lease().
         """
         self._renewing = threading.Lock()
         takeover = successor and _is_held_by_the_same_job(location, holder)
@@ -303,18 +298,18 @@ class StoreLease(Lease):
 
     @property
     def fencing_token(self) -> int:
-        """The newest lease's."""
+        """The current fencing token."""
         return self._newest.fencing_token
 
     @property
     def first_fencing_token(self) -> int:
-        """The oldest lease's: no file of this process bears a lower generation."""
+        """The first fencing token. No file written by this process has a lower generation."""
         return self._first_fencing_token
 
     def advance(self) -> int:
-        """Take the next lease and return its fencing token, which everything bears from now on.
+        """Take and return the next fencing token, which all later writes use.
 
-        Raises FencedError if another process has taken it, StoreUnavailableError.
+        Raises FencedError if another process has taken the lease, or StoreUnavailableError.
         """
         with self._renewing:
             return self._newest.advance()
@@ -333,10 +328,9 @@ class StoreLease(Lease):
 
 
 class _StoreLock:
-    """The lock of a local store, held until release() or until the process ends.
+    """The file lock of a local store, held until release() or process exit.
 
-    The kernel drops it the moment its owner dies, and not before: whoever gets it knows that its last
-    owner is gone, whoever does not, that it lives.
+    The kernel drops it exactly when its owner dies, so trying to take it shows whether the owner is alive.
     """
 
     def __init__(self, fd: int) -> None:
@@ -344,14 +338,14 @@ class _StoreLock:
 
     @staticmethod
     def try_take(location: Location) -> tuple[_StoreLock | None, LockState]:
-        """The lock, if it is free; and what was found.
+        """Try to take the lock. Return it, or None, together with the state that was found.
 
-        Raises StoreUnavailableError if the folder has no lock yet and cannot be written.
+        Raises StoreUnavailableError if the lock file is missing and cannot be created.
         """
         if not isinstance(location, LocalLocation):
             return None, "unknown"
         path = location.path / LOCK
-        # Created only where it is missing: a full disk must not hide that the store is in use.
+        # Create the file only if it is missing, so that a full disk does not hide that the store is in use.
         if not path.exists():
             location.create(LOCK, b"")
         try:
@@ -362,22 +356,21 @@ class _StoreLock:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(fd)
-            # Any other error: a file system without locks.
+            # Any other error means that the file system has no locks.
             return None, "held" if error.errno == errno.EWOULDBLOCK else "unknown"
         return _StoreLock(fd), "free"
 
     def release(self) -> None:
-        """Drop the lock; no effect if dropped already."""
+        """Release the lock. Safe to call twice."""
         fd, self._fd = self._fd, None
         if fd is not None:
             os.close(fd)
 
 
 def _is_held_by_the_same_job(location: Location, holder: LeaseHolder) -> bool:
-    """Whether the newest lease is held by a process of the same job.
+    """Return whether a process of the same job holds the newest lease. Raises StoreUnavailableError.
 
-    Such a process may be on a node that is gone, where nobody can see whether it lives. A process
-    that knows it has replaced it need not wait for the expiry. Raises StoreUnavailableError.
+    That process may be on a lost node. Its replacement need not wait for the lease to expire.
     """
     _, record = newest_lease(location)
     return record is not None and record.holder.who == holder.who

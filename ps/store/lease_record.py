@@ -1,7 +1,7 @@
-"""Lease records: who holds a store's lease, under which fencing token, and until when.
+"""Lease records, which state who holds a store's lease, under which fencing token, and until when.
 
-A record is the file claims/gTOKEN.claim (ps.store.names). Only the newest record, which has the
-highest fencing token, can be in force. Reading records needs no lease.
+Each is a file claims/gTOKEN.claim (ps.store.names). Only the record with the highest token can be valid.
+Reading records needs no lease.
 """
 
 from __future__ import annotations
@@ -21,26 +21,26 @@ from trilith.ps.store.names import LEASES, fencing_token_of, lease_name
 if TYPE_CHECKING:
     from trilith.ps.store.location import Location
 
-# The lock of a local store as a process finds it that tries to take it. free: it got the lock; held:
-# another process has it; unknown: the store has no locks, or nobody tried.
+# The result of trying a local store's lock. "free" means that it was acquired, "held" that another process
+# has it, and "unknown" that the store has no locks or the lock was not tried.
 LockState = Literal["free", "held", "unknown"]
 
 _PROC = Path("/proc")
-# Fields of /proc/PID/stat, counted after the program's name, which may hold spaces and parentheses.
+# Fields of /proc/PID/stat, counted after the program name, which may contain spaces and parentheses.
 _STATE, _START_TICKS = 0, 19
-# Ends the nonce of a process that is replaced if it dies. A field of its own would make the record look damaged, and so the
-# store free, to processes of an earlier release.
+# The nonce suffix of a process that is replaced if it dies. A separate field would make earlier releases
+# treat the record as corrupt, and so the store as free.
 _REPLACED = "-replaced"
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseHolder:
-    """The process that holds a lease, or held it.
+    """The identity of a process that holds or held a lease.
 
-    who: the job's name, for people. boot, namespace: its kernel and its process namespace; empty if
-    the system does not say. started: clock ticks from boot to its start; pid and started together
-    are never reused. nonce: drawn anew for every holder, so that a process recognises its own
-    lease. admin: address of its admin service, if it has one.
+    who: The job's name. boot, namespace: The boot ID and PID namespace, or "" if unavailable.
+    started: The start time in clock ticks since boot, which makes the PID unique.
+    nonce: A random ID by which a process recognizes its own lease. admin: Its admin service's address, if
+        any.
     """
 
     who: str
@@ -56,7 +56,7 @@ class LeaseHolder:
     def of_this_process(
         who: str, admin: str | None = None, *, is_replaced: bool = False
     ) -> LeaseHolder:
-        """This process, with a new nonce at every call. is_replaced: see the property."""
+        """Describe this process, with a new nonce on every call."""
         boot, namespace = _kernel()
         return LeaseHolder(
             who=who,
@@ -75,11 +75,11 @@ class LeaseHolder:
         return self.nonce.endswith(_REPLACED)
 
     def is_on_this_kernel(self) -> bool:
-        """Whether it ran on this machine since the last boot, perhaps in another container."""
+        """Return whether the holder ran on this machine since the last boot, possibly in another container."""
         return bool(self.boot) and self.boot == _kernel()[0]
 
     def is_running(self) -> bool | None:
-        """Whether the process is alive; None if that cannot be seen from this process."""
+        """Return whether the holder is alive, or None if this process cannot tell."""
         if not self.boot or not self.namespace or (self.boot, self.namespace) != _kernel():
             return None
         return _start_ticks(self.pid) == self.started
@@ -91,10 +91,9 @@ class LeaseHolder:
 
 @dataclass(frozen=True, slots=True)
 class LeaseRecord:
-    """What a lease's file says.
+    """The contents of a lease file. The lease expires lease_us after its last renewal, renewed_us.
 
-    The lease expires lease_us after renewed_us, the holder's last renewal. locked: the holder also
-    has the lock of a local store. released: the holder gave the lease up.
+    locked: Whether the holder also has a local store's lock. released: Whether it has given up the lease.
     """
 
     fencing_token: int
@@ -106,11 +105,10 @@ class LeaseRecord:
     released: bool = False
 
     def is_in_force(self, now_us: int, *, lock: LockState = "unknown") -> bool:
-        """Whether the holder may still write.
+        """Return whether the holder may still write. A process that is known to be dead may not.
 
-        On one kernel the lock decides, whatever the age of the record: a full disk or a stopped
-        process keeps the holder from renewing, not from writing later. Without a lock, or on
-        another machine, the lease ends when it expires. A process known to be dead holds nothing.
+        On the same kernel, the lock decides regardless of the record's age, because a full disk or a pause
+        prevents renewals but not later writes. Otherwise the lease ends when it expires.
         """
         if self.released:
             return False
@@ -124,7 +122,7 @@ class LeaseRecord:
 
 
 def read_leases(location: Location) -> list[LeaseRecord]:
-    """Every readable lease record, oldest first. Raises StoreUnavailableError."""
+    """Return every readable lease record, oldest first. Raises StoreUnavailableError."""
     found = []
     for fencing_token in fencing_tokens(location):
         record = read_lease(location, fencing_token)
@@ -134,32 +132,28 @@ def read_leases(location: Location) -> list[LeaseRecord]:
 
 
 def lease_in_force(location: Location, now_us: int) -> LeaseRecord | None:
-    """The lease of the process that writes to the store now, as far as this process can see.
-
-    Raises StoreUnavailableError.
-    """
+    """Return the lease of the store's current writer, if one is visible. Raises StoreUnavailableError."""
     _, record = newest_lease(location)
     return record if record is not None and record.is_in_force(now_us) else None
 
 
 def newest_lease(location: Location) -> tuple[int, LeaseRecord | None]:
-    """The highest fencing token (0: none) and its record.
+    """Return the highest fencing token, or 0, and its record. Raises StoreUnavailableError.
 
-    The record is None if it is damaged: it is not in force, and its writer is fenced by the next
-    one. Raises StoreUnavailableError.
+    A corrupt record is returned as None. It is not valid, and the next holder fences its writer.
     """
     fencing_token = max(fencing_tokens(location), default=0)
     return fencing_token, read_lease(location, fencing_token) if fencing_token else None
 
 
 def fencing_tokens(location: Location) -> list[int]:
-    """The fencing tokens of all lease records, damaged ones included, ascending."""
+    """Return the fencing tokens of all lease records in ascending order, including corrupt records."""
     found = (fencing_token_of(info.name) for info in location.list(LEASES))
     return sorted(fencing_token for fencing_token in found if fencing_token is not None)
 
 
 def read_lease(location: Location, fencing_token: int) -> LeaseRecord | None:
-    """One record; None if it is missing, damaged or another's."""
+    """Return a token's lease record, or None if it is missing, corrupt or has another token."""
     name = lease_name(fencing_token)
     try:
         record = decode_lease(location.read(name), name)
@@ -169,13 +163,15 @@ def read_lease(location: Location, fencing_token: int) -> LeaseRecord | None:
 
 
 def check_lease_file(location: Location, name: str) -> None:
-    """Read one lease's file and verify it; for ps.store.verify.
+    """Verify one lease file, for ps.store.verify.
 
-    Raises CorruptFileError, ForeignFileError, FileMissingError, StoreUnavailableError.
+    Raises CorruptFileError, ForeignFileError, FileMissingError or StoreUnavailableError.
     """
     record = decode_lease(location.read(name), name)
     if record.fencing_token != fencing_token_of(name):
-        raise CorruptFileError(name, f"holds the lease of fencing token {record.fencing_token}")
+        raise CorruptFileError(
+            name, f"unexpectedly holds the lease of fencing token {record.fencing_token}"
+        )
 
 
 def encode_lease(record: LeaseRecord) -> bytes:
@@ -204,7 +200,7 @@ def encode_lease(record: LeaseRecord) -> bytes:
 
 
 def decode_lease(data: bytes, name: str) -> LeaseRecord:
-    """The record in `data`, from the file `name`. Raises CorruptFileError, ForeignFileError."""
+    """Parse the lease file `name`. Raises CorruptFileError or ForeignFileError."""
     fields = Fields(name, open_record(Kind.LEASE, data, name), "lease", 7)
     fencing_token = fields.integer()
     who = fields.inner("holder", 8)
@@ -229,7 +225,7 @@ def decode_lease(data: bytes, name: str) -> LeaseRecord:
 
 
 def _kernel() -> tuple[str, str]:
-    """(boot id, process namespace); empty strings on a system without /proc."""
+    """Return the boot ID and the PID namespace, or empty strings on a system without /proc."""
     try:
         boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
         return boot, str((_PROC / "self/ns/pid").readlink())
@@ -238,10 +234,10 @@ def _kernel() -> tuple[str, str]:
 
 
 def _start_ticks(pid: int) -> int | None:
-    """When a living process was started; None if there is no process of that number."""
+    """Return a live process's start time in clock ticks, or None if there is no such process."""
     try:
         fields = (_PROC / str(pid) / "stat").read_bytes().rpartition(b")")[2].split()
     except OSError:
         return None
-    # A zombie holds nothing any more.
+    # A zombie process holds no lease.
     return None if fields[_STATE] in {b"Z", b"X"} else int(fields[_START_TICKS])

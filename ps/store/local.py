@@ -1,8 +1,7 @@
-"""A store in a local folder: a file is written under a temporary name, synced and renamed.
+"""A checkpoint store in a local folder. Files are written under a temporary name, synced and renamed.
 
-Folders are opened one after the other without following symbolic links, so that no name leads out
-of the store, whatever is in it. Network mounts count as local: a call to one that hangs has no
-deadline.
+Paths are opened one component at a time without following symbolic links, so that no name can escape the
+store. Network mounts count as local, so calls to a hung mount have no timeout.
 """
 
 from __future__ import annotations
@@ -33,16 +32,16 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Buffer, FileWriter, Listing
 
 _ADVICE = {
-    errno.ENOSPC: "free space on that disk, or keep fewer checkpoints",
+    errno.ENOSPC: "free up space on that disk, or keep fewer checkpoints",
     errno.EDQUOT: "raise the quota, or keep fewer checkpoints",
     errno.EFBIG: "raise the limit on file sizes (ulimit -f)",
-    errno.EACCES: "let this user read and write the folder",
-    errno.EPERM: "let this user read and write the folder",
-    errno.EROFS: "mount the file system for writing, or name another folder",
+    errno.EACCES: "give this user read and write access to the folder",
+    errno.EPERM: "give this user read and write access to the folder",
+    errno.EROFS: "mount the file system as writable, or choose another folder",
     errno.EMFILE: "raise the limit on open files (ulimit -n)",
-    errno.ELOOP: "put a folder in place of the symbolic link; a store follows none",
-    errno.ENOTDIR: "put a folder in its place (symbolic links are not followed)",
-    errno.EISDIR: "move the folder of that name away",
+    errno.ELOOP: "replace the symbolic link with a folder, because a store does not follow links",
+    errno.ENOTDIR: "replace it with a folder (symbolic links are not followed)",
+    errno.EISDIR: "move the folder with that name out of the way",
     errno.ENAMETOOLONG: "give the folder a shorter name",
     errno.EIO: "check the disk",
 }
@@ -51,19 +50,19 @@ _FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class LocalLocation(Location):
-    """A folder, created with the first file. Raises SpecError if it is not a path."""
+    """A store in a local folder, which is created with its first file. Raises SpecError for an invalid path."""
 
     is_local = True
 
     def __init__(self, path: str) -> None:
-        # The folder itself may be reached through links, which the operator chose.
+        # The store's own path may contain symbolic links, because the operator chose it.
         try:
             self.path = local_path(path).resolve()
         except SpecError as error:
             raise SpecError(f"store: {error}") from error
         except (OSError, RuntimeError) as error:
             raise SpecError(
-                f"store {path!r} cannot be resolved ({error}); name a folder"
+                f"store {path!r} cannot be resolved ({error}); give the path of a folder"
             ) from error
         self.url = str(self.path)
 
@@ -77,7 +76,7 @@ class LocalLocation(Location):
             return _read_up_to(fd, min(size, max(0, os.fstat(fd).st_size - offset)))
 
     def read_into(self, name: str, offset: int, buffer: memoryview) -> int:
-        """Fill the buffer from `offset` without another copy; the number of bytes read."""
+        """Read from `offset` directly into the buffer, and return the number of bytes read."""
         with self._translated_errors(name, "read"), self._opened(name) as fd:
             done = 0
             while done < len(buffer):
@@ -180,7 +179,7 @@ class LocalLocation(Location):
 
     @contextmanager
     def _folder(self, name: str, *, make: bool) -> Iterator[tuple[int, str]]:
-        """(descriptor of the file's folder, the file's name in it)."""
+        """Yield a descriptor of the file's folder, and the file's name within it."""
         *folders, last = check_name(name)
         if make and not self.path.is_dir():
             _make_root(self.path)
@@ -203,7 +202,7 @@ class LocalLocation(Location):
     @contextmanager
     def _opened(self, name: str) -> Iterator[int]:
         with self._folder(name, make=False) as (folder, last):
-            # O_NONBLOCK: opening a pipe would wait for ever.
+            # Without O_NONBLOCK, opening a pipe would block forever.
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
             fd = os.open(last, flags, dir_fd=folder)
             try:
@@ -215,7 +214,7 @@ class LocalLocation(Location):
 
     @contextmanager
     def _translated_errors(self, name: str, what: str) -> Iterator[None]:
-        """Translates the operating system's errors into the store's."""
+        """Convert OSError to the corresponding store error."""
         try:
             yield
         except _CallersError as wrapped:
@@ -230,11 +229,11 @@ class LocalLocation(Location):
 
 
 class _CallersError(Exception):
-    """Carries an OSError of the caller past the translation of errors."""
+    """A wrapper that carries a caller's OSError past the error translation."""
 
 
 class _Descriptor:
-    """An open file for writing, closed at the end of its context."""
+    """A context manager for a file descriptor that is open for writing."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -258,10 +257,10 @@ class _Descriptor:
                 self._send()
 
     def _send(self) -> None:
-        """Have the disk begin with what was written, beside what comes: sync() then waits for the last part alone.
+        """Start writeback of the data so far, so that sync() waits only for the last part.
 
-        Linux starts writing pages back on this advice, and keeps those that are dirty. Benchmark: benchmarks.snapshot,
-        compact_vs_copy.
+        On this advice, Linux writes dirty pages back and keeps them. See compact_vs_copy in
+        benchmarks.snapshot.
         """
         if hasattr(os, "posix_fadvise"):
             size = self._written_bytes - self._sent_bytes
@@ -273,7 +272,7 @@ class _Descriptor:
 
 
 class _TranslatingWriter:
-    """A writer that translates its own errors, so that they are never taken for the caller's."""
+    """A writer that translates its own errors, so that they are not mistaken for the caller's."""
 
     def __init__(self, full_name: str, out: _Descriptor) -> None:
         self._full_name = full_name
@@ -294,13 +293,13 @@ def _unavailable(full_name: str, what: str, error: OSError) -> StoreUnavailableE
 
 
 def _unfinished(folder: int, name: str) -> tuple[str, int]:
-    """A new file under a temporary name: the name and its descriptor."""
+    """Create a file under a temporary name, and return the name and descriptor."""
     while True:
         candidate = name_beside(name)
         try:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             return candidate, os.open(candidate, flags, 0o666, dir_fd=folder)
-        except FileExistsError:  # left by a process of the same number, here or on another machine
+        except FileExistsError:  # left by a process with the same PID, possibly on another machine
             forget(candidate)
         except BaseException:
             forget(candidate)
@@ -308,10 +307,9 @@ def _unfinished(folder: int, name: str) -> tuple[str, int]:
 
 
 def _create_without_link(folder: int, name: str, data: bytes) -> bool:
-    """Exclusive creation on file systems without hard links.
+    """Create a file exclusively on a file system without hard links.
 
-    Of several callers one succeeds, but a reader may see the file half-written, and a crash may
-    leave it so; its checksum shows that.
+    A reader or a crash may expose a half-written file, which its checksum detects.
     """
     try:
         fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=folder)
@@ -325,7 +323,7 @@ def _create_without_link(folder: int, name: str, data: bytes) -> bool:
 
 
 def _read_up_to(fd: int, size: int) -> bytes:
-    """`size` bytes, or fewer at the end of the file. One os.read() returns at most 2 GiB."""
+    """Read `size` bytes, or fewer at the end of the file. One os.read() returns at most 2 GiB."""
     data = os.read(fd, size)
     if len(data) == size:
         return data
@@ -368,7 +366,7 @@ def _unlink_if_there(name: str, folder: int) -> None:
 
 
 def _files_in(folder: int, inside: str) -> Iterator[FileInfo]:
-    """The files of an open folder and of those in it. inside: what their names begin with."""
+    """Yield the files under an open folder recursively, with `inside` as the prefix of their names."""
     with os.scandir(folder) as entries:
         listed = list(entries)
     for entry in listed:
@@ -383,5 +381,5 @@ def _files_in(folder: int, inside: str) -> Iterator[FileInfo]:
                 status = entry.stat(follow_symlinks=False)
                 name = f"{inside}{entry.name}"
                 yield FileInfo(name, status.st_size, status.st_mtime_ns // 1_000)
-        except FileNotFoundError:  # deleted since
+        except FileNotFoundError:  # deleted since the listing
             continue

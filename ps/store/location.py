@@ -1,8 +1,7 @@
-"""Location: reads, writes, lists and deletes the files of a store. Nothing else touches them.
+"""The interface through which all of a store's files are read, written, listed and deleted.
 
-A file exists whole or not at all, whatever happens to its writer, and no name leads out of the
-store. ps.store.local is a folder (a path or file://); ps.store.remote is any other fsspec URL
-(memory://, s3://, gs://). ps.store.opening chooses between them.
+Writes are atomic, and no name can escape the store. ps.store.local implements it for folders and file://
+URLs, and ps.store.remote for other fsspec URLs such as s3://. ps.store.opening chooses between them.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ if TYPE_CHECKING:
 
 Buffer = bytes | bytearray | memoryview
 
-# A call to a remote store fails after this time, plus a second for every MiB moved.
+# The timeout of a call to a remote store, plus one second per MiB transferred.
 DEADLINE_S = 60.0
-# Part of the name of every file while it is written; no finished file has it.
+# Marks the name of a file that is being written. No finished file's name contains it.
 UNFINISHED = ".tmp-"
 
 _NAME_PART = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
@@ -32,7 +31,7 @@ _NAME_PART = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 
 @dataclass(frozen=True, slots=True)
 class FileInfo:
-    """A file of a store. name: relative to the store. modified_us: 0 if the store does not say."""
+    """A file in a store. `name` is relative to the store, and modified_us is 0 if unknown."""
 
     name: str
     size: int
@@ -43,19 +42,18 @@ Listing = list[FileInfo]
 
 
 class FileWriter(Protocol):
-    """Writes a file piece by piece."""
+    """A writer that appends to a file in pieces."""
 
     def write(self, data: Buffer) -> None:
-        """Append; the buffer may be reused at once. Raises StoreUnavailableError."""
+        """Append data. The buffer may be reused immediately. Raises StoreUnavailableError."""
         ...
 
 
 class Location(ABC):
-    """A place that holds a store. Safe to use from several threads.
+    """The thread-safe file storage behind a checkpoint store. Its `url` contains no credentials.
 
-    url: for people, without credentials. Every method raises StoreUnavailableError if the store fails or does not answer in time, with
-    the file's name and advice; FileMissingError if a file to be read does not exist; StoreError if
-    the name is not allowed.
+    Methods raise StoreUnavailableError on a failure or timeout, FileMissingError when reading a missing file,
+    and StoreError for an invalid name.
     """
 
     url: str
@@ -63,86 +61,85 @@ class Location(ABC):
 
     @abstractmethod
     def read(self, name: str) -> bytes:
-        """A whole file."""
+        """Return the contents of a file."""
 
     @abstractmethod
     def read_range(self, name: str, offset: int, size: int) -> bytes:
-        """`size` bytes from `offset`; fewer, or none, if the file ends before."""
+        """Return `size` bytes from `offset`, or fewer if the file ends first."""
 
     def read_into(self, name: str, offset: int, buffer: memoryview) -> int:
-        """Fill the writable buffer from `offset`; the number of bytes read."""
+        """Read from `offset` into the buffer, and return the number of bytes read."""
         data = self.read_range(name, offset, len(buffer))
         buffer[: len(data)] = data
         return len(data)
 
     @abstractmethod
     def size(self, name: str) -> int:
-        """A file's size in bytes."""
+        """Return a file's size in bytes."""
 
     @abstractmethod
     def create(self, name: str, data: bytes) -> bool:
-        """Write a small file exclusively; False if it exists. Of several callers one succeeds."""
+        """Create a small file exclusively. Return False if it already exists."""
 
     @abstractmethod
     def writer(self, name: str) -> AbstractContextManager[FileWriter]:
-        """A context that writes a file piece by piece, and replaces a file of that name atomically.
+        """Return a context manager that writes a file in pieces, and atomically replaces any existing file.
 
-        The file appears, durable, when the context is left; if it is left by an exception, nothing
-        changes.
+        The file is durable once the context exits. After an exception, nothing changes.
         """
 
     @abstractmethod
     def list(self, folder: str = "") -> Listing:
-        """The finished files in a folder and below, by name; empty if there is no such folder."""
+        """List the finished files under a folder recursively, sorted by name. A missing folder is empty."""
 
     @abstractmethod
     def list_unfinished(self) -> Listing:
-        """Files that other processes are writing, or that dead writers left behind."""
+        """List the temporary files that other processes are writing or that dead writers left behind."""
 
     @abstractmethod
     def delete(self, names: Iterable[str]) -> None:
-        """Delete files, durably; a file that does not exist is no error."""
+        """Delete files durably, ignoring those that do not exist."""
 
     def write(self, name: str, parts: Iterable[Buffer]) -> None:
-        """Write a file from its parts, atomically: see writer()."""
+        """Write a file atomically from its parts (see writer())."""
         with self.writer(name) as out:
             for part in parts:
                 out.write(part)
 
     @abstractmethod
     def is_within(self, other: Location) -> bool:
-        """Whether files of this location are files of the other's folder, or of any store around it."""
+        """Return whether this location is inside `other` or inside any other store."""
 
     def why_empty(self) -> str:
-        """Why no file of a store may be here, for a message."""
+        """Return the likely reason that this location has no store files, for an error message."""
         return "nothing was ever written there"
 
     def full_name(self, name: str) -> str:
-        """A file's path or URL, for people."""
+        """Return a file's path or URL for messages."""
         return f"{self.url}/{name}"
 
 
 def check_name(name: str) -> list[str]:
-    """The parts of a file's name. Raises StoreError if it could lead out of the store."""
+    """Split a file name into its components. Raises StoreError if it could escape the store."""
     parts = name.split("/")
     if not all(_NAME_PART.fullmatch(part) for part in parts):
         raise StoreError(
-            f"{name!r} cannot be a file of a store: use letters, digits, dots and dashes, with / "
-            "between folders; nothing was read or written"
+            f"{name!r} is not a valid file name in a store; use letters, digits, dots and dashes, with "
+            "/ between folders"
         )
     return parts
 
 
-# Temporary names in use. Their process number does not show whether the writer lives: in a
-# container every start may have the same one.
+# The temporary names in use. The PID in a name does not show whether its writer is alive, because every start
+# of a container may get the same PID.
 _COUNTER = itertools.count()
 _writing: set[str] = set()
 
 
 def name_beside(name: str) -> str:
-    """A temporary name for a file that is about to be written; in use until forget().
+    """Reserve a temporary name for a file until forget() is called.
 
-    It is unique in this process, and unlikely to be used by another.
+    The name is unique within this process, and unlikely to be used by another.
     """
     beside = f"{name}{UNFINISHED}{os.getpid()}-{next(_COUNTER)}"
     _writing.add(_own_part(beside))
@@ -150,12 +147,12 @@ def name_beside(name: str) -> str:
 
 
 def forget(beside: str) -> None:
-    """The temporary name is in use no longer: the file was renamed, deleted or given up."""
+    """Release a temporary name after its file was renamed, deleted or abandoned."""
     _writing.discard(_own_part(beside))
 
 
 def is_left_behind(name: str) -> bool:
-    """Whether a file is unfinished, and not being written by this process."""
+    """Return whether a file is unfinished and is not being written by this process."""
     return UNFINISHED in name and _own_part(name) not in _writing
 
 

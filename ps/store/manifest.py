@@ -1,8 +1,7 @@
-"""Manifests: the record of one checkpoint, as an object and as bytes.
+"""Checkpoint manifests and their serialization.
 
-A manifest names the files to read, their order, and what the rows mean; it needs no other manifest.
-A snapshot is a manifest with a name. Both are records (ps.store.envelope) whose fields are in the
-order of the dataclass.
+A manifest is self-contained: it lists a checkpoint's files in order, and describes the model. A snapshot is a
+named manifest. Both are stored as records (ps.store.envelope) with their fields in dataclass order.
 """
 
 from __future__ import annotations
@@ -30,18 +29,17 @@ if TYPE_CHECKING:
 # Per partition, the offset ranges [begin, end) to skip whenever the stream is read again.
 Skips = dict[str, tuple[tuple[int, int], ...]]
 
-# Of a description: seed, tables, dense variables.
+# Early descriptions have only the seed, the tables and the dense variables.
 _FIELDS_BEFORE_FEATURES = 3
-# More than any chain has, and few enough for memory, whatever a damaged file claims.
+# Longer than any real chain, and small enough that a corrupt file cannot exhaust memory.
 _MOST_BLOCKS = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class ShardChain:
-    """How one shard is restored: its base, then its blocks in order.
+    """The files from which one shard is restored: a base snapshot, then blocks in order.
 
-    base: its cursor; None: the blocks begin at an empty shard. blocks: the cursors of the blocks
-    after the base, oldest first. positions: the shard's, once restored.
+    base: The base's cursor, or None to start from an empty shard. positions: The shard's, once restored.
     """
 
     shard: int
@@ -51,7 +49,7 @@ class ShardChain:
 
     @property
     def cursor(self) -> Cursor:
-        """The shard's cursor once restored; (0, 0) if nothing was ever sealed."""
+        """The shard's cursor once restored, or (0, 0) if the chain is empty."""
         if self.blocks:
             return self.blocks[-1]
         return self.base or Cursor(0, 0)
@@ -59,15 +57,14 @@ class ShardChain:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The record of a checkpoint. Immutable; written after every file that it names.
+    """The immutable record of one checkpoint, which is written after all the files that it references.
 
-    at: the checkpoint's cursor; epochs always rise from manifest to manifest. model: the
-    fingerprint in the blocks' headers since the job last changed. description: the tables and dense
-    variables. shards: one chain for each shard, by number; the shard map is even. event_ts_us: the
-    event clock. ingest_us: wall time at which the epoch's oldest example was read, if any.
-    bytes_written: of this epoch's blocks. rows: alive, by table, over all shards. aligned: whether
-    all shards are at the same positions. skips: ranges of the stream that were rolled back. worker:
-    the worker's state, opaque here (metrics, guard, counts).
+    at: The checkpoint's cursor. Epochs always increase. model: The current fingerprint in the block headers.
+    shards: One chain per shard, with buckets divided evenly. aligned: Whether all shards have equal
+        positions.
+    event_ts_us: The event clock. ingest_us: The wall time at which the epoch's oldest example was read.
+    bytes_written: The size of this epoch's blocks. rows: Each table's row count over all shards.
+    skips: The stream ranges that were rolled back. worker: Opaque worker state (metrics, guard, counts).
     """
 
     at: Cursor
@@ -91,22 +88,22 @@ class Manifest:
 
     @property
     def holds_model(self) -> bool:
-        """Whether anything had been learned. A job that waits for its first example makes checkpoints as well."""
+        """Whether anything had been trained. A job also writes checkpoints before its first example."""
         return self.holds_all_shards and (any(self.positions.values()) or any(self.rows.values()))
 
     def check_aligned(self) -> None:
-        """Raise SpecError if the shards are at different positions: then they cannot be mixed."""
+        """Raise SpecError if the shards are at different positions, which prevents resharding."""
         if not self.aligned:
             raise SpecError(
-                f"at checkpoint {self.at.epoch} the shards are at different positions of the stream, "
-                f"so it can only be restored onto as many as there were ({len(self.shards)}); take "
+                f"in checkpoint {self.at.epoch}, the shards are at different positions of the stream, "
+                f"so it can be restored only onto the same number of shards ({len(self.shards)}); take "
                 "an aligned snapshot (ps-admin snapshot create) and use that"
             )
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A checkpoint with a name, which retention never deletes. created_us: when it was named."""
+    """A named checkpoint, which retention never deletes. created_us is the time at which it was named."""
 
     name: str
     created_us: int
@@ -114,26 +111,27 @@ class Snapshot:
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """The manifest's bytes; equal manifests give equal bytes."""
+    """Serialize a manifest deterministically."""
     return seal_record(Kind.MANIFEST, manifest_fields(manifest))
 
 
 def decode_manifest(data: bytes, name: str) -> Manifest:
-    """The manifest in `data`, read from the file of that name.
+    """Parse the manifest file `name`.
 
-    Raises CorruptFileError if it is damaged, invalid, or another than the name says;
-    ForeignFileError if it is of another version.
+    Raises CorruptFileError if it is invalid or does not match its name, or ForeignFileError for another
+    version.
     """
     manifest = read_manifest(open_record(Kind.MANIFEST, data, name), name)
     if cursor_of(name) != manifest.at:
         raise Fields(name, [], "").malformed(
-            f"holds the checkpoint of epoch {manifest.at.epoch}, generation {manifest.at.generation}"
+            f"unexpectedly holds the checkpoint of epoch {manifest.at.epoch}, generation "
+            f"{manifest.at.generation}"
         )
     return manifest
 
 
 def manifest_fields(manifest: Manifest) -> list[object]:
-    """A manifest as lists, strings and numbers."""
+    """Convert a manifest to nested lists, strings and numbers for msgpack."""
     return [
         *manifest.at,
         manifest.model,
@@ -160,7 +158,7 @@ def manifest_fields(manifest: Manifest) -> list[object]:
 
 
 def read_manifest(payload: object, name: str) -> Manifest:
-    """What manifest_fields() returned. Raises CorruptFileError."""
+    """Build a manifest from the output of manifest_fields(). Raises CorruptFileError."""
     fields = Fields(name, payload, "manifest", 14)
     return Manifest(
         at=fields.cursor(),
@@ -226,7 +224,7 @@ def _read_dense(variable: Fields, *, has_parts: bool) -> DenseDescription:
 
 
 def _read_description(fields: Fields) -> ModelDescription:
-    """Written before features had names, it has three fields, and dense variables without parts."""
+    """Parse a model description. Early ones have no features, and their dense variables have no parts."""
     is_named = fields.length > _FIELDS_BEFORE_FEATURES
     return ModelDescription(
         seed=fields.integer(least=-(1 << 63), most=(1 << 64) - 1),
@@ -294,7 +292,7 @@ def _read_chains(fields: Fields) -> tuple[ShardChain, ...]:
         blocks = _read_runs(entry)
         epochs = list(map(itemgetter(0), (base or Cursor(-1, 0), *blocks)))
         if not all(map(lt, epochs, epochs[1:])):
-            raise fields.malformed(f"lists epochs of shard {shard} that do not rise")
+            raise fields.malformed(f"lists the epochs of shard {shard} out of order")
         chains.append(ShardChain(shard, base, blocks, _read_counts(entry, "position")))
     if not chains:
         raise fields.malformed("has no shards")
@@ -302,7 +300,7 @@ def _read_chains(fields: Fields) -> tuple[ShardChain, ...]:
 
 
 def _runs(cursors: tuple[Cursor, ...]) -> list[list[int]]:
-    """Cursors as runs of [first epoch, generation, count]; most chains are a single run."""
+    """Encode cursors as runs of [first epoch, generation, count]. Most chains are a single run."""
     runs: list[list[int]] = []
     for epoch, generation in cursors:
         if runs and runs[-1][1] == generation and epoch == runs[-1][0] + runs[-1][2]:
@@ -317,8 +315,8 @@ def _read_runs(fields: Fields) -> tuple[Cursor, ...]:
     for run in fields.entries("run of blocks", 3):
         epoch, generation, count = run.integer(), run.integer(), run.integer(1, _MOST_BLOCKS)
         if len(cursors) + count > _MOST_BLOCKS:
-            raise run.malformed(f"makes a chain of more than {_MOST_BLOCKS:,}")
-        # Equals Cursor(epoch, generation) for each, without one Python call per cursor.
+            raise run.malformed(f"makes a chain longer than {_MOST_BLOCKS:,} blocks")
+        # This builds each Cursor(epoch, generation) without a Python call per cursor.
         pairs = zip(range(epoch, epoch + count), repeat(generation), strict=False)
         cursors += map(tuple.__new__, repeat(Cursor), pairs)
     return tuple(cursors)
@@ -344,12 +342,9 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
 
 
 def decode_snapshot(data: bytes, name: str) -> Snapshot:
-    """The snapshot in `data`, read from the file of that name.
-
-    Raises CorruptFileError if it is damaged or another than the name says, ForeignFileError.
-    """
+    """Parse the snapshot file `name`, raising the same errors as decode_manifest()."""
     fields = Fields(name, open_record(Kind.SNAPSHOT, data, name), "snapshot", 3)
     found = fields.text()
     if found != snapshot_of(name):
-        raise CorruptFileError(name, f"holds snapshot {found!r}")
+        raise CorruptFileError(name, f"unexpectedly holds snapshot {found!r}")
     return Snapshot(found, fields.time_us(), read_manifest(fields.take(), name))

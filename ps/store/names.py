@@ -1,15 +1,15 @@
-"""Names of a store's files, and what a name says. They are part of the format.
+"""Build and parse the names of a store's files, which are part of the storage format.
 
-store.identity                                 the layout's version
+store.identity                                 the layout version
 claims/g000002.claim                           a lease; the highest fencing token wins
 blocks/shard-0003/e000000000042-g000002.block
 bases/shard-0003/e000000000042-g000002.base
-commits/e000000000042-g000002.commit           the manifest of a checkpoint; written last
+commits/e000000000042-g000002.commit           a checkpoint's manifest, written last
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
-serving.models                                 which models the job's servers answer with, if it has several
-guard.state                                    what a job's guard takes for usual
-store.lock                                     local stores only: locked while a writer lives
-*.tmp-…                                        being written; never read
+serving.models                                 the models to serve, if the job has several
+guard.state                                    the guard's baseline of normal behavior
+store.lock                                     held by the live writer (local stores only)
+*.tmp-…                                        a file being written; never read
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ IDENTITY = "store.identity"
 SERVING = "serving.models"
 LOCK = "store.lock"
 GUARD = "guard.state"
-# The snapshot of what replicas serve while the guard holds publishing; there is none otherwise.
+# The snapshot that replicas serve while the guard has paused publishing. It exists only then.
 LAST_GOOD = "last-good"
 
 _CURSOR = re.compile(r"e(\d{12})-g(\d{6})\.(block|base|commit)")
@@ -39,7 +39,7 @@ _SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
 def block_name(shard: int, at: Cursor) -> str:
-    """The file of the block that ends at a cursor, relative to the store."""
+    """Return the store-relative file name of the block that ends at a cursor."""
     return f"{BLOCKS}/shard-{shard:04d}/e{at.epoch:012d}-g{at.generation:06d}.block"
 
 
@@ -56,41 +56,41 @@ def lease_name(fencing_token: int) -> str:
 
 
 def snapshot_file(name: str) -> str:
-    """The file of a snapshot. Raises SpecError if the name is not allowed."""
+    """Return a snapshot's file name. Raises SpecError if the snapshot name is invalid."""
     if not is_snapshot_name(name):
         raise SpecError(
-            f"{name!r} cannot be a snapshot's name; use up to 100 letters, digits, dots, dashes and "
-            "underscores, a letter or digit first"
+            f"{name!r} is not a valid snapshot name; use up to 100 letters, digits, dots, dashes and "
+            "underscores, starting with a letter or digit"
         )
     return f"{SNAPSHOTS}/{name}.snapshot"
 
 
 def fencing_token_of(name: str) -> int | None:
-    """The fencing token of a lease's file; None if the file is not a lease's."""
+    """Parse the fencing token from a lease file's name, or return None for any other file."""
     found = _LEASE.fullmatch(name.rsplit("/", 1)[-1])
     return int(found[1]) if found else None
 
 
 def shard_of(name: str) -> int | None:
-    """The shard of a block's or base's file; None if the file is neither."""
+    """Parse the shard from a block or base file's name, or return None for any other file."""
     found = _SHARD.fullmatch(name)
     return int(found[1]) if found else None
 
 
 def snapshot_of(name: str) -> str | None:
-    """The snapshot's name by its file; None if the file is not a snapshot's."""
+    """Parse the snapshot name from a file name, or return None for any other file."""
     found = _SNAPSHOT.fullmatch(name)
     return found[1] if found and is_snapshot_name(found[1]) else None
 
 
 def cursor_of(name: str) -> Cursor | None:
-    """The cursor of a block's, base's or manifest's file; None if the file is none of these."""
+    """Parse the cursor from a block, base or manifest file's name, or return None for any other file."""
     found = _CURSOR.fullmatch(name.rsplit("/", 1)[-1])
     return Cursor(int(found[1]), int(found[2])) if found else None
 
 
 def is_store_file(name: str) -> bool:
-    """Whether a store may have a file of that name."""
+    """Return whether a file name belongs to the store's layout."""
     at, shard, fencing_token, snapshot = (
         cursor_of(name),
         shard_of(name),
@@ -110,5 +110,5 @@ def is_store_file(name: str) -> bool:
 
 
 def is_snapshot_name(name: str) -> bool:
-    """Whether the name is allowed for a snapshot: letters, digits, dots, dashes; no path."""
+    """Return whether a string is a valid snapshot name."""
     return _SNAPSHOT_NAME.fullmatch(name) is not None and ".tmp-" not in name

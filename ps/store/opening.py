@@ -1,4 +1,4 @@
-"""Opening a location: chooses local or remote, above both of them."""
+"""Open a local or remote checkpoint store by its path or URL."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
 
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
-# "simplecache::s3://bucket"; a folder called "a::b" is none.
+# Matches chained URLs such as "simplecache::s3://bucket", but not a folder called "a::b".
 _CHAIN = re.compile(r"\w+::(/|\w+://)")
 
 
 def open_location(url: str, *, deadline_s: float = DEADLINE_S) -> Location:
-    """The location at a path or an fsspec URL; nothing is read or created yet.
+    """Return the Location for a path or fsspec URL, without reading or creating anything.
 
-    Raises SpecError if it is neither, or needs a library that is not installed;
-    StoreUnavailableError if the client connects at once and cannot.
+    Raises SpecError for an invalid URL or a missing library, and StoreUnavailableError if a client that
+    connects eagerly fails.
     """
     scheme = _SCHEME.match(url)
     is_local = scheme is None or scheme[1] in {"file", "local"}
@@ -33,20 +33,21 @@ def open_location(url: str, *, deadline_s: float = DEADLINE_S) -> Location:
         raise SpecError(f"store {printable_url(url)} {ALMOST_A_URL}")
     if _CHAIN.match(url) or ("::" in url and not is_local):
         raise SpecError(
-            f"store {printable_url(url)} is a chain of URLs; give it the URL of one folder"
+            f"store {printable_url(url)} is a chain of URLs, which is not supported; use the URL of one "
+            "folder"
         )
     if is_local:
         return LocalLocation(url if scheme is None else url[scheme.end() :])
-    # fsspec and its clients are slow to import, and a folder needs none of them.
+    # fsspec and its clients are slow to import, and a local folder does not need them.
     from trilith.ps.store.remote import RemoteLocation
 
     return RemoteLocation(url, deadline_s=deadline_s)
 
 
 class StoreOnDemand:
-    """The location of a store, opened once, when it is first asked for. For any thread.
+    """A thread-safe callable that opens a store on first use.
 
-    open_store: None: there is none. whose: the name of who asks, for messages.
+    open_store: None if the job has no store. whose: The calling process's name, for error messages.
     """
 
     def __init__(self, open_store: Callable[[], Location] | None, whose: str) -> None:
@@ -56,10 +57,10 @@ class StoreOnDemand:
         self._location: Location | None = None
 
     def __call__(self) -> Location:
-        """Raises NoStoreError, and what opening raises."""
+        """Return the store's location. Raises NoStoreError, or the error from opening it."""
         with self._opening:
             if self._open is None:
-                raise NoStoreError(f"what {self._whose} was asked for")
+                raise NoStoreError(f"the request to {self._whose}")
             if self._location is None:
                 self._location = self._open()
             return self._location

@@ -1,10 +1,8 @@
-"""Rebase: streams chains into one new base in bounded memory, to compact or to reshard.
+"""Stream chains into one new base snapshot in bounded memory, for compaction or resharding.
 
-First the blocks' changes are collected by fid (ps.block.merge). Then the sections of the old bases
-pass one by one: changed rows are overwritten in place, removed ones dropped, new ones appended, and
-a section that grew too large is cut by buckets. If the changes do not fit in memory, this takes
-several rounds, each over some tables and buckets. Every round reads the blocks again; the base is
-still written once, from beginning to end.
+The blocks' changes are first collected by fid (ps.block.merge), and then applied to each section of the old
+bases in turn. A section that grows too large is split by bucket. If the changes do not fit in memory, the
+blocks are read in several passes, but the base is still written once, sequentially.
 """
 
 from __future__ import annotations
@@ -32,13 +30,13 @@ if TYPE_CHECKING:
     from trilith.ps.store.checkpoint_reader import ChainReader
     from trilith.ps.store.location import Location
 
-# Slots of the overlay's index per entry. A sparse index finds at the first probe that a row did not
-# change, which is the common case.
+# Hash slots per entry in the overlay's index. A sparse index finds an unchanged row, the common case, at the
+# first probe.
 _SLOTS_PER_ENTRY = 4
 
 
 class Overlay:
-    """Applies a set of changes to base rows, one range of buckets at a time."""
+    """A set of changes that is applied to base rows, one bucket range at a time."""
 
     def __init__(self, changes: ChangeSet) -> None:
         self._changes = changes
@@ -48,7 +46,7 @@ class Overlay:
         self._index = new_index(_SLOTS_PER_ENTRY)
 
     def changed(self, buckets: BucketRange) -> int:
-        """The number of fids that changed in those buckets."""
+        """Return the number of changed fids in a bucket range."""
         return int(self._starts[buckets.end] - self._starts[buckets.first])
 
     def onto(self, rows: TableDelta, buckets: BucketRange) -> tuple[TableDelta, TableDelta]:
@@ -91,7 +89,7 @@ Shapes = dict[str, tuple[int, int]]
 
 @dataclass(slots=True)
 class Source:
-    """A chain of which buckets [first_bucket, end_bucket) are copied. header: once read."""
+    """A chain, and the buckets [first_bucket, end_bucket) to copy from it. `header` is set once read."""
 
     chain: ChainReader
     first_bucket: int = 0
@@ -102,9 +100,9 @@ class Source:
 
 @dataclass(frozen=True, slots=True)
 class _Piece:
-    """A section to be written, from all or a part of the old section that begins at old_first.
+    """A section to write, taken from all or part of the old section that starts at bucket old_first.
 
-    source: number of the source. changed: upper bound of the fids that changed in it.
+    source: The index of its source. changed: An upper bound on its changed fids.
     """
 
     table: str
@@ -131,14 +129,12 @@ def rebase(
     reset_filter: ResetFilter = NO_RESET,
     on_section: Callable[[int], None],
 ) -> int:
-    """Write the base of `shard` at `at` from parts of chains, in order of their buckets; its bytes.
+    """Write a shard's base snapshot at cursor `at` from chains in bucket order, and return its size.
 
-    header: makes the new header once the sources' headers are known. memory_bytes: for the blocks'
-    changes; besides these, one block and two sections are in memory. reset_filter: what is not
-    copied. on_section: called with the bytes written so far.
-
-    Raises what reading the chains raises, ShapeError if a table changed its shape along a chain,
-    StoreUnavailableError; then no file appears.
+    header: Builds the new header from the sources' headers. reset_filter: Selects the rows to drop.
+    memory_bytes: The budget for changes, on top of one block and two sections.
+    on_section: Called with the bytes written so far.
+    Raises the errors of ChainReader, or ShapeError if a table changed shape. No file appears after an error.
     """
     at_once = sum(source.chain.block_bytes() for source in sources) <= memory_bytes
     shapes = _survey(sources, reset_filter, keep_rows=at_once)
@@ -165,7 +161,7 @@ def rebase(
 
 
 def _survey(sources: Sequence[Source], reset_filter: ResetFilter, *, keep_rows: bool) -> Shapes:
-    """Read every block once: headers, shapes of tables, changed fids and (keep_rows) rows."""
+    """Read every block once to collect headers, table shapes, changed fids and, optionally, rows."""
     shapes: Shapes = {}
     for source in sources:
         base = source.chain.base
@@ -191,14 +187,14 @@ def _note_shape(shapes: Shapes, table: str, shape: tuple[int, int]) -> None:
     known = shapes.setdefault(table, shape)
     if known != shape:
         raise ShapeError(
-            f"table {table!r} has rows of {known[0]} weights and {known[1]} floats of state, and "
-            f"from some block on of {shape[0]} and {shape[1]}; a table that was reset needs a chain "
-            "that begins with a new base"
+            f"the rows of table {table!r} change from {known[0]} weights and {known[1]} state values to "
+            f"{shape[0]} and {shape[1]} within a chain; a table that was reset needs a chain that "
+            "starts with a new base snapshot"
         )
 
 
 def _plan(sources: Sequence[Source], shapes: Shapes) -> Iterator[_Piece]:
-    """The sections to be written, by table name, then by bucket."""
+    """Yield the sections to write, ordered by table name and then by bucket."""
     for table, shape in shapes.items():
         for number, source in enumerate(sources):
             base = source.chain.base
@@ -224,7 +220,7 @@ def _plan(sources: Sequence[Source], shapes: Shapes) -> Iterator[_Piece]:
 
 
 def _windows(pieces: list[_Piece], shapes: Shapes, memory_bytes: int) -> Iterator[list[_Piece]]:
-    """Groups consecutive pieces whose changes fit in memory together; at least one a group."""
+    """Group consecutive pieces whose changes fit in memory together, with at least one per group."""
     window: list[_Piece] = []
     used = 0
     for piece in pieces:
@@ -298,7 +294,7 @@ def _write(
 
 
 def _by_bucket(rows: TableDelta) -> tuple[I64, I64]:
-    """The rows in order of buckets, int64[n], and where each bucket begins, int64[1025]."""
+    """Return the row indexes sorted by bucket, int64[n], and each bucket's start, int64[1025]."""
     buckets = buckets_of(rows.fids)
     starts = np.zeros(BUCKETS + 1, dtype=np.int64)
     np.cumsum(np.bincount(buckets, minlength=BUCKETS), out=starts[1:])

@@ -1,11 +1,10 @@
-"""A store at an fsspec URL: S3 and its like, memory://, and network file systems.
+"""A checkpoint store at an fsspec URL, such as S3, memory:// or a network file system.
 
-Object stores put a file atomically. Elsewhere it is written under a temporary name and moved. How a file is created
-exclusively: ps.store.creation.
+Object stores write files atomically. Elsewhere, a file is written under a temporary name and moved. See
+ps.store.creation for exclusive creation.
 
-Every call has a deadline. A call that was given up may still take effect later. That is harmless,
-because a name is never used again for other contents. Multi-part uploads of a killed process are
-not files; let the bucket's lifecycle abort them.
+A call that timed out may still take effect, which is harmless because names are never reused for other
+contents. Use a bucket lifecycle rule to abort the multipart uploads of killed processes.
 """
 
 from __future__ import annotations
@@ -33,17 +32,17 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import Buffer, FileWriter, Listing
 
-# Smaller files are buffered and put at once; larger ones are uploaded in parts of this size (at
-# most 10,000 parts, so 320 GB).
+# Smaller files are uploaded in one request, and larger ones in parts of this size (at most 10,000 parts, or
+# 320 GB).
 _PART_BYTES = 32 << 20
-# A remote store takes as long to delete one file as many.
+# Deleting files concurrently takes about as long as deleting one.
 _DELETERS = 16
 # Makes exclusive creation atomic in a memory:// store, which only this process sees.
 _MEMORY_LOCK = threading.Lock()
 
 
 class RemoteLocation(Location):
-    """A folder or a bucket's prefix at an fsspec URL. Raises SpecError."""
+    """A store in a folder or bucket prefix at an fsspec URL. Raises SpecError for an invalid URL."""
 
     is_local = False
 
@@ -60,7 +59,7 @@ class RemoteLocation(Location):
 
     def read_range(self, name: str, offset: int, size: int) -> bytes:
         path, fs = self._path(name), self._remote.fs
-        # Some stores refuse a range that begins behind the end.
+        # Some stores reject a range that starts past the end of the file.
         end = min(offset + size, self.size(name))
         if end <= offset:
             return b""
@@ -106,7 +105,7 @@ class RemoteLocation(Location):
             raise
 
     def is_within(self, other: Location) -> bool:
-        """Stores around it are not looked for."""
+        """Return whether this location is inside `other`. Other enclosing stores are not detected."""
         if not isinstance(other, RemoteLocation):
             return False
         own, its = self._remote, other._remote  # noqa: SLF001  # of the same class
@@ -144,17 +143,17 @@ class RemoteLocation(Location):
     def why_empty(self) -> str:
         remote = self._remote
         if remote.in_memory:
-            return "this process's memory has none, and another process's cannot be read"
+            return "this process's in-memory store is empty, and another process's cannot be read"
         bucket = remote.root.partition("/")[0]
         if not remote.puts_at_once or not bucket:
-            return "no file is there"
+            return "the location contains no files"
         try:
             there = remote.call(".", "listed", lambda: remote.exists(bucket))
         except StoreUnavailableError as error:
-            return f"no file is there that these credentials can list ({error})"
+            return f"these credentials cannot list any files there ({error})"
         if there:
-            return f"bucket {bucket} has nothing there that these credentials can list"
-        return f"there is no bucket {bucket} that these credentials can see"
+            return f"bucket {bucket} has no files at this path that these credentials can list"
+        return f"bucket {bucket} does not exist or is not visible with these credentials"
 
     def _path(self, name: str) -> str:
         return "/".join([self._remote.root, *check_name(name)])
@@ -180,7 +179,7 @@ class RemoteLocation(Location):
 
 
 class _Upload:
-    """An upload: buffered while small, sent in parts once large."""
+    """A file upload that is buffered while it is small, and sent in parts once it is large."""
 
     def __init__(self, remote: BoundedFilesystem, name: str, path: str) -> None:
         self._remote = remote
@@ -189,11 +188,11 @@ class _Upload:
         self._pieces: list[bytes] = []
         self._gathered = 0
         self._file: Any = None
-        # Temporary name of the parts, if the store cannot put a file atomically.
+        # The temporary name, if the store cannot write a file atomically.
         self._beside: str | None = None
 
     def write(self, data: Buffer) -> None:
-        """Append; the buffer may be reused at once."""
+        """Append data. The buffer may be reused immediately."""
         self._pieces.append(bytes(data))
         self._gathered += len(self._pieces[-1])
         # A memory:// store needs no parts.
@@ -219,7 +218,7 @@ class _Upload:
         forget(self._beside or "")
 
     def abandon(self) -> None:
-        """Discard what was sent; ignores errors, which would hide the first one."""
+        """Discard the upload, ignoring errors so that they do not hide the original one."""
         if self._file is None:
             return
 
@@ -258,7 +257,7 @@ class _Upload:
                 self._file.write(data)
             except BaseException:
                 if is_first and remote.puts_at_once:
-                    # The call may be repeated with another client: see BoundedFilesystem.
+                    # The call may be retried with another client (see BoundedFilesystem).
                     self._discard()
                 raise
 

@@ -1,4 +1,4 @@
-"""Resharding a checkpoint: turns its chains into the bases of another number of shards."""
+"""Reshard a checkpoint by writing base snapshots for a different number of shards."""
 
 from __future__ import annotations
 
@@ -38,17 +38,15 @@ def reshard_bases(
     on_progress: Callable[[int, int], None] | None = None,
     run_tasks: RunTasks = run_in_place,
 ) -> tuple[tuple[ShardChain, ...], int]:
-    """Write one base for each of `shards` shards, all at cursor `at`; their chains, and the bytes.
+    """Write a base snapshot at cursor `at` for each new shard. Return their chains and total size.
 
-    No shard is built: rows are copied from section to section, and memory_bytes bounds the memory
-    as for compaction (ps.store.rebase). at: an epoch and generation that no file of the store has
-    yet, since the new shard 0 is another than the old shard 0. shards: may equal the old number,
-    which writes new bases of the same shards. reset_filter: what is copied, and in which
-    form. source: the store that the manifest is of; None: the same. on_progress: called with the bytes written so far, and the estimated total.
-    run_tasks: runs one task for each old shard, then one for each new shard.
+    Rows are streamed within memory_bytes (ps.store.rebase), without building shards. The shard count may stay
+    the same. Raises the errors of compact(), or SpecError if the old shards are unaligned or empty.
 
-    Raises SpecError if the manifest's shards are at different positions, or have sealed nothing;
-    otherwise what compact() raises.
+    at: A cursor that no file has yet, because new and old shards share numbers.
+    reset_filter: Converts the copied data. source: The manifest's store, if it is not `location`.
+    on_progress: Called with the bytes written so far and the estimated total.
+    run_tasks: Runs one task per old shard, and then one per new shard.
     """
     if shards != len(manifest.shards):
         manifest.check_aligned()
@@ -84,7 +82,7 @@ def reshard_bases(
 
 
 class _Survey(NamedTuple):
-    """An old shard without its rows. models: the fingerprints in its files, by generation."""
+    """An old shard's header, file size, and model fingerprints by generation."""
 
     header: Block
     size_bytes: int
@@ -98,12 +96,12 @@ def _survey(
     location: Location,
     _: OnWritten,
 ) -> _Survey:
-    """Read the header of an old shard, which takes reading all its blocks."""
+    """Read an old shard's header, which requires reading all its blocks."""
     models = dict(known)
     reader = ChainReader(source or location, chain, models)
     header = reader.header()
     if header is None:
-        raise SpecError("a shard of this checkpoint has sealed nothing; use a later checkpoint")
+        raise SpecError("a shard of this checkpoint has no saved data; use a later checkpoint")
     return _Survey(header, reader.size_bytes(), models)
 
 
@@ -125,7 +123,7 @@ def _new_header(
     at: Cursor,
     positions: Positions,
 ) -> Block:
-    """Combine the header of a new shard. sources: the old shards whose rows it takes."""
+    """Build a new shard's header. `sources` are the old shards whose rows it takes."""
     shard_map = even_shard_map(shards)
     return combined_header(
         headers,

@@ -1,4 +1,4 @@
-"""Restore: builds shards, of any number, from the files of a checkpoint."""
+"""Restore any number of shards from a checkpoint's files."""
 
 from __future__ import annotations
 
@@ -37,23 +37,21 @@ def restore_shards(
     damaged: set[str] | None = None,
     on_progress: OnProgress | None = None,
 ) -> list[Shard]:
-    """The shards of a checkpoint, as readers; promote() makes writers of them.
+    """Restore shards from a checkpoint. They are readers until promote() is called.
 
-    specs: of the wanted shards, compatible with the manifest's description; their fingerprint may
-    be another than the files'. shards: how many the model has in all; None: as many as specs. If
-    that is the manifest's number, every shard gets its chain's cursor, otherwise the manifest's.
-    What the manifest lacks starts empty, and so do the features, tables, slots (TABLE.SLOT) and dense
-    variables in `reset`; dense variables are fitted to the specs. The existing files still contain what
-    was there, so a run whose model changed so must continue from new bases (ps.store.reshard).
-    on_progress: called with the bytes read so far, and the total.
+    Parts that the checkpoint lacks, or that `reset` names, start empty, and dense variables are adapted to
+    the specs. The old files still hold the old data, so such a run must continue from new bases
+    (ps.store.reshard). Peak memory is the shards, one block and two sections.
 
-    damaged: names of files known to be damaged or missing, which are not read again. A file found
-    to be so is added, so that the caller can find other files (Catalog.chain_without) and retry.
+    specs: The shards to restore. They must be compatible with the checkpoint, but may have another
+        fingerprint.
+    shards: The total number, by default len(specs). Resharded shards get the manifest's cursor, not a
+        chain's.
+    damaged: Files known to be corrupt or missing. New ones are added, for a retry with Catalog.chain_without.
+    on_progress: Called with the bytes read so far and the total.
 
-    Memory: the shards, one block, two sections. Raises CorruptFileError, FileMissingError,
-    ForeignFileError, each naming the file; StoreUnavailableError; SpecError if the manifest's
-    shards are at different positions and another number is wanted; ShapeError, UnknownTableError,
-    TableFullError if the specs do not fit after all.
+    Raises a StoreError for an unreadable file, SpecError when resharding an unaligned checkpoint, and
+    ShapeError, UnknownTableError or TableFullError if the specs do not fit.
     """
     damaged = set() if damaged is None else damaged
     reset_filter = filter_for(manifest, specs, reset)
@@ -111,7 +109,7 @@ def _refuse(damaged: set[str], manifest: Manifest) -> None:
     """Raise CorruptFileError if the manifest needs a file that is known to be damaged."""
     for name in names_of(manifest):
         if name in damaged:
-            raise CorruptFileError(name, "was found to be damaged before")
+            raise CorruptFileError(name, "was already found to be corrupt")
 
 
 def _restored(
@@ -121,7 +119,7 @@ def _restored(
     resliced: Mapping[str, DenseDelta] | None,
     progress: _Progress,
 ) -> Shard:
-    """One shard, restored from its own chain."""
+    """Restore one shard from its own chain."""
     shard = Shard(spec)
     base = chain.base
     if base is not None:
@@ -142,7 +140,7 @@ def _restored(
 
 
 class _Resharding:
-    """Restores another number of shards: every row goes to the shard that owns its bucket now."""
+    """A restore onto a different number of shards, which sends each row to its bucket's new owner."""
 
     def __init__(
         self,
@@ -167,7 +165,7 @@ class _Resharding:
         self._progress = _Progress([chain for chain, _ in self._chains], on_progress)
 
     def restore(self) -> list[Shard]:
-        """The shards, at the manifest's cursor."""
+        """Return the restored shards, at the manifest's cursor."""
         self._reserve()
         stored: dict[BucketRange, Block] = {}
         for chain, old in self._chains:
@@ -201,7 +199,7 @@ class _Resharding:
             shard.reserve({name: int(n) for name, n in rows.items()})
 
     def _load(self, chain: ChainReader) -> Block | None:
-        """Load the rows of one chain into the shards; the chain's header."""
+        """Load one chain's rows into the shards, and return the chain's header."""
         header = None
         if chain.base is not None:
             header = chain.base.header
@@ -227,7 +225,7 @@ class _Resharding:
 
 
 class _Progress:
-    """Counts the bytes read, out of a total."""
+    """A counter that reports the bytes read so far and the total."""
 
     def __init__(self, chains: Iterable[ChainReader], on_progress: OnProgress | None) -> None:
         self._on_progress = on_progress

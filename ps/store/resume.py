@@ -1,4 +1,4 @@
-"""Resume: chooses the checkpoint that a run goes on from, and restores shards of it."""
+"""Choose the checkpoint that a run resumes from, and restore its shards."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _REPORT_EVERY_S = 2.0
 
 
 class ThrottledProgress:
-    """Reports the progress of `what` after two seconds, and every two seconds from then on."""
+    """A progress reporter that emits a message every two seconds, starting after the first two."""
 
     def __init__(self, what: str, say: Callable[[str], None], clock: Clock | None = None) -> None:
         self._what = what
@@ -55,9 +55,9 @@ class ThrottledProgress:
 
 @dataclass(frozen=True, slots=True)
 class ResumeSpec:
-    """What a run resumes from. epoch: of a checkpoint; None: the newest that is whole.
+    """The options for resuming a run.
 
-    reset: features, tables, slots (TABLE.SLOT) and dense variables that start empty.
+    epoch: The checkpoint, by default the newest intact one. reset: The parts of the model that start empty.
     """
 
     epoch: int | None = None
@@ -66,10 +66,10 @@ class ResumeSpec:
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """What a run goes on from. manifest: of the checkpoint; None: the store has none.
+    """The starting point of a run. `manifest` is None if the store has no checkpoint.
 
-    chains: from which the shards are restored. newest: the highest epoch in the store. is_rewritten: the
-    chains are new bases, which no manifest in the store names yet.
+    chains: The files to restore the shards from. newest: The highest epoch in the store.
+    is_rewritten: Whether the chains are new bases that no stored manifest references yet.
     """
 
     chains: tuple[ShardChain, ...]
@@ -79,9 +79,9 @@ class ResumePoint:
 
 
 class Restorer:
-    """Restores shards from a store, avoiding damaged files. Owned by one thread.
+    """A restorer of shards from a store that works around corrupt files. Not thread-safe.
 
-    say: receives progress and damage as sentences. memory_bytes, run_tasks: for resharding.
+    say: Receives progress and error messages. memory_bytes, run_tasks: Used for resharding.
     """
 
     def __init__(
@@ -99,9 +99,9 @@ class Restorer:
         self._run_tasks = run_tasks
 
     def check(self, specs: Sequence[ShardSpec], wanted: ResumeSpec) -> None:
-        """Refuse what choose() would refuse, without reading a model.
+        """Check that choose() would accept the job, without reading any parameters.
 
-        Raises IncompatibleModelError, NoCheckpointError, StoreUnavailableError, ForeignFileError,
+        Raises IncompatibleModelError, NoCheckpointError, StoreUnavailableError, ForeignFileError, or
         SpecError if a name to reset is in neither the job nor the store.
         """
         inventory = self._catalog.survey()
@@ -115,7 +115,8 @@ class Restorer:
         for name in wanted.reset:
             if name not in known:
                 raise SpecError(
-                    f"there is no {name!r} to reset; there are {', '.join(sorted(known))}"
+                    f"cannot reset {name!r}, which is not in the job or the store; choose from: "
+                    f"{', '.join(sorted(known))}"
                 )
         if manifest is not None:
             self._check(manifest, specs, wanted.reset)
@@ -123,16 +124,13 @@ class Restorer:
     def choose(
         self, specs: Sequence[ShardSpec], wanted: ResumeSpec, damaged: set[str], generation: int
     ) -> ResumePoint:
-        """The checkpoint to go on from: of the requested epoch, or the newest that can be read whole.
+        """Return the starting point for the requested epoch, or for the newest intact checkpoint.
 
-        damaged: names of files that whoever restored shards found to be damaged. A damaged file is
-        replaced by the files it was made of, if the store still has them; otherwise an older checkpoint
-        is used. generation: the caller's; the bases bear it that are written if the number of shards
-        changes, something is reset, or a dense variable has other parts. The run then needs a later
-        generation. The result's manifest has the chains to restore.
-
-        Raises IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError,
-        ForeignFileError.
+        A corrupt file is replaced by the files that it was built from, or else an older checkpoint is used.
+        Raises the same errors as check().
+        damaged: The files that earlier restore attempts found to be corrupt.
+        generation: The caller's. New bases get this generation if the shard count or the model has changed,
+            and the run then needs a later one.
         """
         self.check(specs, wanted)
         inventory = self._catalog.survey()
@@ -145,7 +143,7 @@ class Restorer:
             self._check(manifest, specs, wanted.reset)
             if self._is_as_stored(manifest, specs, wanted.reset):
                 return ResumePoint(manifest.shards, newest, manifest)
-            # Each attempt has its own file names, because a task of the one before may still be writing.
+            # Use new file names for each attempt, because a task from the previous one may still be writing.
             at = Cursor(at.epoch + 1, generation)
             try:
                 rewritten = self._rewrite(manifest, specs, at, wanted.reset)
@@ -161,12 +159,9 @@ class Restorer:
     def restore(
         self, manifest: Manifest, specs: Sequence[ShardSpec], shards: int | None = None
     ) -> list[Shard]:
-        """Shards of one checkpoint, as readers. specs: of the wanted ones.
+        """Restore the shards in `specs` as readers. `shards` is the total number, by default len(specs).
 
-        shards: how many the model has in all; None: as many as specs.
-
-        Raises CorruptFileError, FileMissingError or ForeignFileError if the damage cannot be
-        avoided, SpecError, StoreUnavailableError.
+        Raises SpecError, or a StoreError if a corrupt or missing file has no substitute.
         """
         progress = ThrottledProgress(f"restoring epoch {manifest.at.epoch}", self._say)
         damaged: set[str] = set()
@@ -187,20 +182,20 @@ class Restorer:
                 if source is None:
                     raise
                 self._say(f"{error}; restoring without it")
-        raise NoCheckpointError(f"checkpoint {manifest.at.epoch} cannot be read whole")
+        raise NoCheckpointError(f"checkpoint {manifest.at.epoch} is not fully readable")
 
     def _choose(self, epoch: int | None, damaged: set[str]) -> Manifest:
-        """The checkpoint to try, restored without the files known to be damaged."""
+        """Return the checkpoint to try next, avoiding the files that are known to be corrupt."""
         if epoch is not None:
             manifest = self._catalog.read_epoch(epoch)
             found = self._catalog.chain_without(manifest, damaged)
         else:
             found = self._catalog.newest_whole(damaged)
         if found is None:
-            which = "no checkpoint" if epoch is None else f"checkpoint {epoch} not"
+            which = "no checkpoint is" if epoch is None else f"checkpoint {epoch} is not"
             raise NoCheckpointError(
-                f"store {self._location.url}: {which} can be read whole; ps-admin snapshot verify "
-                "shows what is damaged. To begin from nothing, give the job another store"
+                f"store {self._location.url}: {which} fully readable; run ps-admin snapshot verify to "
+                "find the corrupt files. To start from scratch, give the job another store"
             )
         return found
 
@@ -212,14 +207,14 @@ class Restorer:
     def _is_as_stored(
         self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Sequence[str]
     ) -> bool:
-        """Whether shards of these specs can go on from the checkpoint's own files."""
+        """Return whether these shards can resume from the checkpoint's files without conversion."""
         is_changed = filter_for(manifest, specs, reset).changes_anything
         return len(specs) == len(manifest.shards) and not is_changed
 
     def _rewrite(
         self, manifest: Manifest, specs: Sequence[ShardSpec], at: Cursor, reset: Sequence[str]
     ) -> Manifest:
-        """The checkpoint as shards of these specs have it, in new bases (see reshard())."""
+        """Convert a checkpoint into new bases for these shards (see reshard())."""
         reset_filter = filter_for(manifest, specs, reset)
         chains = self.reshard(manifest, len(specs), at, reset_filter)
         return replace(manifest, shards=chains, description=describe(specs))
@@ -227,10 +222,11 @@ class Restorer:
     def reshard(
         self, manifest: Manifest, shards: int, at: Cursor, reset_filter: ResetFilter = NO_RESET
     ) -> tuple[ShardChain, ...]:
-        """Write the manifest's contents as one new base for each of `shards` shards; their chains.
+        """Rewrite a checkpoint as one new base per shard, and return the chains. Raises SpecError or
+        StoreError.
 
-        at: the bases' cursor, an epoch of the caller's generation that it has not sealed.
-        Continuing from there needs a later generation. Raises SpecError, StoreError.
+        at: The bases' cursor, an unsealed epoch of the caller's generation. Resuming needs a later
+            generation.
         """
         progress = ThrottledProgress(f"resharding the model into {shards} shard(s)", self._say)
         chains, _ = reshard_bases(

@@ -1,4 +1,4 @@
-"""Retention: decides which checkpoints and files to delete, and deletes them crash-safely."""
+"""Apply the retention policy: choose the checkpoints and files to delete, and delete them crash-safely."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain
 
 _MICROSECONDS = 1_000_000
-# Only the newest lease has a meaning; the others show who wrote recently.
+# Only the newest lease matters. The others record recent writers.
 _LEASES_KEPT = 8
 
 
 @dataclass(frozen=True, slots=True)
 class PrunePlan:
-    """What pruning deletes. checkpoints: oldest first. files: unneeded blocks and bases.
+    """The checkpoints and files that pruning deletes.
 
-    leftovers: damaged manifests older than everything kept, old leases, and unfinished files of
-    dead writers. bytes: of files. leftover_bytes: of leftovers; set by prune(). doubtful: how many
-    checkpoints stay that the wall clock says are too old, as it was set or the job stood still.
+    checkpoints: Oldest first. files, bytes: The unneeded blocks and bases, and their size.
+    leftovers, leftover_bytes: Old corrupt manifests, old leases and abandoned files. prune() sets the size.
+    doubtful: The number of checkpoints that look too old but are kept, because their age is uncertain.
     """
 
     checkpoints: tuple[Cursor, ...] = ()
@@ -63,19 +63,15 @@ def plan(
     unfinished: Collection[str] = (),
     ages: CheckpointAges | None = None,
 ) -> PrunePlan:
-    """What pruning would delete. now_us: wall time. ages: those that the living writer knows; None:
-    they go by wall times, and not at all if the clock was set.
+    """Decide what pruning would delete.
 
-    limits: on ages since checkpoints were committed, where those are known for sure, and on all bases and blocks that
-    checkpoints need. The newest checkpoint and those with snapshots stay, and count.
+    The newest checkpoint and those with snapshots always stay, and count toward the limits. Raises StoreError
+    or CorruptFileError if a snapshot is corrupt or a manifest has another format, since it may need any file.
 
-    pinned: checkpoints to keep, as snapshots are: the one a job was restored from, until it
-    commits. chains: the living writer's, whose files are kept, named by a checkpoint or not.
-    writing_since: the first generation in which the living writer wrote; None: the newest.
-    unfinished: unfinished files.
-
-    Raises StoreError or CorruptFileError if a file that may need others cannot be read: another
-    release's manifest or snapshot, or a damaged snapshot.
+    ages: The live writer's record of ages. Without it, timestamps are used unless the clock was changed.
+    pinned: Further checkpoints to keep, such as the one that a job was restored from.
+    chains: The live writer's chains, whose files are kept even if no checkpoint references them.
+    writing_since: The live writer's first generation, by default the newest. unfinished: Temporary files.
     """
     _refuse_what_cannot_be_read(inventory)
     newest = inventory.newest
@@ -118,18 +114,17 @@ def prune(
     dry_run: bool = False,
     on_step: Callable[[str], None] | None = None,
 ) -> PrunePlan:
-    """Delete what is beyond the limits. Only the holder of the store's lease may call this:
+    """Delete the checkpoints and files beyond the limits. Only the lease holder may call this.
 
-    1. survey the store, and decide
-    2. delete the manifests of the checkpoints to delete
-    3. survey again: checkpoints and snapshots made meanwhile need files, too
-    4. delete the blocks and bases that no remaining checkpoint needs
-    5. delete leftovers
+    1. List the store and make a plan.
+    2. Delete the manifests of the dropped checkpoints.
+    3. List the store again, because checkpoints and snapshots made meanwhile need files too.
+    4. Delete the blocks and bases that no remaining checkpoint needs.
+    5. Delete leftovers.
 
-    A crash between two steps leaves only whole checkpoints, and files that nothing needs, which the
-    next pruning deletes. on_step: called with the name of each step after it, for crash tests.
-    Returns what was deleted, or (dry_run) would be. Raises what plan() raises, and
-    StoreUnavailableError.
+    A crash leaves only intact checkpoints and unneeded files, which the next run deletes. Returns what was
+    deleted, or would be with dry_run. on_step is called after each step, for crash tests. Raises the errors
+    of plan(), and StoreUnavailableError.
     """
     step = on_step or _ignore
     location = catalog.location
@@ -175,20 +170,22 @@ def _bytes_of(names: Sequence[str], location: Location, unfinished: Sequence[Fil
 
 def _refuse_what_cannot_be_read(inventory: Inventory) -> None:
     for name in sorted(inventory.foreign):
-        raise StoreError(f"{inventory.faults[name]}; it may need any file, so nothing is deleted")
+        raise StoreError(
+            f"{inventory.faults[name]}; nothing was deleted, because that checkpoint may need any file"
+        )
     for name in sorted(inventory.snapshot_files):
         if name in inventory.faults:
             raise CorruptFileError(
                 name,
-                f"{inventory.faults[name]}; it may keep any checkpoint, so nothing is deleted: "
-                "delete that snapshot, and create it again if its checkpoint still exists",
+                f"{inventory.faults[name]}; nothing was deleted, because this snapshot may keep any "
+                "checkpoint. Delete the snapshot, and create it again if its checkpoint still exists",
             )
 
 
 def _too_old(
     order: Sequence[Manifest], limit_s: float | None, now_us: int, ages: CheckpointAges | None
 ) -> set[Cursor]:
-    """The checkpoints that are beyond the limit of age for sure."""
+    """Return the checkpoints that are certainly older than the age limit."""
     if limit_s is None:
         return set()
     found = ages_by_stamps(order, now_us) if ages is None else ages.ages(order, limit_s)
@@ -196,7 +193,7 @@ def _too_old(
 
 
 def _seemingly_old(order: Sequence[Manifest], limit_s: float | None, now_us: int) -> set[Cursor]:
-    """The checkpoints that the wall clock says are beyond the limit, or of the future."""
+    """Return the checkpoints whose timestamps are older than the limit or in the future."""
     if limit_s is None:
         return set()
     limit_us = limit_s * _MICROSECONDS
@@ -206,7 +203,7 @@ def _seemingly_old(order: Sequence[Manifest], limit_s: float | None, now_us: int
 def _kept(
     inventory: Inventory, limits: KeepSection, too_old: set[Cursor], pinned: set[Cursor]
 ) -> tuple[set[Cursor], ReachableFiles]:
-    """The checkpoints to keep, and the files that they need."""
+    """Return the checkpoints to keep and the files that they need."""
     reachable = ReachableFiles(inventory)
     kept: set[Cursor] = set()
 
@@ -234,12 +231,11 @@ def _kept(
 def _unreachable(
     inventory: Inventory, newest: Manifest, reachable: ReachableFiles, own: int
 ) -> list[tuple[str, int]]:
-    """(name, bytes) of blocks and bases that neither a kept checkpoint nor the next one needs.
+    """Return the name and size of each block and base that no kept or upcoming checkpoint needs.
 
-    The next checkpoint may need what the living writer has written since the newest: blocks and
-    bases newer than it, and bases of the newest chains, made by compaction. own: the first
-    generation in which that writer wrote; blocks it sealed in any generation since then may not be
-    committed yet.
+    The next checkpoint may need the live writer's newer blocks and bases, and bases just written by
+    compaction.
+    own: That writer's first generation. Its blocks from any generation since may still be uncommitted.
     """
     chains = {chain.shard: set(chain.blocks) for chain in newest.shards}
 

@@ -1,6 +1,6 @@
-"""Rows outside of tables, and the buckets they belong to, without kernels.
+"""NumPy helpers for stored rows and their buckets, which avoid loading any kernels.
 
-Loading compiled kernels takes half a second, too long for a command that inspects one row.
+Loading kernels takes half a second, which is too slow for a command that inspects one row.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _MULTIPLY_2 = np.uint64(0xC4CEB9FE1A85EC53)
 
 
 def mix64(fids: U64) -> U64:
-    """ps.kernels.hashing.mix64 of every fid: uint64[n] -> uint64[n]."""
+    """Apply the hash ps.kernels.hashing.mix64 to every fid: uint64[n] -> uint64[n]."""
     mixed = fids ^ (fids >> _SHIFT)
     mixed *= _MULTIPLY_1
     mixed ^= mixed >> _SHIFT
@@ -37,12 +37,12 @@ def mix64(fids: U64) -> U64:
 
 
 def buckets_of(fids: U64) -> U16:
-    """The bucket of every fid: uint64[n] -> uint16[n]."""
+    """Return the bucket of every fid: uint64[n] -> uint16[n]."""
     return (mix64(fids) >> _BUCKET_SHIFT).astype(np.uint16)
 
 
 def no_rows(width: int, state_width: int, room: int = 0) -> TableDelta:
-    """No rows of that shape, or `room` uninitialised ones."""
+    """Return a delta of this row shape with `room` uninitialized rows, by default none."""
     return TableDelta(
         fids=np.empty(room, np.uint64),
         last_seen_s=np.empty(room, np.uint32),
@@ -53,14 +53,14 @@ def no_rows(width: int, state_width: int, room: int = 0) -> TableDelta:
 
 
 def first_rows(rows: TableDelta, n: int) -> TableDelta:
-    """The first n rows, as views."""
+    """Return views of the first n rows."""
     return TableDelta(
         rows.fids[:n], rows.last_seen_s[:n], rows.weights[:n], rows.state[:n], rows.removed
     )
 
 
 def pick(rows: TableDelta, places: I64 | Bool, removed: I64 | Bool) -> TableDelta:
-    """Copies of the rows at `places` and the removals at `removed`: indices or masks."""
+    """Copy the rows at `places` and the removals at `removed`, each given as indexes or a mask."""
     return TableDelta(
         fids=rows.fids[places],
         last_seen_s=rows.last_seen_s[places],
@@ -71,7 +71,7 @@ def pick(rows: TableDelta, places: I64 | Bool, removed: I64 | Bool) -> TableDelt
 
 
 def in_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDelta:
-    """Rows and removals of buckets [first_bucket, end_bucket); `rows` itself if that is all."""
+    """Return the rows and removals in a bucket range, or `rows` itself if all are in it."""
     if first_bucket <= 0 and end_bucket >= BUCKETS:
         return rows
     inside, removed = (
@@ -92,12 +92,12 @@ def in_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDel
 
 
 def newest(changes: Sequence[TableDelta]) -> TableDelta:
-    """Consecutive changes as one: of every fid the newest row, or that it was removed.
+    """Merge consecutive deltas into one, sorted by fid, keeping each fid's newest row or removal.
 
-    Rows and removals are in order of fids. Raises ShapeError if the changes differ in shape.
+    Raises ShapeError if the deltas have different shapes.
     """
     fids = np.concatenate([part for c in changes for part in (c.removed, c.fids)])
-    # Index of each entry's row in the concatenated rows; -1: removed.
+    # The index of each entry in the concatenated rows, or -1 for a removal.
     row_at = np.full(fids.size, -1, dtype=np.int64)
     at = rows = 0
     for change in changes:
@@ -122,13 +122,13 @@ def newest(changes: Sequence[TableDelta]) -> TableDelta:
 
 
 class BucketRange(NamedTuple):
-    """Buckets [first, end)."""
+    """The half-open range of buckets [first, end)."""
 
     first: int
     end: int
 
     def touches(self, other: BucketRange) -> bool:
-        """Whether the ranges overlap."""
+        """Return whether the two ranges overlap."""
         return self.first < other.end and other.first < self.end
 
 
@@ -136,15 +136,17 @@ ALL_BUCKETS = BucketRange(0, BUCKETS)
 
 
 def bucket_ranges(shards: int) -> list[BucketRange]:
-    """The buckets of every shard of an even shard map, by number. Raises SpecError."""
+    """Return each shard's bucket range, dividing the buckets evenly. Raises SpecError."""
     if not 1 <= shards <= BUCKETS:
-        raise SpecError(f"{shards} shards cannot share {BUCKETS:,} buckets; set 1 to {BUCKETS:,}")
+        raise SpecError(
+            f"cannot divide {BUCKETS:,} buckets among {shards} shards; use 1 to {BUCKETS:,} shards"
+        )
     edges = [-(-shard * BUCKETS // shards) for shard in range(shards + 1)]
     return [BucketRange(first, end) for first, end in pairwise(edges)]
 
 
 def split_by_shard(fids: Mapping[str, U64], shards: int) -> list[dict[str, U64]]:
-    """Splits fids by table (uint64[n]) by shard of an even shard map. Raises SpecError."""
+    """Split each table's fids by the shard that owns them. Raises SpecError."""
     ranges = bucket_ranges(shards)
     parts: list[dict[str, U64]] = [{} for _ in ranges]
     for name, of_table in fids.items():

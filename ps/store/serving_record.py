@@ -1,6 +1,6 @@
-"""The serving record of a store: which models the servers of its job answer with, besides or instead of the job's own.
+"""The stored record of which models a job serves, and each model's share of the traffic.
 
-A job that never had another model has none. It is written by whoever holds the store's lease, and replaced as a whole.
+It exists only if the job has ever served another model. The lease holder replaces it atomically.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import Location
 
-# Shares are kept as whole numbers of millionths.
+# Traffic shares are stored as integer millionths.
 _MILLION = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class ModelSource:
-    """The job file of another model, as whoever added it had it.
+    """The job file of an additional model, as it was when the model was added.
 
-    name: of the job. text: of the file; file, folder: its name, and where its relative paths begin. store: URL instead of
-    that in the file. added: the version of the record that brought it.
+    name: The job's name. text, file, folder: The file's contents, name, and base folder for relative paths.
+    store: Overrides the file's store URL. added: The record version that added the model.
     """
 
     name: str
@@ -40,8 +40,10 @@ class ModelSource:
 
 @dataclass(frozen=True, slots=True)
 class ServingRecord:
-    """version: rises with every change; 0: there never was one. live: the name of the model that answers what is no other's
-    share. shares: of the others, by name. sources: of all models but the job's own.
+    """The models that a job serves.
+
+    version: Increases with every change, from 0. live: The model that gets all remaining traffic.
+    shares: The other models' traffic shares, by name. sources: All models except the job's own.
     """
 
     version: int = 0
@@ -51,7 +53,7 @@ class ServingRecord:
 
 
 def read_serving_record(location: Location) -> ServingRecord:
-    """The record; that of version 0 where there is none. Raises as check_serving_record does."""
+    """Read the serving record like check_serving_record(), but return version 0 if there is none."""
     try:
         return check_serving_record(location)
     except FileMissingError:
@@ -59,7 +61,7 @@ def read_serving_record(location: Location) -> ServingRecord:
 
 
 def check_serving_record(location: Location) -> ServingRecord:
-    """The record. Raises FileMissingError, CorruptFileError, ForeignFileError, StoreUnavailableError."""
+    """Read and verify the serving record. Raises a StoreError if it is missing or unreadable."""
     payload = open_record(Kind.SERVING, location.read(SERVING), SERVING)
     fields = Fields(SERVING, payload, "serving record", 4)
     return ServingRecord(
@@ -84,7 +86,7 @@ def check_serving_record(location: Location) -> ServingRecord:
 
 
 def write_serving_record(location: Location, record: ServingRecord) -> None:
-    """Replace the record. Raises StoreUnavailableError; then the one before is still there."""
+    """Replace the serving record atomically. Raises StoreUnavailableError."""
     shares = [[name, round(share * _MILLION)] for name, share in record.shares.items()]
     sources = [
         [one.name, one.text, one.file, one.folder, one.store, one.added] for one in record.sources

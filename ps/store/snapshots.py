@@ -1,4 +1,4 @@
-"""Snapshots: checkpoints with a name, which retention keeps until the snapshot is deleted."""
+"""Create and delete snapshots, which are named checkpoints that retention never deletes."""
 
 from __future__ import annotations
 
@@ -16,15 +16,13 @@ if TYPE_CHECKING:
 
 
 def create_snapshot(catalog: Catalog, name: str, at: Cursor, *, now_us: int) -> Snapshot:
-    """Give a checkpoint a name, so that retention keeps it and its files:
+    """Name a checkpoint, so that retention keeps it and its files. Idempotent.
 
-    1. read the manifest
-    2. create the snapshot, which contains the manifest, exclusively
-    3. check that every file of the manifest still exists; otherwise delete the snapshot
+    1. Read the manifest.
+    2. Create the snapshot file, which contains the manifest, exclusively.
+    3. Check that all of the checkpoint's files still exist, and delete the snapshot if not.
 
-    Has no effect if the snapshot exists for the same checkpoint. Raises NoCheckpointError,
-    SpecError if the name is not allowed or is another checkpoint's, CorruptFileError,
-    ForeignFileError, StoreUnavailableError.
+    Raises SpecError if the name is invalid or taken, NoCheckpointError, or another StoreError.
     """
     location = catalog.location
     file = snapshot_file(name)
@@ -33,24 +31,24 @@ def create_snapshot(catalog: Catalog, name: str, at: Cursor, *, now_us: int) -> 
         there = decode_snapshot(location.read(file), file)
         if there.manifest.at != at:
             raise SpecError(
-                f"there is a snapshot {name!r} already, of epoch {there.manifest.at.epoch}; choose "
-                "another name, or delete that one"
+                f"a snapshot {name!r} already exists, for epoch {there.manifest.at.epoch}; choose "
+                "another name, or delete that snapshot"
             )
         return there
     missing = catalog.survey().missing(snapshot.manifest)  # 3
     if missing:
         location.delete([file])
         raise NoCheckpointError(
-            f"checkpoint {at.epoch} of store {location.url} lacks {len(missing)} of its "
-            f"{len(names_of(snapshot.manifest))} files ({missing[0]}); choose another"
+            f"checkpoint {at.epoch} of store {location.url} is missing {len(missing)} of its "
+            f"{len(names_of(snapshot.manifest))} files ({missing[0]}); choose another checkpoint"
         )
     return snapshot
 
 
 def delete_snapshot(location: Location, name: str, *, dry_run: bool = False) -> None:
-    """Delete a snapshot, damaged or not; retention then decides about its checkpoint. dry_run: only look for it.
+    """Delete a snapshot, even a corrupt one, or with dry_run only check that it exists.
 
-    Raises NoCheckpointError if there is no such snapshot, SpecError, StoreUnavailableError.
+    Its checkpoint becomes subject to retention. Raises NoCheckpointError, SpecError or StoreUnavailableError.
     """
     file = snapshot_file(name)
     try:
@@ -66,5 +64,5 @@ def delete_snapshot(location: Location, name: str, *, dry_run: bool = False) -> 
 
 
 def is_held(location: Location) -> bool:
-    """Whether a guard keeps what was learned last from users. Raises StoreUnavailableError."""
+    """Return whether the guard is withholding the latest model from serving. Raises StoreUnavailableError."""
     return any(info.name == snapshot_file(LAST_GOOD) for info in location.list(SNAPSHOTS))

@@ -1,8 +1,8 @@
-"""Store tasks: one shard's share of a compaction or a resharding, which any process can run (ADR 0075).
+"""Store tasks: one shard's part of a compaction or resharding, which any process can run (ADR 0075).
 
-A task is safe to run twice, at the same time as its copy, or after its coordinator was replaced. It reads immutable files
-and writes at most one base, atomically, under a name that is never used for other contents. It neither commits nor
-deletes, so it needs no lease: a base has no effect until the holder of the lease names it in a manifest.
+A task is safe to run twice, concurrently, or after its coordinator was replaced. It reads immutable files and
+atomically writes at most one base, under a name that is never reused. It needs no lease, because a base has
+no effect until the lease holder references it in a manifest.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class StoreTask(Generic[R]):
-    """Work on the files of one shard. The function and its result must be picklable.
+    """A unit of work on one shard's files. The function and its result must be picklable.
 
-    action: for messages, such as "compacting".
+    action: A word for messages, such as "compacting".
     """
 
     action: str
@@ -37,7 +37,7 @@ class StoreTask(Generic[R]):
 
 
 class RunTasks(Protocol):
-    """A way to run store tasks: run_in_place, or a fleet's."""
+    """An executor of store tasks, such as run_in_place or a cluster's."""
 
     def __call__(
         self,

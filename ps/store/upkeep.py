@@ -1,4 +1,4 @@
-"""Upkeep: compacts and prunes a store beside training, one operation at a time."""
+"""Compact and prune a checkpoint store in the background, one operation at a time."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ if TYPE_CHECKING:
 
 
 class StoreUsage:
-    """How much a store holds: counted by listing it, and added to in between.
+    """A store's checkpoint count and size, measured by listing and updated incrementally in between.
 
-    Any thread may call add() and read the numbers; only one at a time may call count().
+    add() and the properties are thread-safe, but only one thread at a time may call count().
     """
 
     def __init__(self) -> None:
         self._changing = threading.Lock()
         self._checkpoints: set[Cursor] = set()
         self._bytes = 0
-        # Added since the last count began; its listing may include them or not.
+        # Checkpoints added since the last count began. Its listing may or may not include them.
         self._since: dict[Cursor, int] = {}
         # Bytes of blocks that the last count found before their checkpoint was added.
         self._early: dict[Cursor, int] = {}
@@ -55,11 +55,11 @@ class StoreUsage:
 
     @property
     def bytes(self) -> int:
-        """Approximate size of all files; manifests are included from the next count on."""
+        """The approximate size of all files. New manifests are included at the next count."""
         return self._bytes
 
     def add(self, at: Cursor, size: int) -> None:
-        """Add a new checkpoint, whose blocks have so many bytes."""
+        """Record a new checkpoint whose blocks have `size` bytes."""
         with self._changing:
             if at not in self._checkpoints:
                 self._checkpoints.add(at)
@@ -67,12 +67,12 @@ class StoreUsage:
             self._since[at] = size
 
     def add_bytes(self, size: int) -> None:
-        """Add files that no checkpoint names yet."""
+        """Record files that no checkpoint references yet."""
         with self._changing:
             self._bytes += size
 
     def count(self, location: Location) -> None:
-        """Count by listing the store. Raises StoreUnavailableError; then nothing changes."""
+        """Recount by listing the store. After StoreUnavailableError, the numbers are unchanged."""
         with self._changing:
             self._since.clear()
         files = location.list()
@@ -87,7 +87,7 @@ class StoreUsage:
         with self._changing:
             late = {at: size for at, size in self._since.items() if at not in checkpoints}
             self._checkpoints = checkpoints | late.keys()
-            # The blocks of a checkpoint are there before its manifest is.
+            # A checkpoint's blocks appear before its manifest.
             lacking = sum(max(size - listed[at], 0) for at, size in late.items())
             self._early = {at: size for at, size in listed.items() if at not in self._checkpoints}
             self._bytes = sum(info.size for info in files) + lacking
@@ -95,17 +95,17 @@ class StoreUsage:
 
 logger = logging.getLogger(__name__)
 
-# How long pausing waits for an operation under way: less than the deadline of an operator's call.
+# How long paused() waits for a running operation. This is shorter than an admin call's deadline.
 PAUSE_TIMEOUT_S = 300.0
 
 
 @dataclass(frozen=True, slots=True)
 class UpkeepPolicy:
-    """When to compact, what to keep, and when to retry.
+    """The settings for background compaction and pruning.
 
-    compact_least_bytes: blocks of a share of the bases are compacted once they have as many. prune_checkpoints: prune
-    after so many checkpoints. retry_first_s, retry_max_s: first and longest delay after consecutive failures; delays
-    double. in_place_bytes: a smaller compaction runs in the calling thread, in less time than a process takes to start.
+    compact_least_bytes: The minimum size of blocks for compacting by share. prune_checkpoints: The interval.
+    in_place_bytes: Smaller compactions run in the calling thread, which is faster than starting a process.
+    retry_first_s, retry_max_s: The first and longest delay of the exponential backoff.
     """
 
     keep: KeepSection = field(default_factory=KeepSection)
@@ -118,12 +118,11 @@ class UpkeepPolicy:
 
 
 class Upkeep:
-    """A thread that compacts and prunes when due. Other threads may do either through it.
+    """A background thread that compacts and prunes a store when due. Other threads can also trigger either.
 
-    A failure is retried after a delay that doubles, and logged once for each kind. stored: how much
-    the store holds. compacting: whether bases are being written. restored: the checkpoint that the
-    writer's chains come from; it is kept until the writer has committed. writing_since: the first
-    generation in which this process wrote.
+    Failures are retried with exponential backoff, and each kind is logged once.
+    stored: The store's usage. compacting: Whether bases are being written.
+    restored: A checkpoint to keep until the writer commits. writing_since: This process's first generation.
     """
 
     def __init__(
@@ -138,8 +137,9 @@ class Upkeep:
         on_kept: Callable[[Positions], None] | None = None,
         run_tasks: RunTasks = run_in_place,
     ) -> None:
-        """on_kept: told, in the thread that prunes, from where on the checkpoints that are left would read the
-        stream again; at first, and after each pruning. run_tasks: runs large compactions.
+        """Create the thread without starting it. `run_tasks` runs large compactions.
+
+        on_kept: Called at the start and after each pruning, with the oldest positions of any kept checkpoint.
         """
         self._location = location
         self._writer = writer
@@ -171,11 +171,11 @@ class Upkeep:
 
     @property
     def error(self) -> str | None:
-        """What is wrong with compaction or pruning now."""
+        """The current compaction or pruning errors, or None."""
         return "; ".join(list(self._errors.values())) or None
 
     def note(self, manifest: Manifest) -> None:
-        """Note a new checkpoint; called by the committing thread. Returns at once."""
+        """Record a new checkpoint without blocking. The committing thread calls this."""
         self._last = manifest
         if self._policy.keep.age_s is not None:
             self._ages.note(manifest)
@@ -187,14 +187,14 @@ class Upkeep:
 
     @contextmanager
     def paused(self, timeout_s: float = PAUSE_TIMEOUT_S) -> Iterator[None]:
-        """A context in which neither compaction nor pruning runs; waits for one under way.
+        """Suspend compaction and pruning within a context, after waiting for a running operation.
 
-        Raises StoreUnavailableError if that takes longer than timeout_s.
+        Raises StoreUnavailableError if the wait exceeds timeout_s.
         """
         if not self._lock.acquire(timeout=timeout_s):
             raise StoreUnavailableError(
-                f"store {self._location.url}: the compaction or pruning under way did not end "
-                f"within {timeout_s:g} s; try again once it has"
+                f"store {self._location.url}: the running compaction or pruning did not finish within "
+                f"{timeout_s:g} s; try again later"
             )
         try:
             yield
@@ -207,14 +207,14 @@ class Upkeep:
             self._compact()
 
     def prune_now(self, *, dry_run: bool) -> PrunePlan:
-        """Prune in the caller's thread (dry_run: plan it). Raises StoreError, CorruptFileError."""
+        """Prune in the caller's thread, or only plan it with dry_run. Raises StoreError."""
         if dry_run:
             return self._prune(Catalog(self._location), dry_run=True)
         with self.paused():
             return self._prune(self._catalog)
 
     def close(self, timeout_s: float) -> None:
-        """Finish the operation under way, and stop; abandons a thread that hangs."""
+        """Stop after the running operation. A thread that hangs is abandoned after timeout_s."""
         self._stop.set()
         self._due.set()
         if self._thread.is_alive():
@@ -249,7 +249,7 @@ class Upkeep:
                 return
 
     def _keep_up(self) -> None:
-        """Do what is due, and retry what failed. Raises FencedError."""
+        """Run the operations that are due, and retry those that failed. Raises FencedError."""
         if "counting" in self._errors:
             self._attempt("counting", self._count)
         manifest = self._last
@@ -264,7 +264,7 @@ class Upkeep:
             self._attempt("pruning", lambda: self._prune(self._catalog))
 
     def _attempt(self, what: str, do: Callable[[], object]) -> bool:
-        """Run one operation; whether it succeeded. Failures are harmless: chains grow, files stay."""
+        """Run one operation and return whether it succeeded. A failure only leaves extra files."""
         try:
             with self._lock:
                 do()
@@ -287,7 +287,7 @@ class Upkeep:
         if (what, kind) not in self._told:
             self._told.add((what, kind))
             logger.warning("%s; it will be retried", text, exc_info=exc_info)
-        self._errors[what] = text  # last: whoever sees it finds it in the log
+        self._errors[what] = text  # set last, so that the error is already in the log
 
     def _delay_s(self) -> float:
         doublings = min(self._failures_in_a_row - 1, 20)
@@ -298,11 +298,11 @@ class Upkeep:
         self._tell_kept()
 
     def _compact(self) -> None:
-        """Replace long chains by new bases:
+        """Replace long chains with new base snapshots.
 
-        1. take the chains of the newest checkpoint
-        2. write one base for each shard; each appears only when complete
-        3. let the next manifests begin at the bases; existing manifests do not change
+        1. Take the chains of the newest checkpoint.
+        2. Write one base per shard, atomically.
+        3. Start future manifests from the new bases. Existing manifests do not change.
         """
         chains = [chain for chain in self._writer.chains if chain.blocks]  # 1
         memory_bytes = self._policy.compact_after.memory_bytes
@@ -351,12 +351,12 @@ class Upkeep:
             self._on_kept(oldest(self._catalog.positions()))
 
     def _tell_of_doubt(self, doubtful: int) -> None:
-        """Say once that the age of checkpoints is uncertain, and again after it was certain."""
+        """Warn once that checkpoint ages are uncertain, and again only after they were certain."""
         if doubtful and not self._is_doubt_told:
             logger.warning(
-                "store %s: %d checkpoint(s) that this clock says are older than store.keep.age stay: "
-                "the clock was set, or the job stood still. They go once they are that old for sure; "
-                "the limits on their number and bytes hold",
+                "store %s: keeping %d checkpoint(s) that appear older than store.keep.age, because the "
+                "clock was changed or the job was stopped. They will be deleted once their age is "
+                "certain. The count and size limits still apply",
                 self._location.url,
                 doubtful,
             )

@@ -1,4 +1,4 @@
-"""Verification of a store: reads every file, and says which checkpoints can be restored."""
+"""Verify every file of a checkpoint store, and report which checkpoints can be restored."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One file that is missing, damaged or misplaced. name: of the file."""
+    """A missing, corrupt or misplaced file, with a description of the problem."""
 
     name: str
     fault: str
@@ -47,9 +47,10 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointState:
-    """A checkpoint. faults: what is wrong with the files it names.
+    """The verification result of one checkpoint.
 
-    whole: whether it can be restored, perhaps from other files (Inventory.chain_without).
+    whole: Whether it can be restored, possibly from substitute files. faults: The problems with its own
+        files.
     """
 
     at: Cursor
@@ -59,10 +60,10 @@ class CheckpointState:
 
 @dataclass(frozen=True, slots=True)
 class VerifyReport:
-    """What verification found. files, bytes: that were read. problems: by name of the file.
+    """The result of verifying a store.
 
-    checkpoints: oldest first. orphans: blocks and bases that no checkpoint needs; no fault, pruning
-    deletes them. strangers: files that do not belong to a store.
+    files, bytes: The amount read. problems: Sorted by file name. checkpoints: Oldest first.
+    orphans: Harmless unreferenced blocks and bases, which pruning deletes. strangers: Unrelated files.
     """
 
     url: str
@@ -88,12 +89,12 @@ def verify(
     only: Cursor | None = None,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> VerifyReport:
-    """Verify every file of a store, also while a writer is active.
+    """Verify every file of a store. This is safe while a writer is active.
 
-    deep: read blocks and bases; otherwise only check that they exist. only: verify one checkpoint
-    and its files. on_progress: called with the bytes read so far, and the total.
-
-    Raises NoCheckpointError if `only` is no checkpoint, StoreUnavailableError; never for damage.
+    deep: Read blocks and bases, instead of only checking that they exist. only: Verify just this checkpoint.
+    on_progress: Called with the bytes read so far and the total.
+    Corruption is reported, not raised. Raises StoreUnavailableError, or NoCheckpointError for an unknown
+    `only`.
     """
     catalog = Catalog(location)
     inventory = catalog.survey()
@@ -126,9 +127,9 @@ def verify(
 
 @dataclass(slots=True)
 class _Verification:
-    """The verification so far. problems: the fault by name of the file.
+    """The state of a running verification.
 
-    follows: the cursor that each block says it follows, by shard and cursor.
+    problems: The error by file name. follows: The cursor that each block declares as its predecessor.
     """
 
     location: Location
@@ -140,7 +141,7 @@ class _Verification:
     follows: dict[tuple[int, Cursor], Cursor] = field(default_factory=dict)
 
     def note_records(self) -> None:
-        """Verify identity and leases; add the survey's faults of manifests and snapshots."""
+        """Verify the store's small files, and record the errors in its manifests and snapshots."""
         self.problems |= self.inventory.faults
         for info in (
             *self.inventory.manifest_files.values(),
@@ -156,7 +157,7 @@ class _Verification:
         self._note(SERVING, partial(check_serving_record, self.location))
 
     def read(self, files: dict[str, int]) -> None:
-        """Read and verify blocks and bases. files: sizes by name."""
+        """Read and verify blocks and bases, given their sizes by name."""
         done, total = 0, sum(files.values())
         for name, size in sorted(files.items()):
             self._note(name, partial(self._read_one, name))
@@ -166,13 +167,13 @@ class _Verification:
                 self.on_progress(done, total)
 
     def state_of(self, manifest: Manifest) -> CheckpointState:
-        """The state of one checkpoint, given the problems."""
+        """Return one checkpoint's result, given the problems found."""
         faults = [
             Problem(name, self.problems[name])
             for name in names_of(manifest)
             if name in self.problems
         ]
-        # A block that does not follow the one before it is undamaged, but useless in this chain.
+        # A block that does not follow its predecessor is intact, but useless in this chain.
         faults += [problem for chain in manifest.shards for problem in self._out_of_order(chain)]
         damaged = {*self.problems, *(problem.name for problem in faults)}
         whole = not faults or self.inventory.chain_without(manifest, damaged) is not None
@@ -185,7 +186,7 @@ class _Verification:
 
         shard, at = shard_of(name), cursor_of(name)
         if shard is None or at is None:
-            raise CorruptFileError(name, "is not named as a block or a base")
+            raise CorruptFileError(name, "does not have the name of a block or base file")
         if name.startswith(BLOCKS):
             self.follows[shard, at] = read_block(self.location, shard, at).follows
         else:
@@ -216,15 +217,15 @@ class _Verification:
             found.append(
                 Problem(
                     block_name(chain.shard, at),
-                    f"follows epoch {follows.epoch} of generation {follows.generation}, and the "
-                    f"checkpoint has it after {after}",
+                    f"follows epoch {follows.epoch} of generation {follows.generation}, but the "
+                    f"checkpoint lists it after {after}",
                 )
             )
         return found
 
 
 def _files_of(manifest: Manifest, inventory: Inventory) -> dict[str, int]:
-    """Sizes of one checkpoint's existing files, by name."""
+    """Return the sizes of a checkpoint's existing files, by name."""
     sizes: dict[str, int] = {}
     for chain in manifest.shards:
         for at in chain.blocks:

@@ -1,4 +1,4 @@
-"""One shard of a checkpoint as a single base block, read without building its tables."""
+"""Read one shard of a checkpoint as a single base block, without building its tables."""
 
 from __future__ import annotations
 
@@ -28,11 +28,10 @@ def read_whole_shard(
     with_state: bool,
     buckets: BucketRange = ALL_BUCKETS,
 ) -> Block:
-    """One shard of a checkpoint, as its base block. with_state: rows come with the optimizer's state.
+    """Read the given buckets of a non-empty chain as one base block, optionally with optimizer state.
 
-    chain: one of the manifest's, in which something was sealed. buckets: whose rows are read. Memory: the
-    rows that are returned, those that changed since the base once more, and two sections. Raises CorruptFileError, FileMissingError,
-    ForeignFileError, StoreUnavailableError.
+    Peak memory is the returned rows, plus the rows changed since the base snapshot, plus two sections. Raises
+    CorruptFileError, FileMissingError, ForeignFileError or StoreUnavailableError.
     """
     reader = ChainReader(location, chain, {manifest.at.generation: manifest.model})
     head = None if reader.base is None else reader.base.header
@@ -60,7 +59,7 @@ def _rows(
     *,
     with_state: bool,
 ) -> TableDelta:
-    """A table's rows: those of the base that did not change, then those that did."""
+    """Return a table's unchanged rows from the base, followed by its changed rows."""
     later = None if changes is None else changes.merged()
     base = None if reader.base is None else reader.base.tables.get(table)
     nothing = np.empty(0, dtype=np.uint64)
@@ -99,7 +98,7 @@ def _rows(
 
 
 def _among(fids: U64, ordered: U64) -> Bool:
-    """Which of the fids are among those in order: bool[n]."""
+    """Return a mask of the fids that occur in the sorted array `ordered`."""
     if not ordered.size:
         return np.zeros(fids.size, dtype=np.bool_)
     places = np.minimum(np.searchsorted(ordered, fids), ordered.size - 1)

@@ -1,4 +1,4 @@
-"""The commit protocol: turns blocks that shards have written into a checkpoint, whole or not at all."""
+"""The commit protocol, which atomically turns the blocks that shards have written into a checkpoint."""
 
 from __future__ import annotations
 
@@ -24,12 +24,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class WrittenEpoch:
-    """An epoch whose blocks the shards have written to the store, ready to commit.
+    """An epoch whose blocks are in the store and ready to be committed.
 
-    headers: of the blocks, by shard; shards without a new block are absent. n_bytes: of the files.
-    at: the sealed epoch, above that of any checkpoint before. worker: the workers' state at these blocks'
-    positions; None: the last manifest's. skips: ranges of the stream that were rolled back. rows: alive,
-    by table, over all shards.
+    headers: The block headers of the shards that wrote one. n_bytes: The size of their files.
+    at: The epoch, higher than any earlier checkpoint's. rows: Each table's row count over all shards.
+    worker: The workers' state at these positions, or None to keep the last. skips: Rolled-back stream ranges.
     """
 
     headers: Mapping[int, Block]
@@ -41,11 +40,11 @@ class WrittenEpoch:
 
 
 class StoreWriter:
-    """Commits the epochs of one job to its store. Safe to use from several threads.
+    """A thread-safe writer that commits a job's epochs to its checkpoint store.
 
-    model: the job's fingerprint. chains: from which the shards were restored, one for each
-    (ShardChain(n, None, ()) for a new one). restored: the checkpoint that they come from, if any, which
-    may not be the newest. The next manifest takes from it what no new block says.
+    model: The job's fingerprint. chains: The chain that each shard was restored from, empty for a new shard.
+    restored: Their checkpoint, if any. The next manifest inherits from it any values that no new block
+        supplies.
     """
 
     def __init__(
@@ -74,20 +73,18 @@ class StoreWriter:
 
     @property
     def chains(self) -> tuple[ShardChain, ...]:
-        """From which each shard would be restored now."""
+        """The chain from which each shard would currently be restored."""
         return self._chains
 
     def commit(self, written: WrittenEpoch) -> Manifest:
-        """Make a checkpoint of what the shards have written:
+        """Create a checkpoint from the blocks that the shards have written. Safe to retry.
 
-        1. renew the lease
-        2. check that no later writer has taken it
-        3. write the manifest, which names the blocks: the checkpoint exists
+        1. Renew the lease.
+        2. Check that no later writer has taken it.
+        3. Write the manifest, which makes the checkpoint exist.
 
-        A crash before 3 leaves blocks that no manifest names, which retention deletes. A shard without
-        a header keeps its chain. After an error the epoch may be committed again, since every step may be
-        repeated. Raises FencedError, StoreUnavailableError, and StoreError if the blocks do not follow
-        the last commit.
+        A crash before step 3 leaves unreferenced blocks, which retention deletes. A shard without a new block
+        keeps its chain. Raises FencedError, StoreUnavailableError, or StoreError if the blocks leave a gap.
         """
         with self._changing:
             chains = self._extended(written.headers)
@@ -100,7 +97,7 @@ class StoreWriter:
             return manifest
 
     def adopt_bases(self, bases: Mapping[int, Cursor]) -> None:
-        """Begin the chains of the next manifests at these bases, which have been written."""
+        """Start the chains of future manifests at these newly written bases."""
         with self._changing:
             self._chains = tuple(
                 _from_base(chain, bases[chain.shard]) if chain.shard in bases else chain
@@ -108,7 +105,7 @@ class StoreWriter:
             )
 
     def replace_chains(self, chains: Sequence[ShardChain]) -> None:
-        """Continue from other chains, after a restore, a rollback or a resharding."""
+        """Continue from different chains after a restore, rollback or resharding."""
         with self._changing:
             self._chains = tuple(chains)
 
@@ -128,7 +125,7 @@ class StoreWriter:
             if block.follows != chain.cursor:
                 raise StoreError(
                     f"shard {block.shard}: the block of epoch {block.epoch} follows {block.follows}, "
-                    f"the store is at {chain.cursor}"
+                    f"but the store is at {chain.cursor}"
                 )
             blocks_after = (*chain.blocks, block.cursor)
             extended.append(replace(chain, blocks=blocks_after, positions=dict(block.positions)))
@@ -165,7 +162,7 @@ class StoreWriter:
 
 
 def _from_base(chain: ShardChain, base: Cursor) -> ShardChain:
-    """The chain from a base at one of its cursors on; unchanged if it has no such cursor."""
+    """Restart a chain from a base at one of its cursors. Without that cursor, return it unchanged."""
     if base not in chain.blocks:
         return chain
     return replace(chain, base=base, blocks=chain.blocks[chain.blocks.index(base) + 1 :])

@@ -1,4 +1,4 @@
-"""What a table hands to its kernels: reserved memory, scratch, and arrays of the one right kind."""
+"""Allocate a table's memory and scratch space, and prepare arrays for its kernels."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _WORD_BYTES = 4
 
 
 def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
-    """The memory of an empty table: rows of `stride` words, index, counters and touched map."""
+    """Reserve the rows (`stride` words each), index, counters and change bitmaps of an empty table."""
     rows_memory = reserve(capacity_rows * stride * _WORD_BYTES)
     index_bytes, stash_at = index.index_bytes(capacity_rows)
     index_memory = reserve(index_bytes)
@@ -49,7 +49,7 @@ def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
 
 
 def for_reading(arrays: TableArrays) -> ReadArrays:
-    """The same memory, without what only writers need."""
+    """Return the subset of a table's arrays that readers need."""
     return ReadArrays(
         words=arrays.words,
         meta=arrays.meta,
@@ -63,7 +63,7 @@ def for_reading(arrays: TableArrays) -> ReadArrays:
 def with_room(
     arrays: TableArrays, rows: int, layout: RowLayout, memory: RecycledMemory | None = None
 ) -> TableArrays:
-    """The same memory, with columns of its own to copy so many rows to; memory: where to get them."""
+    """Return the table's arrays with new output columns for `rows` rows, optionally from `memory`."""
     sizes = (8 * rows, 4 * rows * layout.width, 4 * rows * layout.state_width, 4 * rows)
     if memory is None:
         fids, weights, state, seen_s = (np.empty(size, dtype=np.uint8) for size in sizes)
@@ -78,7 +78,7 @@ def with_room(
 
 
 def columns(arrays: TableArrays, layout: RowLayout, removed: U64) -> TableDelta:
-    """The rows copied out, as a block holds them; nobody may write them from now on."""
+    """Return the output columns as a read-only TableDelta."""
     rows = arrays.out_fids.size
     change = TableDelta(
         fids=arrays.out_fids,
@@ -93,23 +93,22 @@ def columns(arrays: TableArrays, layout: RowLayout, removed: U64) -> TableDelta:
 
 
 def scratch() -> tuple[U64, I64]:
-    """What one call of a batched kernel works in; its own, so that pulls may run side by side."""
+    """Allocate scratch space for one kernel call, so that pulls can run concurrently."""
     return np.empty(lookup.RING, dtype=np.uint64), np.empty(lookup.FOUND, dtype=np.int64)
 
 
 def as_fids(fids: U64) -> U64:
-    """fids as kernels take them, to be read: uint64[n], contiguous. Raises ShapeError."""
+    """Return fids as a contiguous array for kernels to read. Raises ShapeError unless uint64[n]."""
     if fids.dtype != np.uint64 or fids.ndim != 1:
         raise ShapeError(f"fids must be uint64[n], not {fids.dtype}{list(fids.shape)}")
     return for_kernel(fids)
 
 
 def for_kernel(array: A) -> A:
-    """The array, for kernels that only read it: copied where it is strided or unaligned.
+    """Prepare an array for kernels that only read it, copying it if it is strided or unaligned.
 
-    To numba those are types of their own, and so is a read-only array; each would compile every
-    kernel once more. What is read-only but in order is not copied: the kernel gets the same memory
-    under another name, which keeps the array alive.
+    Numba compiles each kernel again for strided, unaligned and read-only arrays. A read-only array is
+    therefore passed as a writable alias of the same memory, which keeps the original alive.
     """
     if not array.flags.carray:
         array = cast("A", np.require(array, requirements=("C", "A")))
@@ -119,7 +118,7 @@ def for_kernel(array: A) -> A:
 
 
 class _Lent:
-    """Passes a read-only array on without its mark; numpy keeps this, and this keeps the array."""
+    """A wrapper that exposes a read-only array's memory as writable, and keeps the array alive."""
 
     __slots__ = ("__array_interface__", "_owner")
 

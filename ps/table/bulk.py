@@ -1,7 +1,4 @@
-"""Taking rows over in bulk: as another table handed them out, as they were stored, in full.
-
-Functions are documented at Table's methods of the same names.
-"""
+"""Write full rows into a table in bulk. See the methods of Table with the same names."""
 
 from __future__ import annotations
 
@@ -37,7 +34,7 @@ def apply(rows: Rows, change: TableDelta) -> None:
 
 
 def load(rows: Rows, change: TableDelta, *, fresh: bool) -> None:
-    """See Table.load. No epoch is being sealed."""
+    """Implement Table.load. No epoch may be in the process of being sealed."""
     check_change(rows, change)
     counters = rows.arrays.counters
     listed = int(counters[index.REMOVED])
@@ -64,7 +61,7 @@ def load(rows: Rows, change: TableDelta, *, fresh: bool) -> None:
 def upsert(
     rows: Rows, fids: U64, weights: F32, state: F32, last_seen_s: U32, *, mark: bool = True
 ) -> None:
-    """See Table.upsert. mark: whether the rows count as changed in this epoch."""
+    """Implement Table.upsert. If `mark` is set, the rows count as changed in this epoch."""
     if state.size == 0 and rows.layout.state_width == 0:
         state = state.reshape(fids.size, 0)
     check_rows(rows.spec.name, rows.layout, fids, weights, state, last_seen_s)

@@ -1,4 +1,4 @@
-"""What a table counts: its tally, which goes from one holder of the rows to the next, and sizes."""
+"""Read and restore a table's counters and size statistics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Learning example by example into the rows of one table: what its two kernels are given."""
+"""Call the two kernels that train a table's rows one example at a time."""
 
 from __future__ import annotations
 
@@ -24,10 +24,9 @@ _NO_OFFSETS: I64 = np.empty(0, dtype=np.int64)
 
 
 class Beside(NamedTuple):
-    """What a Kalman filter keeps beside weights: dense variables lent by their store, or empty arrays.
+    """The Kalman filter's extra state, as views of dense variables or as empty arrays.
 
-    base_rate: float32[2], gains: float32[2 * fields], as ps.kernels.examples reads them. horizon: see
-    ps.optimizers.RunningMean.
+    base_rate: float32[2]. gains: float32[2 * fields] (ps.kernels.examples). horizon: See RunningMean.
     """
 
     base_rate: F32
@@ -47,7 +46,7 @@ def learn_filtered(
     now_s: int,
     salt: int,
 ) -> F32:
-    """Through ps.kernels.examples: rows under Kalman, with vectors or without. See Table.learn_examples."""
+    """Implement Table.learn_examples for the Kalman optimizer, using ps.kernels.examples."""
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
     fields, dim = examples.fields, rows.layout.width - 1
@@ -104,9 +103,9 @@ def learn_stepwise(
     now_s: int,
     salt: int,
 ) -> F32:
-    """Through ps.kernels.logistic: rows of one weight, any optimizer. See Table.learn_examples.
+    """Implement Table.learn_examples for single-weight rows and any optimizer, using ps.kernels.logistic.
 
-    side_by_side: what that kernel calls distinct holds.
+    side_by_side: Whether the kernel's `distinct` fast path applies.
     """
     spec, words, hyper = variable
     fids = as_fids(examples.fids)

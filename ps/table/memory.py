@@ -1,4 +1,4 @@
-"""Lazily committed anonymous memory: reserved once, never moved, paid for as it is touched."""
+"""Anonymous memory that is reserved once, never moves, and is committed when first touched."""
 
 from __future__ import annotations
 
@@ -16,23 +16,22 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U8
 
-# Linux's MAP_NORESERVE, which the mmap module does not name: reserve addresses, not memory.
+# Linux's MAP_NORESERVE, which the mmap module lacks. It reserves addresses without memory.
 _MAP_NORESERVE = 0x4000
-# Linux's MADV_POPULATE_WRITE, since 5.14: commit pages as a write would, and leave them as they are.
+# Linux's MADV_POPULATE_WRITE (since 5.14), which commits pages without changing their contents.
 _MADV_POPULATE_WRITE = 23
 HUGE_PAGE_BYTES = 2 << 20
 
 
 def reserve(size_bytes: int, *, huge_pages: bool = True) -> U8:
-    """Zeroed uint8[size_bytes], rounded up to whole huge pages; pages are committed on first touch.
+    """Reserve a zeroed uint8 array, rounded up to whole huge pages, that is committed on first touch.
 
-    The array owns its mapping; both go together. Raises SpecError where the address space is not
-    to be had.
+    The mapping is freed with the array. Raises SpecError if the address space is unavailable.
     """
     rounded = -(-max(size_bytes, 1) // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE
     try:
-        # One huge page more, so that the array can start on a boundary of one.
+        # Map one extra huge page, so that the array can be aligned to one.
         mapping = mmap.mmap(-1, rounded + HUGE_PAGE_BYTES, flags=flags)
     except (OSError, ValueError, OverflowError) as error:
         raise SpecError(
@@ -46,20 +45,19 @@ def reserve(size_bytes: int, *, huge_pages: bool = True) -> U8:
 
 
 def commit(memory: npt.NDArray[Any], size_bytes: int) -> None:
-    """Have the first size_bytes of reserved memory ready, so that writing to them waits for no page.
+    """Fault in the first size_bytes of reserved memory, if the system supports it.
 
-    Content stays as it is, so another thread may be filling the memory meanwhile. Where the system
-    cannot, nothing happens: pages are then committed as they are touched.
+    The contents do not change, so another thread may write to the memory at the same time.
     """
     begin, end = memory.ctypes.data, memory.ctypes.data + min(size_bytes, memory.nbytes)
-    # A page at a time: no thread of the process can map or unmap memory meanwhile.
+    # Commit one huge page at a time, because each call blocks mmap and munmap in all threads.
     for at in range(begin, end, HUGE_PAGE_BYTES):
         if not _advise(at, min(HUGE_PAGE_BYTES, end - at), _MADV_POPULATE_WRITE):
             return
 
 
 def give_back(memory: U8, kept_bytes: int) -> None:
-    """Give the pages of reserved memory back that lie behind its first kept_bytes; their content is arbitrary from now on."""
+    """Release the pages after the first kept_bytes of reserved memory, discarding their contents."""
     at = -(-kept_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
     if at < memory.size:
         _advise(memory.ctypes.data + at, memory.size - at, mmap.MADV_DONTNEED)

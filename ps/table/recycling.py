@@ -1,8 +1,8 @@
-"""Memory for the columns of blocks, used again once nobody holds the block any more.
+"""A pool that reuses the memory of a block's columns once the block is no longer referenced.
 
-An epoch of half a million rows is 75 MB of columns, and the first push after a cut writes all over them. New memory costs
-0.1 ms a megabyte, and 2 ms in a virtual machine whose host has taken it back: a pause of 0.15 s. So the thread that seals
-has the next epoch's ready beforehand. Benchmark: benchmarks.snapshot, longest_pause_ms.
+An epoch of half a million rows needs 75 MB, which the first push after a cut writes to. Fresh memory costs
+0.1 ms per MB, or 2 ms in a VM whose host has reclaimed it, causing a 0.15 s pause. So the sealing thread
+prepares the next epoch's memory in advance. See longest_pause_ms in benchmarks.snapshot.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from trilith.ps.table.memory import commit, give_back, reserve
 if TYPE_CHECKING:
     from trilith.base.arrays import U8
 
-# Below this an allocator's own memory is as good.
+# Below this size, the normal allocator is just as good.
 LEAST_BYTES = 1 << 20
-# What is made ready, and what a loan may keep of it, in sizes of an epoch. A log counts the bytes of its blocks, and would
-# hold far more memory for as long as it has blocks on the pieces of a few large epochs.
+# The memory to prepare, and the most that a loan may keep, as multiples of an epoch's size. The block log
+# counts only its blocks' bytes, so without this limit a few large epochs would inflate its real memory use.
 _HEADROOM, _MOST_SURPLUS = 1.4, 1.75
-# Addresses cost nothing: a piece grows in place.
+# Reserve this multiple of the size, so that a piece can grow in place. Address space is free.
 _ADDRESSES = 8
-# One being gathered, one on its way to the store, one or two with readers.
+# One piece being gathered, one being saved, and one or two held by readers.
 _SPARE_PIECES = 4
 
 
 class RecycledMemory:
-    """Lends pieces of memory, and takes each back when the last array on it is gone.
+    """A pool that lends memory, and reclaims it when the last array that uses it is freed.
 
-    Safe where arrays are dropped by other threads than the one that borrows.
+    Arrays may be freed by any thread.
     """
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class RecycledMemory:
         self._last_bytes = 0, 0
 
     def lend(self, size_bytes: int) -> U8:
-        """uint8[size_bytes], whose content is arbitrary; arrays made of it keep it alive."""
+        """Return an uninitialized uint8[size_bytes] array. Views of it keep the loan alive."""
         self._last_bytes = self._last_bytes[1], size_bytes
         if max(self._last_bytes) < LEAST_BYTES:
             self._spare.clear()
@@ -48,13 +48,13 @@ class RecycledMemory:
             return np.empty(size_bytes, dtype=np.uint8)
         piece = self._piece(size_bytes)
         give_back(piece, int(size_bytes * _MOST_SURPLUS))
-        # A root of its own kind for each loan: views of it refer to it, not to the piece beneath.
+        # Create a new base array per loan, so that views reference it rather than the pooled piece.
         root = np.frombuffer(piece.data, dtype=np.uint8, count=size_bytes)
         weakref.finalize(root, self._spare.append, piece).atexit = False
         return root
 
     def stock(self) -> None:
-        """Have the pages of the next loan ready, if it is about as large as the last two. Takes time; any thread may."""
+        """Fault in memory for the next loan, sized from the last two. This is slow, but thread-safe."""
         size_bytes = int(min(self._last_bytes) * _HEADROOM)
         if size_bytes >= LEAST_BYTES:
             piece = self._piece(size_bytes)

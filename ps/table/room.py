@@ -1,4 +1,4 @@
-"""Room for fids that may all need rows: whether a table has it, and making it of overdue rows."""
+"""Check that a table has capacity for new fids, and free expired rows to make space."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 def rows_too_many(rows: Rows, fids: U64, clock_s: int) -> int:
-    """How many rows must leave before fids all have one: 0, or some of those that are overdue.
+    """Return the number of expired rows that must be freed before all fids can have a row.
 
-    Raises TableFullError where those are too few.
+    Raises TableFullError if too few rows have expired.
     """
     if len(rows) + fids.size <= rows.capacity_rows:
         return 0
@@ -28,6 +28,6 @@ def rows_too_many(rows: Rows, fids: U64, clock_s: int) -> int:
 
 
 def make_room(rows: Rows, fids: U64) -> None:
-    """Give back what is overdue where fids could not all have rows otherwise: TableFullError."""
+    """Free expired rows if the fids would not fit otherwise. Raises TableFullError."""
     if rows_too_many(rows, fids, rows.clock_s) > 0:
         rows.expire(rows.used)

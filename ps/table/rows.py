@@ -1,4 +1,4 @@
-"""The rows of one table: their memory, their clock, who is overdue, and who has left."""
+"""The row storage of one table, with its event clock, expiry and list of removed fids."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 _LINE_BYTES = 64
 _WORD_BYTES = 4
 _FIRST_REMOVALS = 1024
-# last_seen_s is an unsigned 32-bit number of seconds; the clock stops there rather than wrap.
+# last_seen_s is an unsigned 32-bit integer, so the clock saturates instead of wrapping.
 _LAST_SECOND = (1 << 32) - 1
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One row, for people to look at. weights float32[width], state float32[state_width]."""
+    """A copy of one row for inspection, with float32 weights and optimizer state."""
 
     fid: int
     last_seen_s: int
@@ -35,11 +35,10 @@ class Row:
 
 
 class Rows:
-    """What Table, its sealing and its bulk work share; none of it is for others.
+    """The internal state that Table shares with its sealing and bulk operations.
 
-    arrays: the table's memory; the tuple is another during a seal, so nobody may keep it from one
-    call to the next. reading: the same for those who only read, once and for all. removed: the fids
-    that left in this epoch, and behind them room for more. epoch: its number, as rows keep it.
+    arrays: The table's memory. A seal replaces the tuple, so do not cache it. reading: A stable read view.
+    removed: The fids removed in this epoch, followed by spare capacity. epoch: The number that rows record.
     """
 
     __slots__ = (
@@ -68,12 +67,12 @@ class Rows:
         self.epoch = np.uint32(1)
 
     def __len__(self) -> int:
-        """Rows in memory, overdue ones included."""
+        """Return the number of rows in memory, including expired rows that are not yet freed."""
         return int(self.arrays.counters[index.LIVE])
 
     @property
     def used(self) -> int:
-        """Rows that have ever been in use: all others lie behind them."""
+        """The number of row positions that have ever been used, which form a prefix of the memory."""
         return int(self.arrays.counters[index.NEXT_ROW])
 
     @property
@@ -88,14 +87,14 @@ class Rows:
         self.arrays.counters[index.CLOCK_S] = min(max(now_s, 0), _LAST_SECOND)
 
     def contains(self, fids: U64, clock_s: int) -> Bool:
-        """Which of fids (uint64[n]) have a row that is not overdue at clock_s: bool[n]."""
+        """Return a mask of the fids that have an unexpired row at clock_s."""
         fids = as_fids(fids)
         present = np.empty(fids.size, dtype=np.bool_)
         delta.contains(self.reading, self.layout, self.policies, fids, clock_s, present)
         return present
 
     def count_overdue(self, clock_s: int) -> int:
-        """Rows that are overdue at clock_s and have not been given back."""
+        """Count the rows that have expired by clock_s but are not yet freed."""
         if not self.policies.expires:
             return 0
         return int(expire.count_overdue(self.arrays, self.layout, self.policies, clock_s))
@@ -114,7 +113,7 @@ class Rows:
         )
 
     def expire(self, budget_rows: int) -> int:
-        """Look at budget_rows rows and free those that are overdue by the clock; how many went."""
+        """Scan up to budget_rows rows, free the expired ones, and return their number."""
         if not self.policies.expires:
             return 0
         expired = int(self.arrays.counters[index.EXPIRED])
@@ -136,22 +135,22 @@ class Rows:
         return before - len(self)
 
     def most_removals(self, missing: Int) -> int:
-        """Rows that may leave for so many fids without one: overdue ones, and such as are evicted."""
+        """Return the most rows that inserting `missing` fids can expire or evict."""
         return int(missing * (self.policies.expires + (self.spec.on_full == "evict")))
 
     def room_for_removals(self, more: Int) -> U64:
-        """The list of removals, with room for `more` fids."""
+        """Return the array of removed fids, grown to hold `more` further entries."""
         needed = int(self.arrays.counters[index.REMOVED]) + int(more)
         if needed > self.removed.size:
             self.removed = np.resize(self.removed, max(needed, 2 * self.removed.size))
         return self.removed
 
     def removed_fids(self) -> U64:
-        """The fids that left in this epoch, as a new array."""
+        """Return a copy of the fids removed in this epoch."""
         return self.removed[: int(self.arrays.counters[index.REMOVED])].copy()
 
     def drain_removals(self) -> U64:
-        """The fids that left in this epoch, as a new array; the list is empty then."""
+        """Return the fids removed in this epoch, and clear the list."""
         drained = self.removed_fids()
         self.arrays.counters[index.REMOVED] = 0
         self.removed = np.empty(_FIRST_REMOVALS, dtype=np.uint64)
@@ -174,7 +173,7 @@ class Rows:
 
     @property
     def allocated_bytes(self) -> int:
-        """Bytes in use by rows ever used, index lines and maps of changes."""
+        """The bytes used by all rows ever allocated, the index and the change bitmaps."""
         lines = int(self.arrays.counters[index.N_LINES])
         rows_bytes = self.used * self.layout.stride * _WORD_BYTES
         return rows_bytes + lines * _LINE_BYTES + self.used // 2

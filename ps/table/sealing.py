@@ -1,4 +1,4 @@
-"""Handing rows over: the epoch that is being sealed, beside what goes on, and whole tables."""
+"""Copy a table's changed rows out for a sealed epoch while training continues, or export all rows."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 class Sealing:
-    """One table's epochs: one may be being sealed while the next is under way (ADR 0013).
+    """The sealing state of one table. One epoch can be sealed while the next is running (ADR 0013).
 
-    Methods are documented at Table's of the same names.
+    See the corresponding methods of Table.
     """
 
     __slots__ = ("_memory", "_removed", "_rows")
@@ -28,14 +28,14 @@ class Sealing:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
         self._memory = RecycledMemory()
-        # The fids that left in the epoch being sealed; None: none is.
+        # The fids removed in the epoch being sealed, or None if no epoch is being sealed.
         self._removed: U64 | None = None
 
     def refuse_while_sealing(self) -> None:
-        """Raise SealInProgressError where an epoch is being sealed."""
+        """Raise SealInProgressError if an epoch is being sealed."""
         if self._removed is not None:
             raise SealInProgressError(
-                f"table {self._rows.spec.name!r} is being sealed; gather() it to its end and "
+                f"table {self._rows.spec.name!r} is being sealed; call gather() until it is done, then "
                 "finish_seal()"
             )
 
@@ -62,7 +62,7 @@ class Sealing:
             raise SealInProgressError(
                 f"table {rows.spec.name!r}: {missing:,} rows are still to be gathered"
                 if missing
-                else f"table {rows.spec.name!r} is not being sealed; begin_seal() first"
+                else f"table {rows.spec.name!r} is not being sealed; call begin_seal() first"
             )
         sealed = columns(rows.arrays, rows.layout, self._removed)
         rows.arrays = with_room(rows.arrays, 0, rows.layout)
@@ -90,5 +90,5 @@ def export(rows: Rows, *, with_overdue: bool) -> TableDelta:
 
 
 def _words_of(rows: int) -> int:
-    """Words of a map with one bit for each of so many rows."""
+    """Return the number of 64-bit words in a bitmap of this many rows."""
     return -(-rows // 64)

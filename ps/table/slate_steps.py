@@ -1,4 +1,4 @@
-"""The order in which per-example training predicts and updates, so that no label reaches a prediction of its own slate."""
+"""Order per-example predictions and updates, so that no label leaks into a prediction of its own slate."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _EMPTY: I64 = np.empty(0, np.int64)
 
 
 class SlateSteps(NamedTuple):
-    """The steps of a kernel. Both arrays are empty if each example is a slate: step i then predicts and trains on example i.
+    """A kernel's schedule. The arrays are empty if each example is its own slate.
 
-    steps: i trains on example i, and ~i only predicts it. ends: int64[n], for each example the end of the examples whose slates
-    overlap with its own. scored: for each example, the step whose prediction counts. longest: the most fids between two such ends.
+    steps: i trains on example i, and ~i only predicts it. scored: The step that scores each example.
+    ends: For each example, the end of its run of overlapping slates. longest: The most fids in such a run.
     """
 
     steps: I64
@@ -26,9 +26,10 @@ class SlateSteps(NamedTuple):
 
 
 def slate_steps(slates: I64 | None, offsets: I64) -> SlateSteps:
-    """Return steps that train in stream order, and predict all of a slate just before its first example is trained on.
+    """Return steps that train in stream order, and predict a whole slate before training on any of it.
 
-    slates: int64[n], equal within a slate; None: each example is one. offsets: int64[n + 1], where each example's fids begin.
+    slates: int64[n] slate IDs, or None for no slates. offsets: int64[n + 1], the start of each example's
+        fids.
     """
     if slates is None or not len(slates):
         return SlateSteps(_EMPTY, _EMPTY, slice(None), 0)
