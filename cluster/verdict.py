@@ -153,7 +153,7 @@ def _calibration(metrics: MetricSummary, total: MetricSummary) -> str:
     )
 
 
-HEADINGS = ("examples", "mean label", "mean prediction", "error", "guessing", "AUC")
+HEADINGS = ("examples", "mean label", "mean prediction", "error", "baseline", "AUC")
 CAPTION = "The error is the log loss for binary labels, and the root mean squared error for numeric labels."
 
 

@@ -99,9 +99,7 @@ class Plan:
         return bool(self.cluster.replicas) and self.streams is not None
 
     def fitted(self, learned: Learned) -> Plan:
-        """Return the plan with the feature order and slots of a stored model. Idempotent. Raises
-        JobFileError.
-        """
+        """Return the plan with the feature order and slots of a stored model. Idempotent. Raises JobFileError."""
         if self.fit_model is None:
             return self
         model, source = self.fit_model(learned), self.source

@@ -1,5 +1,5 @@
 # ruff: noqa: INP001, T201  # a command, not a package
-"""Writes the Grafana dashboard of the status page's metrics, with Grafana's own SDK, or checks that it is current (--check)."""
+"""Generate the Grafana dashboard for a job's metrics, or check that it is up to date (--check)."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ from grafana_foundation_sdk.models.dashboard import (
 
 FILE = Path(__file__).resolve().parents[1] / "cluster/status_page/assets/grafana.json"
 _SOURCE = DataSourceRef(type_val="prometheus", uid="${source}")
-# Which job, of those that Prometheus scrapes.
+# Selects one of the jobs that Prometheus scrapes.
 _JOB = 'instance=~"$instance"'
 
 
 class Graph(NamedTuple):
-    """A panel. lines: by their names, what is asked of Prometheus; {} stands for the job, [t] for the time of a rate."""
+    """A panel. `lines` maps legends to PromQL, with {} for the job selector and [t] for the rate interval."""
 
     title: str
     unit: str
@@ -68,7 +68,7 @@ STATS = (
 ROWS: dict[str, tuple[Graph, ...]] = {
     "Training": (
         Graph(
-            "Examples a second",
+            "Examples per second",
             "short",
             {"examples/s": "sum(rate(trilith_training_examples_total{}[t]))"},
         ),
@@ -76,19 +76,19 @@ ROWS: dict[str, tuple[Graph, ...]] = {
             "Quality",
             "none",
             {"{{metric}}, {{over}}": 'trilith_training_quality{metric!="calibration",}'},
-            "Progressive validation: each example is predicted before it is learned from.",
+            "Progressive validation: each example is predicted before it is trained on.",
         ),
         Graph(
             "Calibration",
             "none",
             {"{{over}}": 'trilith_training_quality{metric="calibration",}'},
-            "Sum of predictions over positives; 1 is perfect.",
+            "Sum of predictions divided by positives; 1 is perfect.",
         ),
         Graph(
-            "Nothing learned, though there is something to learn",
+            "Training stalls",
             "s",
             {"worker {{worker}}": "trilith_worker_stalled_seconds{}"},
-            "A stream that is quiet counts as 0.",
+            "How long a worker has been stalled although records are waiting. 0 if the stream is idle.",
         ),
         Graph(
             "Gradient delay",
@@ -102,12 +102,12 @@ ROWS: dict[str, tuple[Graph, ...]] = {
             {"between workers": "trilith_training_event_time_spread_seconds{}"},
         ),
         Graph(
-            "What workers do",
+            "Worker time by stage",
             "percentunit",
             {"worker {{worker}}, {{stage}}": "rate(trilith_worker_stage_seconds_total{}[t])"},
         ),
         Graph(
-            "Records of no use",
+            "Invalid, late and duplicate records",
             "short",
             {
                 "{{reason}}": "rate(trilith_training_quarantined_total{}[t])",
@@ -115,16 +115,16 @@ ROWS: dict[str, tuple[Graph, ...]] = {
                 "repeated": "rate(trilith_training_repeated_total{}[t])",
                 "batches dropped": "rate(trilith_training_batches_dropped_total{}[t])",
             },
-            "A second. What is late is learned from all the same.",
+            "Per second. Late examples are still trained on.",
         ),
         Graph(
-            "Behind the stream",
+            "Event-time lag",
             "s",
             {
                 "training": "time() - trilith_training_event_timestamp_seconds{}",
                 "replica {{replica}}": "time() - trilith_serving_event_timestamp_seconds{}",
             },
-            "Age of the newest event that was read, and that replicas know of. Of a stream that is replayed it says nothing.",
+            "Age of the newest event that was read, and that the served weights include. Meaningless when replaying old data.",
         ),
     ),
     "Serving": (
@@ -132,11 +132,11 @@ ROWS: dict[str, tuple[Graph, ...]] = {
             "Staleness",
             "s",
             {"replica {{replica}}, shard {{shard}}": "trilith_serving_staleness_seconds{}"},
-            "From reading an example to serving what it taught.",
+            "Time from reading an example to serving its update.",
         ),
         Graph("Age of the weights", "s", {"replica {{replica}}": "trilith_serving_age_seconds{}"}),
         Graph(
-            "Latency of Predict",
+            "Predict latency",
             "s",
             {
                 name: f"histogram_quantile({share}, sum by (le) (rate(trilith_serving_prediction_seconds_bucket{{}}[t])))"
@@ -144,23 +144,23 @@ ROWS: dict[str, tuple[Graph, ...]] = {
             },
         ),
         Graph(
-            "Requests a second",
+            "Requests per second",
             "short",
             {"{{code}}": "sum by (code) (rate(trilith_serving_predictions_total{}[t]))"},
         ),
         Graph(
-            "Replicas that answer",
+            "Ready replicas",
             "short",
             {"ready": "sum(trilith_serving_ready{})"},
         ),
         Graph(
-            "Processes that are away",
+            "Processes down",
             "short",
             {"{{process}}": "1 - trilith_job_process_up{} > 0"},
-            "They have ended, or hang.",
+            "Processes that have exited or hang.",
         ),
         Graph(
-            "Blocks a second",
+            "Update blocks per second",
             "short",
             {"replica {{replica}}": "rate(trilith_serving_blocks_applied_total{}[t])"},
         ),
@@ -168,28 +168,30 @@ ROWS: dict[str, tuple[Graph, ...]] = {
     "Shards and tables": (
         Graph("Rows", "short", {"shard {{shard}}, {{table}}": "trilith_table_rows{}"}),
         Graph(
-            "Rows that come and go, a second",
+            "Row turnover per second",
             "short",
             {
                 "admitted": "sum(rate(trilith_table_rows_admitted_total{}[t]))",
                 "expired": "sum(rate(trilith_table_rows_expired_total{}[t]))",
                 "evicted": "sum(rate(trilith_table_rows_evicted_total{}[t]))",
-                "refused": "sum(rate(trilith_table_occurrences_refused_total{}[t]))",
+                "rejected": "sum(rate(trilith_table_occurrences_refused_total{}[t]))",
             },
         ),
         Graph("Memory", "bytes", {"shard {{shard}}": "trilith_shard_memory_bytes{}"}),
         Graph(
-            "Pushes a second",
+            "Pushes per second",
             "short",
             {"shard {{shard}}, {{outcome}}": "rate(trilith_shard_pushes_total{}[t])"},
-            "Repeated ones are ignored; they come after a failover.",
+            "Repeated pushes occur after a failover and are ignored.",
         ),
-        Graph("Epochs a second", "short", {"shard {{shard}}": "deriv(trilith_shard_epoch{}[t])"}),
         Graph(
-            "Standbys behind",
+            "Versions per second", "short", {"shard {{shard}}": "deriv(trilith_shard_epoch{}[t])"}
+        ),
+        Graph(
+            "Standby lag",
             "short",
             {"shard {{shard}}": "trilith_shard_standby_lag_epochs{}"},
-            "In epochs.",
+            "Model versions by which a standby lags its leader.",
         ),
     ),
     "Store, guard and joiner": (
@@ -198,10 +200,10 @@ ROWS: dict[str, tuple[Graph, ...]] = {
             "s",
             {"checkpoint": "time() - trilith_store_checkpoint_timestamp_seconds{}"},
         ),
-        Graph("Size of the store", "bytes", {"store": "trilith_store_bytes{}"}),
+        Graph("Checkpoint store size", "bytes", {"store": "trilith_store_bytes{}"}),
         Graph("Guard", "short", {"{{state}}": "trilith_guard_state{}"}),
         Graph(
-            "Joined a second",
+            "Joiner throughput per second",
             "short",
             {
                 "impressions": "rate(trilith_join_impressions_total{}[t])",
@@ -209,9 +211,9 @@ ROWS: dict[str, tuple[Graph, ...]] = {
                 "examples": "rate(trilith_join_examples_total{}[t])",
             },
         ),
-        Graph("Impressions that wait", "short", {"waiting": "trilith_join_waiting{}"}),
+        Graph("Impressions awaiting labels", "short", {"waiting": "trilith_join_waiting{}"}),
         Graph(
-            "Came to nothing, a second",
+            "Events dropped by the joiner per second",
             "short",
             {"{{reason}}": "rate(trilith_join_unused_total{}[t])"},
         ),
@@ -220,7 +222,7 @@ ROWS: dict[str, tuple[Graph, ...]] = {
 
 
 def dashboard() -> str:
-    """The file."""
+    """Return the dashboard as JSON."""
     board = (
         Dashboard("Trilith")
         .uid("trilith")
@@ -291,9 +293,13 @@ def _series(graph: Graph) -> TimeSeries:
 
 
 def main() -> int:
-    """Write or check the file; 1 where a check fails."""
+    """Write or check the file. Return 1 if the check fails."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="compare only, write nothing")
+    parser.add_argument(
+        "--check",
+        action="store_true",
+        help="check that the file is up to date instead of writing it",
+    )
     text = dashboard()
     if not parser.parse_args().check:
         FILE.write_text(text, encoding="utf-8")
@@ -301,7 +307,7 @@ def main() -> int:
         return 0
     if FILE.is_file() and FILE.read_text(encoding="utf-8") == text:
         return 0
-    print(f"{FILE.name} is not current: run `make reference` and commit it", file=sys.stderr)
+    print(f"{FILE.name} is out of date; run `make reference` and commit it", file=sys.stderr)
     return 1
 
 

@@ -1,4 +1,4 @@
-/* Charts of reports and of the status page, drawn by uPlot in the colors of the page. */
+/* The charts of reports and the status page, drawn by uPlot in the page's colors. */
 "use strict";
 
 const charts = (() => {
@@ -8,7 +8,7 @@ const charts = (() => {
   const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
   const font = () => `12px ${color("font")}`;
 
-  /* Numbers as people read them, by what a figure is. */
+  /* Number formatters for each kind of metric. */
   const trimmed = (value, digits) => String(Number(value.toFixed(digits)));
   const short = (value) => {
     for (const [size, unit] of [[1e9, " G"], [1e6, " M"], [1e4, " k"]]) {
@@ -37,7 +37,7 @@ const charts = (() => {
     number: (value) => String(Number(value.toPrecision(4))),
   };
   const shown = (value, kind) => (value === null || value === undefined ? "–" : formats[kind](value));
-  /* As a chart has its values: of a kind, or with so many decimals and a unit. */
+  /* Format a chart's value by its kind, or else with fixed decimals and a unit. */
   const told = (value, spec) => spec.kind
     ? shown(value, spec.kind)
     : value.toLocaleString("en", {minimumFractionDigits: spec.decimals, maximumFractionDigits: spec.decimals, signDisplay: spec.signed ? "always" : "auto"}) + spec.unit;
@@ -53,7 +53,7 @@ const charts = (() => {
   const day = (at_s, utc) =>
     new Date(at_s * 1e3).toLocaleDateString("en-GB", {day: "numeric", month: "short", timeZone: utc ? "UTC" : undefined});
 
-  /* Of a moment: the day at midnight, else the time; alone: both. */
+  /* Format a time tick: the date at midnight, else the time of day. With `alone`, show both. */
   const moment = (at_s, step_s, utc, alone) => {
     if (alone) return `${day(at_s, utc)}, ${clock(at_s, utc, step_s < 60)}`;
     const time = clock(at_s, utc, step_s < 60);
@@ -64,7 +64,7 @@ const charts = (() => {
     return alone ? `${trimmed(x, 1)} ${spec.x_unit}` : short(x);
   };
 
-  /* What uPlot does not draw: levels to compare with, ranges that are pointed out, marked values. */
+  /* Draw what uPlot lacks: reference lines, shaded ranges and labeled values. */
   const behind = (spec) => (plot) => {
     const {ctx, bbox} = plot;
     const ratio = devicePixelRatio;
@@ -117,7 +117,7 @@ const charts = (() => {
     ctx.restore();
   };
 
-  /* The values under the pointer, beside it. */
+  /* A tooltip with the values under the pointer. */
   const tip = (spec) => {
     const box = document.createElement("div");
     box.className = "tip";
@@ -149,8 +149,8 @@ const charts = (() => {
     };
   };
 
-  /* Draws a chart into an element and keeps it as wide. spec: see report/charts.py. Returns what takes newer data:
-     [xs, ys, …], null where nothing is known. */
+  /* Draw a chart that follows its element's width (see report/charts.py for `spec`). The result accepts new data as
+     [xs, ys, …], with null for unknown values. */
   const draw = (element, spec, data) => {
     const height = spec.height ?? HEIGHT;
     const box = tip(spec);
@@ -235,7 +235,7 @@ const charts = (() => {
     return plot;
   };
 
-  /* Of an axis: as many digits as tell one tick from the next. */
+  /* Format axis ticks with just enough digits to distinguish them. */
   const labels = (splits, kind) => {
     if (kind === "seconds" || kind === "count") return splits.map((y) => formats[kind](y));
     if (Math.max(...splits.map(Math.abs)) >= 1e4) return splits.map(short);

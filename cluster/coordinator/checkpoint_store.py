@@ -132,9 +132,7 @@ class CheckpointStore:
         return Restorer(self._location, catalog, self._say, memory_bytes, self._run_tasks)
 
     def write_start(self, start: WarmStart) -> Manifest:
-        """Write a warm start's base snapshots, which a later commit makes valid. Raises SpecError,
-        StoreError.
-        """
+        """Write a warm start's base snapshots, which a later commit makes valid. Raises SpecError, StoreError."""
         at = Cursor(self._catalog.newest_cursor().epoch + 1, self.generation)
         return write_start(start, self._location, at, self._say)
 
@@ -225,9 +223,7 @@ class CheckpointStore:
         return self
 
     def without_damage(self, manifest: Manifest, damaged: set[str]) -> Manifest | None:
-        """Return the checkpoint with chains that avoid the damaged files, or None. Raises
-        StoreUnavailableError.
-        """
+        """Return the checkpoint with chains that avoid the damaged files, or None. Raises StoreUnavailableError."""
         with self._reading:
             return self._catalog.chain_without(manifest, damaged)
 
@@ -265,9 +261,7 @@ class CheckpointStore:
         return changed_between(self._location, manifests, earlier, later, shards)
 
     def prune(self, *, dry_run: bool) -> PrunePlan:
-        """Delete what the retention policy does not keep, in this thread. Raises StoreError,
-        CorruptFileError.
-        """
+        """Delete what the retention policy does not keep, in this thread. Raises StoreError, CorruptFileError."""
         return self._upkeep.prune_now(dry_run=dry_run)
 
     def upkeep_held(self) -> AbstractContextManager[None]:

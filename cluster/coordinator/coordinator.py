@@ -342,9 +342,7 @@ class Coordinator:
             job.say(f"reset on resume: {what}")
 
     def _go_on_from_older(self, damaged: set[str]) -> None:
-        """Resume from a checkpoint that needs none of the damaged files. Raises NoCheckpointError,
-        StoreError.
-        """
+        """Resume from a checkpoint that needs none of the damaged files. Raises NoCheckpointError, StoreError."""
         job = self.job
         store = job.store.checkpoints("resuming from an older checkpoint")
         with self.leadership.suspended(_ROOM_S):

@@ -40,9 +40,7 @@ class Fleet(Protocol):
     """All processes of a job. An implementation restarts failed processes by itself."""
 
     def seats(self, shard: int) -> Sequence[ShardSeat]:
-        """Return a shard's interchangeable instances (one, plus one per standby), or none if it is retired or
-        new.
-        """
+        """Return a shard's interchangeable instances (one, plus one per standby), or none if it is retired or new."""
         ...
 
     def resize(self, shards: int, deadline_s: float, asked: Waiting = NOBODY) -> None:

@@ -85,9 +85,7 @@ class HistorySwitch:
         self._told: str | None = None
 
     def run(self) -> None:
-        """Wait for the history to finish and then switch, until the coordinator stops. Runs in its own
-        thread.
-        """
+        """Wait for the history to finish and then switch, until the coordinator stops. Runs in its own thread."""
         job, has_looked = self._job, False
         while not job.lifecycle.stopped.is_set():
             if not job.ownership.is_in_history:
@@ -147,9 +145,7 @@ class HistorySwitch:
         return HistoryProgress(share, left_s)
 
     def _share(self) -> float | None:
-        """Estimate the first pass by event time, as its record count is unknown, and later passes by
-        position.
-        """
+        """Estimate the first pass by event time, as its record count is unknown, and later passes by position."""
         workers = self._job.members.workers().values()
         times = [one.event_ts_us for one in workers if one.event_ts_us]
         if self._first_us is None or not times:

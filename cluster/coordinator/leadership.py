@@ -88,9 +88,7 @@ class Leadership:
 
     @contextmanager
     def suspended(self, timeout_s: float, asked: Waiting = NOBODY) -> Iterator[None]:
-        """Suspend elections, after waiting for running attempts. Raises JobBusyError,
-        OperationCancelledError.
-        """
+        """Suspend elections, after waiting for running attempts. Raises JobBusyError, OperationCancelledError."""
         by_s = self._job.clock.monotonic_s() + timeout_s
         with self._changed:
             self._suspended += 1

@@ -112,9 +112,7 @@ class Partitions:
             recognise(self._source, list(positions))
 
     def keep(self, job: str, positions: Positions, passes: int) -> None:
-        """Have a source with retention keep all records from these positions on. Raises as Retained.keep()
-        does.
-        """
+        """Have a source with retention keep all records from these positions on. Raises as Retained.keep() does."""
         source = retained(self._source)
         if source is not None:
             # A later pass starts over at 0. A live stream has only one pass.

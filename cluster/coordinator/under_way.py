@@ -27,17 +27,13 @@ class Waiting:
     """The interface through which an operation reports its waits. This base class ignores the reports."""
 
     def waits_for(self, what: str, now: str = "") -> None:
-        """Report, on every poll, what the operation waits for and its progress. Raises
-        OperationCancelledError.
-        """
+        """Report, on every poll, what the operation waits for and its progress. Raises OperationCancelledError."""
 
     def goes_on(self) -> None:
         """Report that the wait is over. Raises OperationCancelledError."""
 
     def changes(self) -> None:
-        """Report that the operation now changes the job and cannot be canceled. Raises
-        OperationCancelledError.
-        """
+        """Report that the operation now changes the job and cannot be canceled. Raises OperationCancelledError."""
 
 
 NOBODY = Waiting()

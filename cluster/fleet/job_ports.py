@@ -24,10 +24,7 @@ class JobPorts:
     """A reservation of the fixed ports on which this process will listen."""
 
     def __init__(self, plan: Plan, *services: Service) -> None:
-        """Hold the ports of these services.
-
-        Raises AdminStartError, ServerStartError, which name the key to change.
-        """
+        """Reserve the ports of these services. Raises AdminStartError or ServerStartError."""
         self._held: dict[Service, list[HeldPort]] = {one: [] for one in get_args(Service)}
         waited_at = set(STARTING)
         taken: dict[int, str] = {}

@@ -40,9 +40,7 @@ class StatusPage:
         incidents: Incidents,
         clock: Clock,
     ) -> None:
-        """`take` returns a job snapshot. Raises AdminStartError for a bad address, SpecError for tokens or
-        TLS.
-        """
+        """`take` returns a job snapshot. Raises AdminStartError for a bad address, SpecError for tokens or TLS."""
         self._take = take
         self._incidents = incidents
         self._history = History()

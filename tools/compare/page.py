@@ -51,7 +51,7 @@ def loss_name(found: Findings) -> str:
 
 
 def comparison_table(found: Findings) -> DataTable:
-    headings = ["setting", loss_name(found)]
+    headings = ["trial", loss_name(found)]
     headings += [] if found.of_numbers else ["AUC"]
     headings += ["calibration", "µs to train", "memory"]
     rows = []
@@ -77,7 +77,7 @@ def comparison_table(found: Findings) -> DataTable:
         )
     share = f"{100 * found.level:.0f}"
     return DataTable(
-        "Settings",
+        "Trials",
         f"+ and -: difference from the first row on the same examples. ±: {share} % confidence "
         "interval, joint for a column. µs to train: CPU time per example, plus "
         f"{1e6 * found.reading_s:.1f} µs of reading shared by all trials.",
@@ -112,7 +112,7 @@ def period_table(contenders: Sequence[Contender], found: Findings) -> DataTable:
     return DataTable(
         f"{loss_name(found).capitalize()} over time",
         "The best trial's loss, and how far the other trials are above it.",
-        ("setting", *headings),
+        ("trial", *headings),
         rows,
     )
 

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
 
 JOB_TEXT = """\
-# A site that learns from its own visitors. What it shows, and what they click on, comes back as events;
-# the joiner makes examples of them, and the model learns from these while it answers.
+# A site whose model trains on its own traffic. Impressions and clicks are logged as events,
+# the joiner turns them into examples, and the model trains on those while it serves.
 job: demo
 
 events: {path: events, listen: "127.0.0.1:0"}    # any free port
@@ -21,7 +21,7 @@ events: {path: events, listen: "127.0.0.1:0"}    # any free port
 serve:
   replicas: 2
   listen: 127.0.0.1:0
-  impressions: {item: item, top: 25}             # the best half of fifty candidates is shown
+  impressions: {item: item, top: 25}             # the top 25 of 50 candidates are shown
 
 join:                                            # impressions + clicks -> examples
   labels: {click: {window: 2m}}
@@ -34,19 +34,19 @@ features:
   - {name: user, kind: categorical}
   - {name: segment, kind: categorical}
   - {name: device, kind: categorical}
-  - {name: item, kind: categorical, ttl: 2h}     # a row goes when its item has not been seen for two hours
+  - {name: item, kind: categorical, ttl: 2h}     # an item's embedding expires after two hours unseen
   - {name: category, kind: categorical}
   - {name: price, kind: numeric}
   - {name: hour, kind: hour_of_day}
   - {name: segment_x_category, kind: cross, of: [segment, category]}
 
-# How often each item was shown in the last hour. Requests do not say that: the stream is counted.
+# Each item's views in the last hour. They are counted from the stream, so requests need not send them.
 statistics: {of: [item], count: [views], windows: [1h]}
 
 model: {kind: fm}
 
 train:
-  # A copy of the model as it was an hour ago predicts half of the examples too.
+  # To measure freshness, a one-hour-old copy of the model also predicts half of the examples.
   metrics: {window: 5m, keep_windows: 1000, frozen: 1h, frozen_share: 0.5}
 """
 

@@ -117,7 +117,7 @@ def _latency(timeline: _Timeline) -> Plot:
 
 def _rates(timeline: _Timeline) -> Plot:
     ones = np.ones(len(timeline.recording.due_s)) / timeline.step_s
-    asked = timeline.of(ones, timeline.is_over, np.sum, 0, "asked")
+    asked = timeline.of(ones, timeline.is_over, np.sum, 0, "due")
     failed = timeline.of(ones, timeline.is_over & ~timeline.is_answered, np.sum, 1, "failed")
     return Plot(
         "Requests per second",
@@ -127,7 +127,7 @@ def _rates(timeline: _Timeline) -> Plot:
                 "Requests over time", SINCE_START, "requests/s", (asked, failed), from_zero=True
             )
         ),
-        (("asked", 0), ("failed", 1)),
+        (("due", 0), ("failed", 1)),
     )
 
 

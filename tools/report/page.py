@@ -93,7 +93,7 @@ def render_page(page: Page) -> str:
 <section class="tiles" style="--across: {_across(len(page.tiles))}">{tiles}</section>
 <section class="plots">{plots}</section>
 <section class="tables">{tables}</section>
-<section class="figures"><h2>All figures</h2><table>{rows}</table></section>
+<section class="figures"><h2>All metrics</h2><table>{rows}</table></section>
 <section>{sources}</section>
 </main>
 {_scripts(page.plots)}</body>

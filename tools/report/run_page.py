@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 # A larger calibration error would mislead an ad auction.
 _CALIBRATED_WITHIN = 0.1
 _GROUP_HEADINGS = (
-    *("examples", "rate", "log loss", "guessing", "norm. entropy", "AUC", "calibration"),
+    *("examples", "rate", "log loss", "baseline", "norm. entropy", "AUC", "calibration"),
 )
 
 _NUMBER_HEADINGS = (
-    *("examples", "mean label", "mean prediction", "RMSE", "guessing", "mean absolute error"),
+    *("examples", "mean label", "mean prediction", "RMSE", "baseline", "mean absolute error"),
 )
 
 

@@ -105,9 +105,7 @@ class FigureSet:
         return found
 
     def comparable(self, values: F64) -> F64:
-        """Convert float64[..., n] to the scale on which changes are compared, which is log-odds for the
-        label.
-        """
+        """Convert float64[..., n] to the scale on which changes are compared, which is log-odds for the label."""
         scaled = values.copy()
         share = np.clip(share_of(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
         scaled[..., LABEL] = np.log(share / (1 - share))

@@ -14,9 +14,7 @@ _FORGOTTEN_S = 14 * 86_400.0
 
 
 class Largest:
-    """A decaying maximum per metric. A window counts only after another good one, as bad data may start in
-    it.
-    """
+    """A decaying maximum per metric. A window counts only after another good one, as bad data may start in it."""
 
     def __init__(self, width: int) -> None:
         self.values: F64 = np.zeros(width)

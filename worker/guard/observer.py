@@ -150,9 +150,7 @@ class StreamObserver:
         return True
 
     def _may_open(self, windows: int) -> bool:
-        """Return whether the rate limit allows this many new windows. It skips history that is read very
-        fast.
-        """
+        """Return whether the rate limit allows this many new windows. It skips history that is read very fast."""
         now_s = self._now_s()
         earned = self._openings + (now_s - self._opened_s) * _WINDOWS_PER_S
         self._openings, self._opened_s = min(earned, float(_MOST_WINDOWS)), now_s

@@ -32,9 +32,7 @@ class Season:
         self._usual: F64 = np.full((4, width), np.nan)
 
     def usual(self, at_us: int) -> F64:
-        """Return read-only float64[4, width]: the baseline of recent windows, then of the three nearest
-        hours.
-        """
+        """Return read-only float64[4, width]: the baseline of recent windows, then of the three nearest hours."""
         if self._hour != at_us // HOUR_US:
             self._hour = at_us // HOUR_US
             self._usual[1:] = median(self._hours[hours_near(at_us)].transpose(1, 0, 2))

@@ -69,9 +69,7 @@ class FreshnessMetrics:
     def update(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
-        """Add examples that both models predicted, skipping those where either is NaN. All arrays have shape
-        [n].
-        """
+        """Add examples that both models predicted, skipping those where either is NaN. All arrays have shape [n]."""
         logits = [logits_of(live), logits_of(frozen)]
         good = ~np.isnan(logits[0]) & ~np.isnan(logits[1])
         units = None

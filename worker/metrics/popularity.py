@@ -100,9 +100,7 @@ class Popularity:
         self._add(keys, rows)
 
     def begin_after(self, state: Mapping[str, Any]) -> None:
-        """Score with the counts in a result of to_dict(), without reporting them again. Raises as load()
-        does.
-        """
+        """Score with the counts in a result of to_dict(), without reporting them again. Raises as load() does."""
         known = Popularity()
         known.load(state)
         keys, rows = known._counted()

@@ -236,9 +236,7 @@ class ProgressiveMetrics:
         return self._windows.late if self._windows is not None else 0
 
     def groups(self, column: str) -> dict[str, MetricSummary]:
-        """Return the metrics by value of a column, most frequent first. Raises MetricsError if not in
-        group_by.
-        """
+        """Return the metrics by value of a column, most frequent first. Raises MetricsError if not in group_by."""
         if column not in self._groups:
             raise MetricsError(f"metrics are not grouped by {column!r}; add it to group_by")
         return self._groups[column].summaries()

@@ -244,9 +244,7 @@ class LocalFleet:
         coordinator: Coordinator,
         hand_over: Callable[[Plan, Coordination, Connect], list[ReplicaProcess]],
     ) -> None:
-        """Take over the replicas that served while this process waited for the lease, instead of starting
-        any.
-        """
+        """Take over the replicas that served while this process waited for the lease, instead of starting any."""
         self._replicas = hand_over(coordinator.plan, _UntilClosed(coordinator), self.reach)
 
     def start_workers(self, coordinator: Coordinator, stop: threading.Event) -> None:

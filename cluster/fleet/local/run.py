@@ -60,13 +60,12 @@ class LocalRun:
         prepare: Callable[[], None] | None = None,
         waiting: WaitingProcess | None = None,
     ) -> None:
-        """say: told what a person should know, by any thread: where it goes on, what takes long, what is
-        damaged, what an operator did. on_batch: called by the workers' threads. open_stream: what they learn from; None:
-        the plan's stream. prepare: called once
-        the store is this run's, and what it holds fits the job, before anything of it is read.
-        waiting: has waited for the store; its replicas become this run's.
+        """Reserve the ports, then become the job's coordinator. Raises as JobPorts and Coordinator do.
 
-        Raises what JobPorts raises, before the store is touched; with a store, what Coordinator raises.
+        say: Receives messages for the user, from any thread. on_batch: Called in the workers' threads.
+        open_stream: Overrides the plan's stream.
+        prepare: Called after the store is acquired and validated, before weights are read.
+        waiting: The state of a process that waited for the lease. This run takes over its replicas.
         """
         if not serve:
             plan = replace(plan, serve=replace(plan.serve, replicas=0))

@@ -144,9 +144,7 @@ class WaitingProcess:
     def hand_over(
         self, plan: Plan, coordination: Coordination, connect: Connect
     ) -> list[ReplicaProcess]:
-        """Switch the replicas to this process's shards, and return them. Raises RunError if the model
-        changed.
-        """
+        """Switch the replicas to this process's shards, and return them. Raises RunError if the model changed."""
         if plan.shards[0].model != self._plan.shards[0].model:
             raise RunError(
                 "the stored model's features changed while this process was waiting; restart the process"

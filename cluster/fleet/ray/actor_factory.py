@@ -116,9 +116,7 @@ class WorkingWorker(WorkerActor):
 
 
 class ServingReplica(ReplicaActor):
-    """A replica actor that starts when created. If it shares ports with another replica, it listens once
-    ready.
-    """
+    """A replica actor that starts when created. If it shares ports with another replica, it listens once ready."""
 
     def __init__(
         self,

@@ -88,9 +88,7 @@ class ActorCoordination:
         return begun_actors().get(coordinator_name(self._job))
 
     def _note_silence(self, error: ShardUnavailableError) -> None:
-        """Kill the coordinator if it also misses a pulse. One timeout may be a slow operation or a local
-        pause.
-        """
+        """Kill the coordinator if it also misses a pulse. One timeout may be a slow operation or a local pause."""
         before, self._process = self._process, None
         if before is None or not isinstance(error.__cause__, GetTimeoutError):
             return  # the process is gone, or its successor has not responded yet

@@ -193,9 +193,7 @@ class _Launch:
             return self._begin(plan, nodes, events, run=run)  # 3
 
     def _look_around(self, plan: Plan) -> tuple[int, EventsPlace | None]:
-        """Return the node count and the events service's location. Raises as check_nodes() and find_place()
-        do.
-        """
+        """Return the node count and the events service's location. Raises as check_nodes() and find_place() do."""
         from trilith.cluster.fleet.ray.events_place import find_place
         from trilith.cluster.fleet.ray.probe import check_nodes
 

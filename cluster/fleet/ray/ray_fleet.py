@@ -334,9 +334,7 @@ class RayFleet:
             self._watch.add([seat.member for seat in seats])
 
     def _replica(self, number: int, rooms: Mapping[str, range]) -> Member:
-        """Describe a replica's actor. In a replacing run, it shares its predecessor's bundle and requests no
-        CPU.
-        """
+        """Describe a replica's actor. In a replacing run, it shares its predecessor's bundle and requests no CPU."""
         job, run = self._job, self._crew.run
         places = (
             (room, numbers.index(number)) for room, numbers in rooms.items() if number in numbers

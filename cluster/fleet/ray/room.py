@@ -53,9 +53,7 @@ def fits(rooms: Sequence[Room], free: Sequence[Mapping[str, float]]) -> bool:
 
 
 def find(rooms: Sequence[Room], machines: Sequence[Machine], *, may_grow: bool) -> str | None:
-    """Describe what could free capacity for the groups. Return "" if they fit now, or None if they never
-    will.
-    """
+    """Describe what could free capacity for the groups. Return "" if they fit now, or None if they never will."""
     if fits(rooms, [machine.free for machine in machines]):
         return ""
     if may_grow:

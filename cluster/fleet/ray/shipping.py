@@ -30,11 +30,7 @@ class Shipped(Protocol):
         ...
 
     def plan(self, *, source: bool, events_at: str | None = None) -> Plan:
-        """The plan. source: whether the stream will be read here; else the plan's source is empty. events_at:
-        see job.resolve.
-
-        Raises what resolve() raises.
-        """
+        """Resolve the plan, opening its source only if `source`. See job.resolve for the rest."""
         ...
 
     def difference(self, other: Shipped) -> str | None:

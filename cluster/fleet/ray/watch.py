@@ -174,9 +174,7 @@ class Watch:
         return f"no response for {late_s:.0f} s"
 
     def wait_for_change(self, timeout_s: float) -> bool:
-        """Wait until a process has started or exited since the last call, or return False. For one thread
-        only.
-        """
+        """Wait until a process has started or exited since the last call, or return False. For one thread only."""
         with self._changed:
             self._changed.wait_for(lambda: self._changes != self._seen or self._closed, timeout_s)
             changed, self._seen = self._changes != self._seen, self._changes

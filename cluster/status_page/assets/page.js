@@ -1,15 +1,15 @@
-/* The status page: asks the job every other second how it stands, and shows it. */
+/* The status page: polls the job's status every two seconds and renders it. */
 "use strict";
 
 (() => {
   const EVERY_MS = 2000;
-  /* How long the job has to answer, and after how long without an answer it is told of. */
+  /* The request timeout, and the silence after which the job is shown as unreachable. */
   const ANSWER_MS = 3000;
   const PATIENCE_MS = 4500;
   const {shown, short, seconds, clock, day} = charts;
   const $ = (id) => document.getElementById(id);
 
-  /* An element with text and elements in it; text is never read as HTML. */
+  /* Create an element with children. Text is never parsed as HTML. */
   const make = (tag, kind, ...content) => {
     const element = document.createElement(tag);
     if (kind) element.className = kind;
@@ -28,12 +28,12 @@
   };
   const plural = (number, noun) => `${whole(number)} ${noun}${number === 1 ? "" : "s"}`;
 
-  /* What is shown of a job over time. The first of its lines, [column, name, color], is the figure that stands above it.
-     worst: of several moments that share a pixel the highest counts, not their mean. */
+  /* The charts. Each line is [column, name, color], and the first line's latest value is shown above the chart.
+     worst: samples that share a point show their maximum instead of their mean. */
   const CARDS = [
     {
       title: "Staleness", kind: "seconds", from_zero: true, worst: true, lines: [["staleness_s", "staleness", 0]],
-      note: () => "from reading an example to serving what it taught",
+      note: () => "from reading an example to serving its update",
     },
     {
       title: "Training", kind: "count", unit: " examples/s", from_zero: true, lines: [["examples_per_s", "examples/s", 2]],
@@ -51,8 +51,8 @@
       note: (job) => since(job, "rmse", "number"),
     },
     {
-      title: "Calibration", kind: "ratio", levels: [{y: 1}], lines: [["calibration", "predicted / found", 3]],
-      note: () => "predicted over found; 1 is perfect",
+      title: "Calibration", kind: "ratio", levels: [{y: 1}], lines: [["calibration", "predicted / observed", 3]],
+      note: () => "predicted / observed; 1 is perfect",
     },
     {
       title: "Predict, p99", kind: "seconds", from_zero: true, worst: true,
@@ -64,27 +64,27 @@
       note: (job) => {
         const calls = Object.values(job.lately.by_code).reduce((sum, n) => sum + n, 0);
         const failed = calls - (job.lately.by_code.OK ?? 0);
-        return failed ? `${whole(failed)} of the latest ${whole(calls)} failed` : "none failed lately";
+        return failed ? `${whole(failed)} of the latest ${whole(calls)} failed` : "no recent failures";
       },
     },
   ];
   const since = (job, metric, kind) => {
     const total = job.metrics[metric];
-    return total === null || total === undefined ? "" : `latest window; ${shown(total, kind)} over all`;
+    return total === null || total === undefined ? "" : `latest window; ${shown(total, kind)} overall`;
   };
 
-  /* More are a smear, on a chart of this width. */
+  /* A chart of this width cannot resolve more points. */
   const MOST_POINTS = 180;
   const narrow = matchMedia("(max-width: 560px)");
 
   let span = "";
   let course = null;
   let heard = null;
-  /* The job as it stood last, and since when nothing was heard of it. */
+  /* The last known status, and the time since which the job has not responded. */
   let known = null;
   let asked_in_vain = null;
 
-  /* The course so far, with what is new. */
+  /* Append new samples to the history, and drop old ones. */
   const extend = (history) => {
     if (course === null) course = {...history};
     else for (const name of Object.keys(history)) {
@@ -97,7 +97,7 @@
     }
   };
 
-  /* Where groups of moments begin that share a point. They are the same at the next look, or lines would tremble. */
+  /* Return where each group of samples that share a point starts. Groups are stable, so that lines do not jitter. */
   const groups = () => {
     const {at_s: times, every_s: step} = course;
     const length = step * Math.max(1, Math.ceil(times.length / MOST_POINTS));
@@ -158,18 +158,18 @@
     const doing = {training: "All is well", finished: "The stream has ended, and all is well"}[job.state];
     const causes = job.problems.filter((one) => !one.cause);
     const text = causes.length === 0 ? doing ?? `The job is ${job.state}`
-      : causes.length === 1 ? causes[0].text : `${causes.length} things need a look`;
+      : causes.length === 1 ? causes[0].text : `${causes.length} problems need attention`;
     $("health").className = `health ${worst === "good" && !doing ? (idle ? "" : "warning") : worst}`;
     $("verdict").textContent = text;
     const {examples_per_s: rate, staleness_s: stale} = job.latest;
     const parts = [];
-    if (job.state === "training" && rate) parts.push(`learns from ${short(rate)} examples a second`);
-    if (stale) parts.push(`users get what it learned ${seconds(stale)} ago`);
+    if (job.state === "training" && rate) parts.push(`training on ${short(rate)} examples per second`);
+    if (stale) parts.push(`updates are served within ${seconds(stale)}`);
     const sentence = parts.join("; ");
     const well = worst === "good" && sentence ? [`${sentence[0].toUpperCase()}${sentence.slice(1)}.`] : [];
     const underWay = job.operations.map((one) => {
       const since = seconds(Math.max(1, Math.round((job.now_us - one.since_us) / 1e6)));
-      return `Under way for ${since}: ${one.name}${one.waits_for ? `, waits for ${one.waits_for}` : ""}.`;
+      return `In progress for ${since}: ${one.name}${one.waits_for ? `, waiting for ${one.waits_for}` : ""}.`;
     });
     $("summary").textContent = [...well, ...underWay].join(" ");
     $("problems").replaceChildren(...job.problems.map((one) => {
@@ -195,13 +195,13 @@
     const newest = job.epoch;
     const found = [];
     const state = (text, kind) => [text, `state ${kind}`];
-    /* Replicas tell it of the job's own model, which nobody gets while another one answers. */
+    /* Replicas report the staleness of the job's own model, which is irrelevant while another model is live. */
     const own = !job.models.length || job.models[0].name === job.job;
     if (job.replicas.length) {
       found.push(table(
-        [job.replicas.length === 1 ? "Replica" : "Replicas", wide("epoch"), "staleness", "answered", "failed", wide("rows")],
+        [job.replicas.length === 1 ? "Replica" : "Replicas", wide("version"), "staleness", "succeeded", "failed", wide("rows")],
         job.replicas.map((one) => [
-          state(`${one.address || one.replica}${`replica-${one.replica}` in job.absent ? ", away" : ""}`, !one.ready ? "bad" : one.error ? "warning" : ""),
+          state(`${one.address || one.replica}${`replica-${one.replica}` in job.absent ? ", down" : ""}`, !one.ready ? "bad" : one.error ? "warning" : ""),
           wide(one.epochs.length ? whole(Math.min(...one.epochs)) : "–"),
           shown(one.staleness_s === null || !own ? null : Math.max(one.staleness_s, one.age_s), "seconds"),
           whole(one.answered), whole(one.failed), wide(whole(one.rows)),
@@ -211,19 +211,19 @@
     const led = new Set(job.shards.map((one) => one.shard));
     const alone = [...Array(job.wanted.shards).keys()].filter((shard) => !led.has(shard));
     found.push(table(
-      [job.shards.length === 1 ? "Shard" : "Shards", wide("epoch"), "rows", "memory", ...(standbys ? ["standby"] : [])],
+      [job.shards.length === 1 ? "Shard" : "Shards", wide("version"), "rows", "memory", ...(standbys ? ["standby"] : [])],
       [...alone.map((shard) => [
-        state(`shard ${shard}, ${shard in job.leaders ? "just taken over" : "no leader"}`, shard in job.leaders ? "warning" : "bad"), wide("–"), "–", "–", ...(standbys ? ["–"] : []),
+        state(`shard ${shard}, ${shard in job.leaders ? "new leader" : "no leader"}`, shard in job.leaders ? "warning" : "bad"), wide("–"), "–", "–", ...(standbys ? ["–"] : []),
       ]), ...job.shards.map((one) => [
-        job.leaders[one.shard] in job.absent ? state(`shard ${one.shard}, its leader is away`, "bad")
+        job.leaders[one.shard] in job.absent ? state(`shard ${one.shard}, leader down`, "bad")
           : state(`shard ${one.shard}`, standbys && one.standby_epoch === null ? "warning" : ""),
         wide(whole(one.epoch)), whole(one.rows), bytes(one.bytes),
-        ...(standbys ? [one.standby_epoch === null ? "none" : newest - one.standby_epoch < 3 ? "up to date" : `${one.epoch - one.standby_epoch} epochs behind`] : []),
+        ...(standbys ? [one.standby_epoch === null ? "none" : newest - one.standby_epoch < 3 ? "up to date" : `${one.epoch - one.standby_epoch} versions behind`] : []),
       ])]));
     found.push(table(
-      [job.workers.length === 1 ? "Worker" : "Workers", "examples/s", wide("reads"), wide("computes"), wide("pulls, pushes")],
+      [job.workers.length === 1 ? "Worker" : "Workers", "examples/s", wide("read"), wide("compute"), wide("pull, push")],
       [...Object.keys(job.absent).filter((name) => name.startsWith("worker-")).map((name) => [
-        state(`${name.replace("-", " ")}, away`, "bad"), "–", wide("–"), wide("–"), wide("–"),
+        state(`${name.replace("-", " ")}, down`, "bad"), "–", wide("–"), wide("–"), wide("–"),
       ]), ...job.workers.filter((one) => !(`worker-${one.worker}` in job.absent)).map((one) => {
         const spent = Object.values(one.stages).reduce((sum, each) => sum + each, 0) || 1;
         const share = (...stages) => `${Math.round((100 * stages.reduce((sum, stage) => sum + (one.stages[stage] ?? 0), 0)) / spent)} %`;
@@ -245,7 +245,7 @@
       time.title = new Date(one.at_us / 1e3).toLocaleString();
       return make("li", "", time, make("span", "", one.times > 1 ? `${one.text} (${one.times} times)` : one.text));
     });
-    $("incidents").replaceChildren(...(found.length ? found : [make("li", "none", "Nothing out of the ordinary.")]));
+    $("incidents").replaceChildren(...(found.length ? found : [make("li", "none", "No recent events.")]));
   };
 
   const showFacts = (job) => {
@@ -255,29 +255,29 @@
     const [live] = job.models;
     if (live && live.name !== job.job) {
       const age = live.age_s === null ? "" : `, weights ${seconds(Math.round(live.age_s))} old`;
-      fact("Answers", live.name, `learned by another job${age}`);
+      fact("Live model", live.name, `trained by another job${age}`);
     }
     fact("Rows", whole(sum("rows")), `+${short(sum("rows_admitted"))} −${short(sum("rows_expired") + sum("rows_evicted"))}`);
     if (job.event_ts_us) fact("Event time", `${day(job.event_ts_us / 1e6, true)}, ${clock(job.event_ts_us / 1e6, true, true)}`, "UTC");
     if (job.gradient_delay >= 0.05) fact("Gradient delay", job.gradient_delay.toFixed(1), "batches");
     if (job.event_time_spread_s >= 1) fact("Event-time spread", seconds(Math.round(job.event_time_spread_s)), "between workers");
     const {gauc, gauc_by_recent_clicks: plain} = job.metrics;
-    if (gauc) fact("Order of pages", `GAUC ${shown(gauc, "metric")}`, plain ? `${shown(plain, "metric")} by recent clicks` : "");
+    if (gauc) fact("Slate ranking", `GAUC ${shown(gauc, "metric")}`, plain ? `${shown(plain, "metric")} by recent clicks` : "");
     if (job.joined) {
-      fact("Impressions", whole(job.joined.impressions), `${short(job.joined.waiting)} wait`);
+      fact("Impressions", whole(job.joined.impressions), `${short(job.joined.waiting)} waiting`);
       fact("Actions", whole(job.joined.actions));
     }
     const unused = job.replicas.reduce((total, one) => total + one.unused_impressions, job.joined ? job.joined.discarded : 0);
     if (unused) fact("Discarded", whole(unused), "impressions of unused responses");
     const quarantined = Object.entries(job.quarantined).sort((one, other) => other[1] - one[1]);
     fact("Quarantined", whole(quarantined.reduce((total, [, n]) => total + n, 0)), quarantined.length ? quarantined[0][0] : "");
-    if (job.repeated) fact("Repeated", whole(job.repeated), "left out");
-    if (job.guard) fact("Guard", {learning: "learns what is usual", watching: "all as usual", holding: "holds publishing"}[job.guard.state]);
+    if (job.repeated) fact("Duplicates", whole(job.repeated), "skipped");
+    if (job.guard) fact("Guard", {learning: "learning its baseline", watching: "data is normal", holding: "holding back updates"}[job.guard.state]);
     if (job.store) {
-      const saved = job.store.committed_us === null ? "none yet" : `epoch ${whole(job.store.committed_epoch)}`;
+      const saved = job.store.committed_us === null ? "none yet" : `version ${whole(job.store.committed_epoch)}`;
       fact("Checkpoint", saved, job.store.committed_us === null ? "" : ago(job.store.committed_us, job.now_us));
       fact("Store", bytes(job.store.stored_bytes), plural(job.store.checkpoints, "checkpoint"));
-    } else fact("Store", "none", "what is learned ends with the job");
+    } else fact("Store", "none", "the model is lost when the job ends");
     $("facts").replaceChildren(...facts);
   };
 
@@ -286,8 +286,8 @@
     $("job").textContent = job.job;
     const up_s = (job.now_us - job.started_us) / 1e6;
     $("span").hidden = up_s < 1800 && !span;
-    const answers = job.models.length && job.models[0].name !== job.job ? ` · ${job.models[0].name} answers` : "";
-    $("about").textContent = `${job.state}${answers} · epoch ${whole(job.epoch)} · up ${seconds(Math.max(1, Math.round(up_s)))}`;
+    const answers = job.models.length && job.models[0].name !== job.job ? ` · serving ${job.models[0].name}` : "";
+    $("about").textContent = `${job.state}${answers} · model version ${whole(job.epoch)} · up ${seconds(Math.max(1, Math.round(up_s)))}`;
     showHealth(job);
     showCards(job);
     showMembers(job);
@@ -312,15 +312,15 @@
     const since = seconds(Math.round(silent_ms / 1000));
     const is_replaced = known?.is_replaced && !["finished", "stopped", "failed"].includes(known.state);
     $("verdict").textContent = is_replaced
-      ? `The coordinator has not answered for ${since}, and is being replaced` : "The job does not answer";
+      ? `The coordinator has not responded for ${since}, and is being replaced` : "The job does not respond";
     $("summary").textContent = is_replaced
-      ? "Learning and serving go on. Checkpoints and what operators ask for wait until there is another one." : "";
+      ? "Training and serving continue. Checkpoints and admin commands wait for the new coordinator." : "";
     const why = is_replaced
-      ? "If this page stays away, the next one has another address: ps-admin status, or the command that started the job, says which."
-      : "It has ended, or cannot be reached.";
+      ? "If this page does not recover, it has moved. Find the new address with ps-admin status, or in the output of the command that started the job."
+      : "The job has ended, or cannot be reached.";
     $("problems").replaceChildren(make("li", "", make("span", "", heard
-      ? `${why} This is how it stood at ${clock(heard / 1e3, false, true)}.` : why)));
-    document.title = "No answer · Trilith";
+      ? `${why} This page shows its state at ${clock(heard / 1e3, false, true)}.` : why)));
+    document.title = "No response · Trilith";
   };
 
   const look = async () => {

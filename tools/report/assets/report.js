@@ -1,4 +1,4 @@
-/* Draws the charts of a report from what stands beside each. */
+/* Draw each chart of a report from its data-chart attribute. */
 "use strict";
 
 for (const element of document.querySelectorAll("[data-chart]")) {
