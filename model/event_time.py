@@ -17,19 +17,20 @@ if TYPE_CHECKING:
     from trilith.model.features.rows import Rows
 
 _FEATURE = "event_time"
-# Patterns that are a number.
+# strptime patterns that mean seconds since the Unix epoch.
 _SECONDS = ("%s", "%s.%f")
 
 
 @dataclass(frozen=True, slots=True)
 class EventTimeSpec:
-    """The column of the event time, and its format.
+    """The column that holds the event time, and its format.
 
-    format: the unit of numbers since the Unix epoch, one of model.times.UNITS, or "auto", where their
-    digits tell it; "excel": days as its cells hold them; "iso": numbers are no times. With all of these text may be ISO 8601, in UTC unless a
-    zone is given, and Arrow timestamps and dates are what they are (model.times). Or a strptime pattern
-    such as "%y%m%d%H". zone: of dates and clock times that have none of their own, by its name; None: UTC. Times before
-    1970 or after 2106 are rejected. Raises FeatureError for an unknown format or zone.
+    format: A unit since the Unix epoch (model.times.UNITS), "auto" to infer the unit from the number of
+        digits, "excel" for Excel serial days, "iso" to reject numbers, or a strptime pattern such as
+        "%y%m%d%H". Except with a pattern, ISO 8601 strings and Arrow timestamps and dates are always
+        accepted.
+    zone: The name of the time zone for values that have none. The default is UTC.
+    Times before 1970 or after 2106 are rejected. Raises FeatureError for an unknown format or zone.
     """
 
     column: str
@@ -47,14 +48,14 @@ class EventTimeSpec:
         if self.format not in (AUTO, ISO, EXCEL, *UNITS) and "%" not in self.format:
             raise FeatureError(
                 _FEATURE,
-                f"there is no format {self.format!r}; use auto, {', '.join(UNITS)}, excel, iso, or a pattern such "
-                "as %y%m%d%H",
+                f"unknown time format {self.format!r}; use auto, {', '.join(UNITS)}, excel, iso, or a "
+                "pattern such as %y%m%d%H",
             )
 
     def extract(self, rows: Rows) -> I64:
-        """Event times, int64[n] in microseconds. A row with an unreadable time is rejected, with 0.
+        """Return the event times in microseconds (int64[n]). Rows with invalid times are rejected and get 0.
 
-        Raises FeatureError for a missing column.
+        Raises FeatureError if the column is missing.
         """
         column = rows.scalars(_FEATURE, self.column)
         zone = None if self.zone is None else zone_named(self.zone)
@@ -87,14 +88,14 @@ class EventTimeSpec:
 
 @dataclass(frozen=True, slots=True)
 class OffsetClock:
-    """The event time of a stream that has none: start_us + offset * step_us.
+    """A synthetic event time for streams that have none: start_us + offset * step_us.
 
-    By default a second passes every thousand records.
+    By default, one second passes every 1,000 records.
     """
 
     start_us: int = 0
     step_us: int = 1_000
 
     def of(self, offsets: I64) -> I64:
-        """The event times of offsets, int64[n], in microseconds."""
+        """Return the event times in microseconds for the given stream offsets (int64[n])."""
         return self.start_us + offsets * self.step_us

@@ -1,14 +1,12 @@
-"""Why a logit is what it is: the contribution of each feature, which add up to it.
+"""Explain a prediction as per-feature contributions that add up to its logit.
 
-The contributions are Shapley values (Shapley 1953; for predictions Lundberg & Lee 2017): features are given
-to the model one after the other, and each is credited with how the logit moves when it comes. That
-depends on who was there before, so it is averaged over orders of the features. Every order is taken both
-ways round (Mitchell et al. 2022), so that two features that act as a pair share their effect evenly: for
-logistic regression and factorisation machines this is exact. For deep models it is an estimate. The sum is
-exact in any case, as the moves of each order add up to the logit.
+The contributions are Shapley values (Shapley 1953; Lundberg & Lee 2017). Features are added one at a time,
+each is credited with the change in the logit, and the result is averaged over random orders. Every order is
+also used in reverse (Mitchell et al. 2022), so two interacting features share their effect evenly. This is
+exact for logistic regression and factorization machines, and an estimate for deep models. The contributions
+always sum exactly.
 
-A feature that is not there reads as an id of which nothing was learned, a row of zeros; a number as one of
-which nothing is known (Numeric.unknown).
+An absent categorical feature is a row of zeros, and an absent number is treated as missing (Numeric.unknown).
 """
 
 from __future__ import annotations
@@ -30,18 +28,18 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
 
 _ORDERS = 64
-# Of one forward pass: with more features than that there are fewer orders, and smaller passes.
+# The limit on IDs per forward pass. Larger examples use fewer orders and smaller passes.
 _MOST_OCCURRENCES = 1 << 20
-# Of all orders one way round, however many ids the example has: about a second. Who sends more than one order takes
-# gets no explanation.
+# The limit on IDs over all forward orders, about one second of work. An example that exceeds it with a single
+# order is rejected.
 _MOST_IN_ALL = 1 << 23
-# Orders are taken together up to here: passes of one order cost their Python, during which nobody else is answered.
+# Orders are batched up to this many IDs, because the Python overhead of each pass blocks other requests.
 _AT_ONCE = 1 << 14
 
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """What one feature adds to the logit: by itself, and by what it does together with others."""
+    """One feature's contribution to the logit, split into its main effect and its interactions."""
 
     feature: str
     alone: float
@@ -54,10 +52,9 @@ class Contribution:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """logit = baseline + the contributions' totals, but for rounding of float64.
+    """A logit decomposed into a baseline plus per-feature contributions, up to float64 rounding.
 
-    baseline: the logit where the model knows none of the features. contributions: in the order of the
-    features.
+    baseline: The logit with all features absent. contributions: One per feature, in feature order.
     """
 
     logit: float
@@ -74,20 +71,19 @@ def explain(
     orders: int = _ORDERS,
     seed: int = 0,
 ) -> Explanation:
-    """Explain the logit of a single example. inputs: of a batch of size 1; they are not changed.
+    """Explain the logit of one example. `inputs` holds a batch of size 1 and is not modified.
 
-    unknown_inputs: float32[dense_width], the dense inputs of an example of whose numbers nothing is known.
-
-    orders: how many are drawn, each taken both ways; fewer where the example has tens of thousands of ids. The same
-    inputs and seed give the same answer. Raises ModelError where it has too many even for one.
+    unknown_inputs: float32[dense_width], the dense inputs if all numeric values are missing.
+    orders: The number of random feature orders, each also used in reverse. Very large examples use fewer.
+    The result is deterministic for a given seed. Raises ModelError if the example has too many IDs.
     """
     masked = _Masked(model, inputs, layout, unknown_inputs)
     n = len(masked.names)
     affordable = _MOST_IN_ALL // ((n + 1) * masked.occurrences)
     if affordable == 0:
         raise ModelError(
-            f"the example has {masked.occurrences:,} ids, and one of {n} features is explained with at most "
-            f"{_MOST_IN_ALL // (n + 1):,}; send shorter lists"
+            f"cannot explain an example with {masked.occurrences:,} IDs: with {n} features, the limit "
+            f"is {_MOST_IN_ALL // (n + 1):,}; send shorter lists"
         )
     corners = np.stack([np.zeros(n, np.bool_), np.ones(n, np.bool_)])
     baseline, logit = masked.logits(corners).tolist()
@@ -95,7 +91,7 @@ def explain(
     rng = np.random.default_rng(seed)
     total = np.zeros(n)
     orders = min(orders, affordable, max(1, _MOST_OCCURRENCES // max(1, n * n)))
-    # places[order, feature]: when a feature comes.
+    # places[order, feature] is the step at which the feature is added.
     places = np.stack([rng.permutation(n) for _ in range(orders)])
     places = np.concatenate([places, n - 1 - places])
     at_once = max(1, _AT_ONCE // ((n + 1) * masked.occurrences))
@@ -116,15 +112,15 @@ def explain(
 
 
 class Predicts(Protocol):
-    """A model, as far as it predicts one label."""
+    """The forward pass of a single-label model."""
 
     def forward(self, inputs: Inputs) -> F32:
-        """Logits, float32[size]."""
+        """Return the logits, float32[size]."""
         ...
 
 
 class _Masked:
-    """The logit of one example with some of its features taken away. occurrences: ids that it has."""
+    """Computes one example's logit with some features masked out. `occurrences` is its number of IDs."""
 
     def __init__(
         self, model: Predicts, inputs: Inputs, layout: FeatureLayout, unknown_inputs: F32
@@ -136,14 +132,14 @@ class _Masked:
         self.occurrences = max(1, sum(len(column.fids) for column in inputs.batch.columns.values()))
         self.names: Sequence[str] = (*(field.name for field in layout.fields), *layout.spans)
         self._sizes = [span.stop - span.start for span in layout.spans.values()]
-        # The last row of every table is that of an id of which nothing is known.
+        # Append a row of zeros to every table, for masked IDs.
         self._rows = {
             table: np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
             for table, rows in inputs.rows.items()
         }
 
     def logits(self, there: Bool) -> F64:
-        """The logits with the features that are there, bool[k, features]: float64[k]."""
+        """Return the logits (float64[k]) for k masks of present features (bool[k, features])."""
         step = max(1, _MOST_OCCURRENCES // self.occurrences)
         parts = [self._forward(there[at : at + step]) for at in range(0, len(there), step)]
         return np.concatenate(parts).astype(np.float64)
@@ -175,7 +171,7 @@ class _Masked:
 
 
 def _masked(column: FidColumn, slot: int, there: Bool) -> FidColumn:
-    """The ids of a single example as often as there, bool[k], is long; where that is false, an id that nobody has."""
+    """Repeat one example's IDs for each entry of `there` (bool[k]), using an unknown ID where it is False."""
     unknown = np.uint64(slot << IDENTITY_BITS | IDENTITY_MASK)
     fids = np.where(there[:, None], column.fids[None, :], unknown).reshape(-1)
     each = len(column.fids)

@@ -1,7 +1,7 @@
-"""Explode: a record with a list of shown items becomes an example for each of them.
+"""Explode a record with a list of shown items into one example per item.
 
-The record stays one position of the stream, and is used whole or not at all: a click that belongs to no
-shown item, or lists that do not fit together, say that the others cannot be trusted either.
+The record keeps a single stream offset and is used either whole or not at all. A click on an item that was
+not shown, or lists of different lengths, invalidate the entire record.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ _SUBJECT = "explode"
 
 
 class Exploded(NamedTuple):
-    """columns: m examples. records: int64[m], ascending, the row of the record that each example is of.
+    """The m examples of exploded records. `records` (int64[m], ascending) is each example's source row.
 
-    rejections: why a record has no examples, by its row.
+    rejections: The reason for each rejected record, by row.
     """
 
     columns: pa.RecordBatch
@@ -54,9 +54,9 @@ class Exploded(NamedTuple):
 
 
 class _Values(NamedTuple):
-    """Row i has values[starts[i] : starts[i] + lengths[i]]; both int64[n].
+    """A list column in which row i is values[starts[i] : starts[i] + lengths[i]] (both int64[n]).
 
-    closed: bool[n], the last one is an empty text, which may only end the list, as in "a|b|".
+    closed: bool[n], True if the last value is empty, which may be a trailing separator as in "a|b|".
     """
 
     starts: I64
@@ -67,18 +67,18 @@ class _Values(NamedTuple):
 
 @section
 class ExplodeSpec:
-    """Makes an example of each item of a record's lists, as logs of feeds and news have them.
+    """Turns each item in a record's lists into its own example, as needed for feed and news logs.
 
-    Features, label and metrics then read the examples. Columns that are not named here are the record's,
-    the same in all its examples. The label is one of the exploded columns, or is made by `positive_in`,
-    `positive_at` or `label_after`.
+    Features, labels and metrics then read these examples. Columns not listed here are copied from the record
+    to each example. The label is an exploded column, or comes from `positive_in`, `positive_at` or
+    `label_after`.
     """
 
     schema_name = "ExplodeSection"
 
-    # By column of the examples, the column of the record with its values, one for each item; the first holds the items
-    # themselves. An empty list beside them is null for all. A list column, a separated text and, of one value, a plain
-    # column mean the same.
+    # Maps each example column to the record column with one value per item. The first column holds the items.
+    # An empty list in another column means null for all items. A list, a delimited string and a single scalar
+    # are equivalent.
     lists: Annotated[
         dict[str, str],
         written_as(
@@ -86,85 +86,100 @@ class ExplodeSpec:
             | Annotated[tuple[Text, ...], bounded(min_length=1)]
         ),
     ] = key(
-        "Columns with lists: the shown items first, then those beside them. Written as {name "
-        "for features: column}, or as a list of columns.",
+        "List columns to explode: first the shown items, then any per-item values. Write a list of "
+        "columns, or a mapping from new column name to source column.",
         {"item": "shown", "price": "prices"},
         ["shown", "prices"],
         name="columns",
     )
     separator: str | None = key(
-        "What separates the items where lists are texts; a space stands for any white "
-        "space. null: they are lists.",
+        "Delimiter between items if the lists are stored as strings. A space matches any whitespace. "
+        "If null, the columns must already be lists.",
         "|",
         min_length=1,
         default=None,
     )
     positive_in: Text | None = key(
-        "Column with the items that were clicked, one or several.", "clicked", default=None
+        "Column that holds the clicked item or items.", "clicked", default=None
     )
     positive_at: Text | None = key(
-        "Column with the places of the clicked items in the list; a missing value: none was.",
+        "Column that holds the list positions of the clicked items. A missing value means no click.",
         "clicked_at",
         default=None,
     )
-    first_place: int = key("Number of the first place in `positive_at`.", 1, ge=0, le=1, default=0)
+    first_place: int = key(
+        "Whether the list positions in `positive_at` start at 0 or at 1.", 1, ge=0, le=1, default=0
+    )
     label_after: str | None = key(
-        "What stands between an item and its label in one text, as in N55689-1.",
+        "Delimiter between an item and its label when both are in one string, such as the hyphen in "
+        "N55689-1.",
         "-",
         min_length=1,
         default=None,
     )
     position: Text | None = key(
-        "Column to make of an item's place in the list, for features to read; see their `in_requests`.",
+        "Name of a new column that holds each item's position in the list, for use as a feature. See "
+        "also the feature key `in_requests`.",
         "place",
         default=None,
     )
     max_items: int = key(
-        "Items of a record. One with more is quarantined.", 500, ge=1, le=1_000_000, default=10_000
+        "Maximum number of items per record. Records with more items are quarantined.",
+        500,
+        ge=1,
+        le=1_000_000,
+        default=10_000,
     )
     # Columns that all examples of a record share.
     repeated: tuple[str, ...] = ()
-    # Columns that a record may have, and need not: a value for each item, or one for all of them.
+    # Optional record columns, with either one value per item or one value for all items.
     optional: tuple[str, ...] = ()
-    # Columns of the record in whose lists each entry is one value, whatever it looks like: a vector, or a title.
+    # Record columns whose list entries are never split further, such as vectors or titles.
     whole: tuple[str, ...] = ()
-    # Texts that stand for no value; instead of a list: for an empty one.
+    # Strings that mean a missing value. In place of a list, they mean an empty list.
     missing: MissingTexts = USUAL_MISSING
 
     def __post_init__(self) -> None:
         if not self.lists:
-            raise FeatureError(_SUBJECT, "there is no list; name the column with the shown items")
+            raise FeatureError(
+                _SUBJECT,
+                "no list column is configured; specify the column that holds the shown items",
+            )
         if "" in (self.separator, self.label_after):
-            raise FeatureError(_SUBJECT, "a separator is empty; leave it out, or give its text")
+            raise FeatureError(
+                _SUBJECT, "a separator must not be empty; remove the key or give it a value"
+            )
         if sum(map(bool, (self.positive_in, self.positive_at, self.label_after))) > 1:
             raise FeatureError(
                 _SUBJECT,
-                "keep one of positive_in, positive_at and label_after; each gives the label",
+                "set only one of positive_in, positive_at and label_after, because each defines the label",
             )
         made = [*dict.fromkeys(self.lists), *([LABEL] if self.gives_label else []), self.position]
         for name in made:
             if made.count(name) > 1:
-                raise FeatureError(_SUBJECT, f"column {name!r} is made twice; give it another name")
+                raise FeatureError(
+                    _SUBJECT, f"column {name!r} would be created twice; rename one of the two"
+                )
 
     @property
     def gives_label(self) -> bool:
-        """Whether it makes the column "label"."""
+        """Whether exploding creates the column "label"."""
         return bool(self.positive_in or self.positive_at or self.label_after)
 
     @property
     def makes(self) -> tuple[str, ...]:
-        """The columns that only examples have; they hide columns of the record with the same names."""
+        """The columns that exploding creates. They hide record columns with the same names."""
         label = (LABEL,) if self.gives_label else ()
         return (*self.lists, *label, *filter(None, [self.position]))
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The columns of the record that it reads, each once."""
+        """The distinct record columns that exploding reads."""
         marks = filter(None, [self.positive_in, self.positive_at])
         return tuple(dict.fromkeys([*self.lists.values(), *marks, *self.repeated]))
 
     def sizes(self, columns: pa.RecordBatch) -> I64:
-        """About how many examples each record becomes, at least 1: int64[n]; a function of the record."""
+        """Estimate the number of examples (at least 1) from each record, as int64[n]. This is deterministic."""
         column, _ = _decoded(plain(self._column(columns, self._items)))
         if pt.is_string(column.type) and self.separator is not None:
             found: Any = pc.call_function(
@@ -176,12 +191,12 @@ class ExplodeSpec:
         return np.where(sizes > self.max_items, 1, np.maximum(sizes, 1))
 
     def explode(self, columns: pa.RecordBatch) -> Exploded:
-        """The examples of n records. Raises FeatureError for a missing column."""
+        """Explode records into examples. Raises FeatureError if a column is missing."""
         rejections: dict[int, Rejection] = {}
         found = self._lists(columns, rejections)
         usable = np.ones(columns.num_rows, np.bool_)
         usable[list(rejections)] = False
-        # Before rows are made: what is rejected may be huge.
+        # Drop rejected records before expanding them, because they may be huge.
         sizes = np.where(usable, found[self._items].lengths, 0)
         records = np.repeat(np.arange(len(sizes)), sizes)
         places = np.arange(len(records)) - (np.cumsum(sizes) - sizes)[records]
@@ -209,7 +224,7 @@ class ExplodeSpec:
     def _lists(
         self, columns: pa.RecordBatch, rejections: dict[int, Rejection]
     ) -> dict[str, _Values]:
-        """The lists by their column in the record; those that do not fit together are rejected."""
+        """Return the lists by record column, and reject records whose list lengths do not match."""
         name = self._items
         items = self._values(columns, name, rejections)
         items = items._replace(lengths=items.lengths - items.closed)
@@ -226,9 +241,7 @@ class ExplodeSpec:
     def _beside(
         self, columns: pa.RecordBatch, name: str, sizes: I64, rejections: dict[int, Rejection]
     ) -> _Values:
-        """A column with a value for each of the items, of which records have int64[n], or none; an optional one may have one for
-        all.
-        """
+        """Read a per-item column. Lists must be empty, match `sizes` or, if optional, have one value."""
         beside = self._values(columns, name, rejections)
         extra = beside.closed & (beside.lengths == sizes + 1)
         lengths = beside.lengths - extra
@@ -246,7 +259,7 @@ class ExplodeSpec:
         sizes: I64,
         rejections: dict[int, Rejection],
     ) -> None:
-        """Add the column "label" to those of the examples. sizes: int64[n], the examples of each record."""
+        """Add the column "label" to the examples. sizes: int64[n], the number of examples per record."""
         first = next(iter(self.lists))
         if self.label_after is not None:
             made[first], made[LABEL] = _parted(made[first], self.label_after)
@@ -269,13 +282,13 @@ class ExplodeSpec:
     def _column(self, columns: pa.RecordBatch, name: str) -> Column:
         if name not in columns.schema.names:
             there = ", ".join(columns.schema.names) or "no columns"
-            raise FeatureError(_SUBJECT, f"column {name!r} is missing; there are {there}")
+            raise FeatureError(_SUBJECT, f"column {name!r} is missing; the data has {there}")
         return columns.column(name)
 
     def _values(
         self, columns: pa.RecordBatch, name: str, rejections: dict[int, Rejection]
     ) -> _Values:
-        """A column as lists; records whose text is none are rejected."""
+        """Read a column as lists, and reject records whose strings are not valid lists."""
         column = plain(self._column(columns, name))
         if not is_list(column.type):
             column, failed = _decoded(column)
@@ -311,14 +324,14 @@ class ExplodeSpec:
         return _Values(offsets[:-1], np.diff(offsets), values, closed)
 
     def _is_missing(self, column: Column) -> Bool:
-        """Which texts are blank or spelled as missing."""
+        """Return a mask of the strings that are blank or mean a missing value."""
         bare = trimmed(column)
         spelled: Any = pc.is_in(bare, value_set=pa.array(self.missing.texts, pa.string()))
         missing: Bool = nulls(bare) | np.asarray(spelled)
         return missing
 
     def _at(self, sizes: I64, chosen: _Values) -> tuple[Bool, Bool]:
-        """Which examples stand at a chosen place; which records chose one that they do not have."""
+        """Return masks of the examples at clicked positions and of the records with an invalid position."""
         owners = np.repeat(np.arange(len(sizes)), chosen.lengths)
         numbers = numbers_of(chosen.values, self.missing)
         places = numbers.values - self.first_place
@@ -334,7 +347,7 @@ class ExplodeSpec:
         return positive, strange
 
     def _among(self, items: Column, records: I64, chosen: _Values) -> tuple[Bool, Bool]:
-        """Which examples are among the chosen of their record; which records chose what they do not have."""
+        """Return masks of the clicked examples and of the records whose clicked item was not shown."""
         owners = np.repeat(np.arange(len(chosen.lengths)), chosen.lengths)
         wanted = self._identities(chosen.values)
         present = wanted != MISSING_IDENTITY
@@ -347,7 +360,7 @@ class ExplodeSpec:
         own = self._identities(items)
         at = np.minimum(np.searchsorted(distinct, own), len(distinct) - 1)
         known = np.flatnonzero(distinct[at] == own)
-        # A number for each pair of a record and an item.
+        # Encode each (record, item) pair as one integer.
         pairs = records[known] * len(distinct) + at[known]
         chosen_pairs = owners * len(distinct) + numbers
         marked[known[np.isin(pairs, chosen_pairs)]] = True
@@ -355,18 +368,18 @@ class ExplodeSpec:
         return marked, strange
 
     def _identities(self, column: Column) -> U64:
-        """Equal for values that mean the same id, whatever their types."""
+        """Hash values so that equal IDs match regardless of their data type."""
         return column_fids(np.uint64(0), identifiers(column)[0], self.missing)
 
 
 def _reject(rejections: dict[int, Rejection], bad: Bool, column: str, problem: str) -> None:
-    """Reject records; each keeps its first reason."""
+    """Reject the records in `bad`, keeping the first reason recorded for each."""
     for row in np.flatnonzero(bad).tolist():
         rejections.setdefault(row, Rejection(_SUBJECT, column, problem))
 
 
 def _decoded(column: Column) -> tuple[Column, Bool]:
-    """Text that is UTF-8, with null for what is not, and a mask of that; other columns as they are."""
+    """Decode string or binary values as UTF-8, and return them with a mask of the failures (set to null)."""
     failed = None
     if pt.is_string(column.type) or pt.is_binary(column.type):
         column, failed = texts(column)
@@ -374,7 +387,7 @@ def _decoded(column: Column) -> tuple[Column, Bool]:
 
 
 def _taken(found: _Values, records: I64, places: I64) -> Column:
-    """The value of each example; null where its record has an empty list."""
+    """Return each example's value, or null if its record's list is empty."""
     absent = found.lengths[records] == 0
     index: Any = pa.array(found.starts[records] + places, mask=absent)
     taken: Column = found.values.take(index)
@@ -382,7 +395,7 @@ def _taken(found: _Values, records: I64, places: I64) -> Column:
 
 
 def _repeated(column: Column, records: I64) -> Column:
-    """A column of records, once for each example. Texts are not copied, and are hashed once a record."""
+    """Repeat a record column for each example. Strings are dictionary-encoded, so each is hashed once."""
     index: Any = pa.array(records.astype(np.int32))
     column = plain(column)
     if pt.is_string(column.type):
@@ -392,7 +405,7 @@ def _repeated(column: Column, records: I64) -> Column:
 
 
 def _parted(column: Column, mark: str) -> tuple[Column, Column]:
-    """What stands before the last mark, and after it; nulls where there is no mark."""
+    """Split strings at the last `mark` into (item, label). Both are null if the mark is absent."""
     found: Any = pc.extract_regex(
         texts(column)[0], f"(?s)^(?P<item>.*){re.escape(mark)}(?P<label>.*?)$"
     )

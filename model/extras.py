@@ -1,4 +1,4 @@
-"""Libraries that come with extras: imported where they are used, and asked for by name where they are missing."""
+"""Lazy imports of optional dependencies, with an error that names the extra to install."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from trilith.model.errors import MissingExtraError
 
 
 def import_extra(module: str, extra: str, what: str) -> Any:
-    """A library that comes with an extra. what: needs it. Raises MissingExtraError."""
+    """Import an optional dependency, or raise MissingExtraError. `what` names the operation that needs it."""
     try:
         return importlib.import_module(module)
     except ModuleNotFoundError as error:
@@ -17,8 +17,8 @@ def import_extra(module: str, extra: str, what: str) -> Any:
 
 
 def session_of(model: bytes | str, extra: str) -> Any:
-    """What runs a model, or a file with one, in the caller's thread: so it survives a fork. Raises MissingExtraError."""
-    runtime = import_extra("onnxruntime", extra, "running ONNX")
+    """Create a single-threaded, fork-safe ONNX Runtime session. Raises MissingExtraError if unavailable."""
+    runtime = import_extra("onnxruntime", extra, "running an ONNX model")
     runtime.disable_telemetry_events()
     options = runtime.SessionOptions()
     options.intra_op_num_threads = options.inter_op_num_threads = 1

@@ -1,16 +1,15 @@
-"""Feature ids (fids): the slot in the high 16 bits, the identity in the low 48 bits.
+"""Feature IDs (fids), which hold the slot in the high 16 bits and the value's identity in the low 48 bits.
 
-A value has the same identity whatever carries it: that of its canonical text (model.canonical).
+The identity depends only on the value's canonical string (model.canonical), not on its data type:
 
-- An integer i with 0 <= i < 2^48 is its own identity. Any other integer of 64 bits, signed or not:
-  xxh3_64 of its 8 little-endian bytes (two's complement).
-- Text that is how a whole number prints is that number: "12", "-7", "12.0"; not "012", "+12" or " 12".
-  Integers beyond 64 bits are text.
-- Null, the empty text and what is spelled as missing (model.missing) have the identity "missing": the
-  hash of no bytes.
-- Other text: xxh3_64 of its UTF-8 bytes.
+- An integer i with 0 <= i < 2^48 is its own identity. Other signed or unsigned 64-bit integers use xxh3_64 of
+  their 8 little-endian bytes (two's complement).
+- Strings such as "12", "-7" and "12.0" count as integers, but "012", "+12" and " 12" do not. Integers beyond
+  64 bits count as strings.
+- Null, the empty string and missing-value markers (model.missing) use the hash of no bytes.
+- Other strings use xxh3_64 of their UTF-8 bytes.
 
-A hash keeps its low 48 bits.
+Hashes are truncated to their low 48 bits.
 """
 
 from __future__ import annotations
@@ -41,32 +40,32 @@ MISSING_IDENTITY = xxh3_64_intdigest(b"") & IDENTITY_MASK
 
 
 def fid(slot: int, identity: int | str | None) -> int:
-    """The fid of one value in a slot; None: the missing value.
+    """Return the feature ID of one value in a slot. None stands for the missing value.
 
-    Raises FeatureError for a slot outside 0..65535.
+    Raises FeatureError if the slot is outside 0..65535.
     """
     column = pa.array([None if identity is None else str(identity)], pa.string())
     return int(column_fids(slot_prefix(f"slot {slot}", slot), column)[0])
 
 
 def slot_prefix(feature: str, slot: int) -> np.uint64:
-    """A fid of the slot with identity 0. Raises FeatureError for a slot outside 0..65535."""
+    """Return the slot's bits of a feature ID. Raises FeatureError if the slot is outside 0..65535."""
     if not 0 <= slot < SLOTS:
         raise FeatureError(feature, f"slot {slot} is outside 0..{SLOTS - 1}")
     return np.uint64(slot << IDENTITY_BITS)
 
 
 def integer_fids(prefix: np.uint64, words: I64) -> U64:
-    """The fids of integers, uint64[n]; words: int64[n], with the bits of a uint64 if unsigned."""
+    """Return the feature IDs (uint64[n]) of integers, given as int64[n] with the bits of any uint64 kept."""
     out = np.empty(len(words), np.uint64)
     fids_of_words(words.view(np.uint64), prefix, out)
     return out
 
 
 def column_fids(prefix: np.uint64, column: Column, missing: MissingTexts = USUAL_MISSING) -> U64:
-    """The fids, uint64[n], of integers or UTF-8 text, plain or dictionary-encoded, or of nulls.
+    """Return the feature IDs (uint64[n]) of an integer, string, dictionary or null column.
 
-    prefix: of the slot. model.values.identifiers makes such a column of any other.
+    prefix: The slot's prefix. Convert other column types with model.values.identifiers first.
     """
     kind = column.type
     if pt.is_integer(kind):
@@ -87,12 +86,12 @@ def column_fids(prefix: np.uint64, column: Column, missing: MissingTexts = USUAL
 
 
 def missing_fid(prefix: np.uint64) -> np.uint64:
-    """The fid of null and of the empty text in a slot."""
+    """Return a slot's feature ID for null and the empty string."""
     return prefix | np.uint64(MISSING_IDENTITY)
 
 
 def identify_nothing(fids: U64) -> Bool:
-    """Return which fids are of a missing ID or a placeholder, bool[n]. Records that share one have nothing in common."""
+    """Return a mask of the feature IDs that are missing values or placeholders, and so identify nobody."""
     known, identities = _anonymous_identities(), fids & np.uint64(IDENTITY_MASK)
     found: Bool = known.take(np.searchsorted(known, identities), mode="clip") == identities
     return found
@@ -104,7 +103,7 @@ def _anonymous_identities() -> U64:
 
 
 def _identity(canonical: str) -> int:
-    """The identity of a canonical text."""
+    """Return the 48-bit identity of a canonical string."""
     if is_whole(canonical) and len(canonical) <= 20:
         value = int(canonical)
         if 0 <= value <= IDENTITY_MASK:
@@ -136,21 +135,22 @@ def _text_fids(prefix: np.uint64, column: Column, missing: MissingTexts) -> U64:
 
 @cache
 def _missing_numbers(missing: MissingTexts) -> U64:
-    """The identities of whole numbers that stand for no value: few, and none by default."""
+    """Return the identities of the integers configured as missing values. By default there are none."""
     whole = [canonical_text(text) for text in missing.texts]
     return np.array([_identity(text) for text in whole if is_whole(text)], np.uint64)
 
 
 @cache
 def aliases(missing: MissingTexts) -> U64:
-    """The table of model.kernels.fids: hashed identities that stand for another one."""
+    """Build the alias table for model.kernels.fids, which maps hashed identities to their replacements."""
     means = {_identity(word): _identity(value) for word, value in BOOLEANS.items()}
     gone = {_identity(canonical_text(text)) for text in missing.texts if text}
     means = {word: MISSING_IDENTITY if value in gone else value for word, value in means.items()}
     means |= dict.fromkeys(gone, MISSING_IDENTITY)
     if 2 * len(means) > ALIAS_SLOTS:
         raise FeatureError(
-            "missing", f"{len(means)} texts are too many; give {ALIAS_SLOTS // 2 - 4} at most"
+            "missing",
+            f"{len(means)} missing-value strings are too many; list at most {ALIAS_SLOTS // 2 - 4}",
         )
     table = np.zeros(2 * ALIAS_SLOTS, np.uint64)
     for word, value in means.items():

@@ -1,4 +1,4 @@
-"""A batch as one array of fids, example after example, for learning one example at a time."""
+"""Flatten a batch into one example-major array of feature IDs, for per-example training."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 
 class Flat(NamedTuple):
-    """A batch as one array of fids: example i has fids[offsets[i]:offsets[i + 1]], field by field.
+    """A batch as one array of feature IDs. Example i has fids[offsets[i]:offsets[i + 1]], field by field.
 
-    fids: uint64[m]. offsets: int64[size + 1]. field_offsets: int64[size * fields + 1], where each field of
-    each example begins; None: each has one fid. values: float32[m], the factor of each fid's weight: 1, or
-    1 / k for each of k values that are pooled by their mean; None: all factors are 1.
+    fids: uint64[m]. offsets: int64[size + 1]. field_offsets: int64[size * fields + 1], the start of each
+        field of each example, or None if every field has one fid. values: float32[m], the factor for each
+        fid's weight (1, or 1 / k for k mean-pooled values), or None if all are 1.
     """
 
     fids: U64
@@ -32,7 +32,7 @@ class Flat(NamedTuple):
 
 
 def flatten(batch: Batch, fields: Sequence[FidField]) -> Flat:
-    """The fids of a batch, example after example; new arrays. What is pooled by attention has none: layers learn from it."""
+    """Copy a batch's feature IDs into example-major arrays. Attention-pooled fields are left empty."""
     columns = [
         FidColumn.empty(batch.size) if field.is_attended else batch.columns[field.name]
         for field in fields

@@ -1,6 +1,6 @@
-"""A model's forward pass as a graph of ONNX: what a model's graph() is given, and writes with.
+"""A small builder that a model's graph() method uses to express its forward pass in ONNX.
 
-Values combine as arrays do. The library onnx is imported when a graph is made.
+Values support array-style operators. The onnx library is imported only when a graph is created.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ _FLOAT = 1  # onnx.TensorProto.FLOAT
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """A tensor of a graph. What it is combined with may be an array or a number."""
+    """A tensor in an ONNX graph. Its operators also accept arrays and numbers."""
 
     graph: Graph
     name: str
 
     def then(self, operator: str, *others: Any, **attributes: Any) -> Value:
-        """What an operator of ONNX makes of it and others."""
+        """Apply an ONNX operator to this tensor and `others`."""
         return self.graph.node(operator, self, *others, **attributes)
 
     def __add__(self, other: Any) -> Value:
@@ -54,11 +54,11 @@ class Value:
         return self.then("ReduceSum", [axis], keepdims=int(keepdims))
 
     def columns(self, begin: int, end: int) -> Value:
-        """[..., begin:end]"""
+        """Return the slice [..., begin:end]."""
         return self.then("Slice", [begin], [end], [-1])
 
     def expanded(self, axis: int) -> Value:
-        """With one more axis, of extent 1."""
+        """Insert an axis of size 1."""
         return self.then("Unsqueeze", [axis])
 
     def floats(self) -> Value:
@@ -66,19 +66,19 @@ class Value:
 
 
 def joined(values: Sequence[Value]) -> Value:
-    """Side by side, along the axis after that of examples."""
+    """Concatenate tensors along axis 1."""
     return values[0].then("Concat", *values[1:], axis=1)
 
 
 class Graph:
-    """Nodes in the order in which they compute."""
+    """An ONNX graph under construction, with its nodes in execution order."""
 
     def __init__(self) -> None:
-        self._onnx = import_extra("onnx", "onnx", "writing ONNX")
+        self._onnx = import_extra("onnx", "onnx", "exporting to ONNX")
         self._graph = self._onnx.GraphProto(name="trilith")
 
     def input(self, name: str, dtype: type, *shape: int | str) -> Value:
-        """One that callers give. shape: after the axis of examples."""
+        """Declare a graph input. `shape` excludes the batch axis."""
         self._graph.input.append(self._described(name, dtype, shape))
         return Value(self, name)
 
@@ -88,7 +88,7 @@ class Graph:
         return Value(self, name)
 
     def inlined(self, model: bytes, inputs: Mapping[str, Any]) -> Value:
-        """The only output of another model of OPSET, which is given these by name."""
+        """Inline another ONNX model of the same OPSET with the named inputs, and return its only output."""
         prefix = f"@{len(self._graph.node)}/"
         other = self._onnx.compose.add_prefix(self._onnx.load_from_string(model), prefix).graph
         for one in other.input:
@@ -98,7 +98,7 @@ class Graph:
         return Value(self, other.output[0].name)
 
     def serialized(self, name: str, output: Value, width: int) -> bytes:
-        """The model whose output is called so, float32[n, width]."""
+        """Serialize the graph as an ONNX model with one named output, float32[n, width]."""
         helper = self._onnx.helper
         self._add("Identity", [output], name)
         self._graph.output.append(self._described(name, np.float32, (width,)))
@@ -127,20 +127,20 @@ class Graph:
 
 
 class Padded(NamedTuple):
-    """A field with any number of ids. rows: [n, longest, width], zeros after the last. lengths: int64[n]."""
+    """A multi-valued field in ONNX: zero-padded rows [n, longest, width] and their lengths (int64[n])."""
 
     rows: Value
     lengths: Value
 
     @property
     def share(self) -> Value:
-        """What each row counts in the mean, [n, 1]."""
+        """The weight of each row in the mean, with shape [n, 1]."""
         return self.lengths.floats().then("Max", 1.0).then("Reciprocal").expanded(1)
 
 
 class GraphInputs(NamedTuple):
-    """rows: by field, [n, width], summed or averaged where there are several. lists: those before. numbers: [n, dense_width].
-    dense: the variables, which become constants.
+    """The inputs of a model's ONNX graph. rows: [n, width] by field, pooled if multi-valued. lists: The rows
+    before pooling. numbers: [n, dense_width]. dense: The dense variables, which become constants.
     """
 
     rows: Mapping[str, Value]
@@ -150,7 +150,7 @@ class GraphInputs(NamedTuple):
 
     @classmethod
     def of(cls, layout: FeatureLayout, width: int, dense: Mapping[str, F32]) -> GraphInputs:
-        """The inputs of a new graph: `rows:FEATURE`, `lengths:FEATURE` where there may be several, and `numbers`."""
+        """Create a graph with the inputs `rows:FEATURE`, `lengths:FEATURE` (if multi-valued) and `numbers`."""
         graph, rows, lists = Graph(), {}, {}
         for field in layout.fields:
             name = field.name
@@ -165,27 +165,29 @@ class GraphInputs(NamedTuple):
         return cls(rows, lists, graph.input("numbers", np.float32, layout.dense_width), dense)
 
     def through(self, model: object) -> Value:
-        """What a model's forward() gives, [n, labels]. Raises ModelError for one that cannot say."""
+        """Add a model's forward pass and return its logits [n, labels]. Raises ModelError if unsupported."""
         write = getattr(model, "graph", None)
         if write is None:
-            raise ModelError("this model has no form in ONNX; export it with --format parquet")
+            raise ModelError(
+                "this model does not support ONNX export; export it with --format parquet"
+            )
         found: Value = write(self)
         return found
 
     def stacked(self, layout: FeatureLayout) -> Value:
-        """The rows of all fields, [n, fields, width]."""
+        """Stack the rows of all fields into [n, fields, width]."""
         return joined([self.rows[field.name].expanded(1) for field in layout.fields])
 
     def linear(self, variable: str) -> Value:
-        """The bias and the weighted numbers, [n, 1]; see model.models.linear."""
+        """Return the bias plus the weighted dense inputs, [n, 1]; see model.models.linear."""
         return self.numbers.then("Pad", [0, 1, 0, 0], 1.0) @ self.dense[variable][:, None]
 
     def beside(self, vectors: Value) -> Value:
-        """The inputs of a first layer, of vectors [n, fields, dim]."""
+        """Concatenate embeddings [n, fields, dim] with the dense inputs to form the first layer's input."""
         return joined([vectors.then("Flatten"), self.numbers])
 
 
 def pairs_of(vectors: Value) -> Value:
-    """The products of all pairs of fields, added up: [n, fields, dim] -> [n, dim]."""
+    """Sum the elementwise products of all pairs of fields: [n, fields, dim] -> [n, dim]."""
     sums = vectors.sum(1)
     return (sums * sums - (vectors * vectors).sum(1)) * 0.5

@@ -1,7 +1,7 @@
-"""Several labels of one model: each a head with a loss of its own; an example may lack some of them.
+"""Multi-task models, in which each label is a head with its own loss and examples may lack some labels.
 
-Labels, logits, predictions and errors are float32[n, heads]. A missing label is NaN, and its error 0: the example says
-nothing to that head, and what heads share hears nothing of it.
+Labels, logits, predictions and errors are float32[n, heads]. A missing label is NaN and has error 0, so it
+affects neither its head nor the shared parameters.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
 
 _HORIZON = 1e6
-# How many floats are known of the labels of each head: what the loss that wants most does.
+# The number of label statistics kept per head: the most that any loss needs.
 _KNOWN = 3
 
 
 class Head(NamedTuple):
-    """One label. name: as answers call it. weight: what its loss counts for beside the others."""
+    """One label of a multi-task model, with its name in responses, its loss and the weight of that loss."""
 
     name: str
     loss: Loss = LOGISTIC
@@ -40,14 +40,14 @@ class Head(NamedTuple):
 
 
 class HeadsLoss(Loss):
-    """The sum of the losses of several heads, by weight. Where one name or loss is wanted, it is the first head's."""
+    """The weighted sum of the losses of several heads. `kind` and `name` are those of the first head."""
 
     def __init__(self, heads: Sequence[Head]) -> None:
         self._heads = tuple(heads)
         self.heads = tuple(head.name for head in heads)
         first = heads[0].loss
         self.kind, self.name, self.of_numbers = first.kind, first.name, first.of_numbers
-        # A store goes on with the same heads alone.
+        # The name encodes the heads, so a checkpoint only resumes with the same heads.
         self.variable = "labels." + ",".join(f"{head.name}:{head.loss.name}" for head in heads)
 
     def of_head(self, place: int) -> Loss:
@@ -71,12 +71,12 @@ class HeadsLoss(Loss):
         return found
 
     def known_shape(self) -> DenseShape:
-        """A row for each head."""
+        """Return the shape of the label statistics, which have one row per head."""
         optimizer = RunningMean(group=_KNOWN, horizon=_HORIZON)
         return DenseShape((len(self._heads), _KNOWN), optimizer=optimizer)
 
     def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
-        """A head without a label in the batch adds nothing."""
+        """Return the batch's label statistics by head. A head with no labels in the batch gets zeros."""
         found = np.zeros((len(self._heads), _KNOWN), np.float32)
         for at, head in enumerate(self._heads):
             given = ~np.isnan(labels[:, at])
@@ -90,7 +90,7 @@ class HeadsLoss(Loss):
         for at, head in enumerate(self._heads):
             own = known[at]
             if not head.loss.of_numbers:
-                # As if one half had been seen before.
+                # Use a prior of one label with the value 0.5.
                 count, mean = own[:2].tolist()
                 own = np.array([count, (count * mean + 0.5) / (count + 1)], np.float32)
             scores[:, at] = head.loss.logits(scores[:, at].copy(), own)
@@ -102,14 +102,14 @@ class HeadsLoss(Loss):
 
 
 class OneHead:
-    """A model of several labels as one of a single label, for predictions."""
+    """An inference-only view of a multi-task model that predicts a single label."""
 
     def __init__(self, model: Model, name: str) -> None:
-        """name: of the label; "": the first. Raises ModelError for a name that is none of the model's."""
+        """Select the label `name`, or the first if it is empty. Raises ModelError for an unknown name."""
         several = loss_of(model)
         if name and name not in several.heads:
-            known = ", ".join(several.heads) or "a single one"
-            raise ModelError(f"there is no label {name!r}; the model has {known}")
+            known = ", ".join(several.heads) or "only one label"
+            raise ModelError(f"unknown label {name!r}; the model has {known}")
         self._model = model
         self._place = several.heads.index(name) if name else 0
         self._of_several = bool(several.heads)
@@ -121,19 +121,17 @@ class OneHead:
 
 
 class HeadLabels:
-    """The labels of several heads, in the place of one LabelSpec."""
+    """The label specifications of a multi-task model, usable in place of a single LabelSpec."""
 
     def __init__(self, heads: Sequence[Head], labels: Sequence[LabelSpec]) -> None:
-        """labels: of each head."""
         self.loss: Loss = HeadsLoss(heads)
         self.columns = tuple(dict.fromkeys(label.column for label in labels))
         self._labels = tuple(labels)
 
     def extract(self, rows: Rows) -> F32:
-        """Labels, float32[n, heads], NaN where one is missing.
+        """Return the labels as float32[n, heads], with NaN for missing labels.
 
-        A row is rejected for a label that is there and cannot be used, and where all are missing. Raises FeatureError
-        for a missing column.
+        Rejects a row if any label is invalid or all are missing. Raises FeatureError if a column is missing.
         """
         found = np.empty((rows.size, len(self._labels)), np.float32)
         for at, label in enumerate(self._labels):

@@ -1,4 +1,4 @@
-"""Labels: a column of outcomes, as 0 or 1 or as numbers."""
+"""Extract binary or numeric labels from a column."""
 
 from __future__ import annotations
 
@@ -25,44 +25,44 @@ if TYPE_CHECKING:
     from trilith.model.features.rows import Rows
     from trilith.model.loss import Loss
 
-# Squares of larger labels leave float32 too little room.
+# The squares of larger labels would risk overflow in float32.
 LARGEST_LABEL = 1e9
 _NUMBER = r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
 _RULE = re.compile(r"\s*(>=|<=|==|!=|>|<|in\b|not\s+in\b)\s*(.*?)\s*", re.DOTALL)
 _LIST = re.compile(r"\[(.*)\]", re.DOTALL)
-# A value: in quotes, or as it stands up to the next comma.
+# One value, either quoted or running up to the next comma.
 _VALUE = re.compile(r"""\s*(?:"([^"]*)"|'([^']*)'|([^,"'\[\]]*?))\s*(?:,|$)""")
 _COMPARE: Mapping[str, Callable[[Any, Any], Any]] = MappingProxyType(
     {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
 )
 _FEATURE = "label"
 _HOW = (
-    'write one of >= <= > < and a number (">= 4"), == or != and a value ("== purchase"), or in or not in '
-    'and a list ("in [cart, purchase]")'
+    'use >=, <=, > or < with a number (">= 4"), == or != with a value ("== purchase"), or "in" or "not '
+    'in" with a list ("in [cart, purchase]")'
 )
 
 
 class _Rule(NamedTuple):
-    """sign: one of _COMPARE; or "in" or "not in", to which == and != come down."""
+    """A parsed positive_if rule. `sign` is a key of _COMPARE, "in" (also for ==) or "not in" (also for !=)."""
 
     sign: str
     values: tuple[str, ...]
 
     @property
     def is_of_numbers(self) -> bool:
-        """Whether the column's values are compared as numbers: where all of the rule's are."""
+        """Whether values are compared numerically, which is the case if all of the rule's values are numbers."""
         return all(re.fullmatch(_NUMBER, value) for value in self.values)
 
 
 @dataclass(frozen=True, slots=True)
 class LabelSpec:
-    """The column of the label, and which of its values are positive.
+    """The label column, and the rule that decides which of its values are positive.
 
-    positive_if: a rule: ">= 4" (or <= > <) for numbers; "== purchase", "!= view", "in [cart, purchase]"
-    or "not in [...]" for values of any type, which are compared as ids are: "12" is 12, "True" is true.
-    A value with commas or blanks at its ends stands in quotes; "" is a missing one. None: the values
-    are 0 and 1, or -1 and 1, or true and false in upper or lower case; or numbers, where the loss is of
-    numbers. Raises FeatureError for a rule that is not of this form, or that such a loss has no use for.
+    positive_if: A numeric comparison such as ">= 4", or "== purchase", "!= view", "in [cart, purchase]" or
+        "not in [...]". Values are compared like IDs, so "12" equals 12. Quote values with commas or outer
+        spaces; "" matches a missing value. If None, the labels must be 0/1, -1/1 or true/false in any case,
+        or numbers for a regression loss.
+    Raises FeatureError if the rule is malformed or is combined with a regression loss.
     """
 
     column: str
@@ -75,7 +75,8 @@ class LabelSpec:
         if self.loss.of_numbers:
             raise FeatureError(
                 _FEATURE,
-                f"positive_if makes 0 and 1 of values, but {self.loss.name} loss is of numbers; leave one out",
+                f"positive_if produces binary labels, but {self.loss.name} loss needs numeric labels; "
+                "remove positive_if or change the loss",
             )
         _parsed(self.positive_if)
 
@@ -84,9 +85,9 @@ class LabelSpec:
         return (self.column,)
 
     def extract(self, rows: Rows) -> F32:
-        """Labels, float32[n], as the loss takes them. A row without a usable label is rejected and has 0.
+        """Return the labels as float32[n]. Rows without a valid label are rejected and get 0.
 
-        Raises FeatureError for a missing column.
+        Raises FeatureError if the column is missing.
         """
         if self.loss.of_numbers:
             return self._numbers(rows)
@@ -109,7 +110,7 @@ class LabelSpec:
         return (positive & ~bad).astype(np.float32)
 
     def _chosen(self, rows: Rows, rule: _Rule) -> F32:
-        """The labels of values that are, or are not, among those of the rule."""
+        """Return the labels for an "in" or "not in" rule."""
         column = plain(rows.identifiers(_FEATURE, self.column))
         slot = np.uint64(0)
         if pt.is_string(column.type):
@@ -151,7 +152,7 @@ class LabelSpec:
 
 
 def _parsed(text: str) -> _Rule:
-    """Raises FeatureError for what is no rule."""
+    """Parse a positive_if rule. Raises FeatureError if it is malformed."""
     match = _RULE.fullmatch(text)
     if match is None:
         raise _not_a_rule(text)
@@ -170,7 +171,7 @@ def _parsed(text: str) -> _Rule:
 
 
 def _values(text: str) -> tuple[str, ...]:
-    """Values between commas; none if the text is not such a list."""
+    """Parse a comma-separated list of values. Return an empty tuple if it is malformed."""
     values: list[str] = []
     at = 0
     while at < len(text):
@@ -186,4 +187,4 @@ def _values(text: str) -> tuple[str, ...]:
 
 
 def _not_a_rule(text: str) -> FeatureError:
-    return FeatureError(_FEATURE, f"positive_if: {text!r} is not a rule; {_HOW}")
+    return FeatureError(_FEATURE, f"positive_if: {text!r} is not a valid rule; {_HOW}")

@@ -1,8 +1,8 @@
-"""Texts that hold several values: split at a separator, or lists as programs write them into a single cell.
+"""Parse strings that hold several values, either delimited or written as a bracketed list.
 
-A list is read without any setting where it is one beyond doubt: in brackets, each value in quotes or a number,
-as Python, NumPy and JSON write it. One without quotes (`{light,sale}` of PostgreSQL, `[light, sale]` of Java,
-`[light sale]` of Go) is read where texts are split at its sign: a comma, or white space.
+Unambiguous lists need no configuration: brackets around quoted values or numbers, as Python, NumPy and JSON
+write them. Unquoted lists (PostgreSQL's `{light,sale}`, Java's `[light, sale]`, Go's `[light sale]`) are
+parsed only if the configured separator is their comma or whitespace.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ NO_LIST = "is a list that was cut short, or an object"
 _BLANKS = (b" ", b"\t", b"\n", b"\r", b"\xa0")
 _BRACKETS = (b"[", b"{", b"(")
 _CLOSING = {"[": "]", "{": "}", "(": ")"}
-# What may begin a list: a bracket, within what NumPy and Python write around one.
+# The possible start of a list: a bracket, or a NumPy or Python wrapper such as array(.
 _PERHAPS = r"^\s*(array\(|set\(|frozenset\(|deque\(|[\[{(])"
 _AROUND = re.compile(
     r"(?:array|set|frozenset|deque)\((.*?)(?:,\s*(?:dtype|maxlen)=[^)\]]*)?\)", re.DOTALL
 )
 _QUOTED = r'"(?:[^"\\]|\\.)*"|' + r"'(?:[^'\\]|\\.)*'"
 _BARE = r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|None|null|NULL|nan|NaN|NaT|<NA>|[Tt]rue|[Ff]alse|\.\.\."
-# A value, perhaps within the name of its type: np.str_('light'), UUID('…'), datetime.date(2024, 1, 3).
+# One value, optionally wrapped in its type: np.str_('light'), UUID('…'), datetime.date(2024, 1, 3).
 _ITEM = re.compile(
     rf"(?:[bu]?(?P<quoted>{_QUOTED})|(?P<bare>{_BARE})|datetime\.date(?:time)?\((?P<date>[\d, ]+)\)"
     rf"|[A-Za-z_][\w.]*\((?:(?P<quoted_within>{_QUOTED})|(?P<bare_within>{_BARE}))\))(?:\s*,\s*|\s+|$)",
@@ -53,17 +53,17 @@ _MISSING = frozenset({"None", "null", "NULL", "nan", "NaN", "NaT", "<NA>"})
 
 
 class Parts(NamedTuple):
-    """The values of n texts, and which of these are lists that cannot be read: bool[n]; None: all can."""
+    """The values parsed from n strings, and a bool[n] mask of the malformed lists (None if there are none)."""
 
     lists: Lists
     broken: Bool | None = None
 
 
 def parts_of(column: Column, separator: str | None, *, in_lists: bool = False) -> Parts | None:
-    """The values of each text of a string column. separator: where texts are split; None: nowhere. in_lists: the
-    texts are values of lists themselves, and one in brackets that is no whole list is what it is.
+    """Split each string of a column into its values, or return None if every string is a single value.
 
-    Blanks around the values of a split text are no part of them. Null is an empty list. None: each text is a value.
+    separator: The delimiter, if any. Whitespace around split values is removed, and null is an empty list.
+    in_lists: The strings are list elements themselves, so a malformed bracketed list counts as one value.
     """
     found = lists_in(column, separator, in_lists=in_lists)
     if found is None:
@@ -75,7 +75,7 @@ def parts_of(column: Column, separator: str | None, *, in_lists: bool = False) -
 
 
 def lists_in(column: Column, separator: str | None, *, in_lists: bool = False) -> Parts | None:
-    """See parts_of(), but for the splitting. The values of texts that are lists in brackets; every other text is its own value. None: no text may be one."""
+    """Parse bracketed lists like parts_of(), without splitting. Return None if no string looks like a list."""
     data = _bytes_of(column)
     if not any(sign in data for sign in _BRACKETS):
         return None
@@ -89,7 +89,7 @@ def lists_in(column: Column, separator: str | None, *, in_lists: bool = False) -
 
 
 def _bytes_of(column: Column) -> bytes:
-    """All texts of a string column, one after another."""
+    """Return the concatenated bytes of a string column."""
     if not len(column):
         return b""
     starts, text = text_buffers(column)
@@ -106,7 +106,7 @@ def _split(column: Column, separator: str) -> Lists:
 
 
 def _with_lists(column: Column, separator: str | None, perhaps: Bool, *, in_lists: bool) -> Parts:
-    """The same where some texts may be lists; each distinct one is looked at once."""
+    """Parse the strings flagged in `perhaps` as lists, each distinct string only once."""
     broken = np.zeros(len(column), np.bool_)
     known: dict[str, Sequence[str | None] | None] = {}
     texts: list[Any] = column.to_pylist()
@@ -131,7 +131,7 @@ def _with_lists(column: Column, separator: str | None, perhaps: Bool, *, in_list
 
 
 def listed(text: str, separator: str | None) -> Sequence[str | None] | None:
-    """The values of a text in brackets, or the text itself where it is no list; None: a list that cannot be read."""
+    """Parse a bracketed list. Return (text,) if it is not a list, or None if it is a malformed list."""
     bare = text.strip()
     while around := _AROUND.fullmatch(bare):
         bare = around[1].strip()
@@ -162,7 +162,7 @@ def listed(text: str, separator: str | None) -> Sequence[str | None] | None:
 
 
 def _nested(text: str) -> list[str | None] | None:
-    """All values of lists within a list; None: these are no lists, or hold something else."""
+    """Flatten nested lists into their values. Return None if the text is anything else."""
     try:
         found: Any = ast.literal_eval(_NULL.sub("None", text))
     except (ValueError, SyntaxError, RecursionError, MemoryError):
@@ -181,7 +181,7 @@ def _nested(text: str) -> list[str | None] | None:
 
 
 def _quoted(inside: str) -> list[str | None] | None:
-    """The values of a list, each in quotes or a number or a word for nothing; None: it is no such list."""
+    """Parse list contents made of quoted strings, numbers and null words. Return None otherwise."""
     found: list[str | None] = []
     at = 0
     while at < len(inside):
@@ -203,7 +203,7 @@ def _quoted(inside: str) -> list[str | None] | None:
 
 
 def _unquoted(inside: str, separator: str) -> list[str | None] | None:
-    """The values of a list without quotes, but where one needs them; None: it is no such list."""
+    """Parse list contents whose values are quoted only if necessary. Return None if they are malformed."""
     if not separator.strip():
         words = [word.strip(",") for word in inside.split()]
         return None if re.search(r"[\[\]{}]", inside) else [*words]
@@ -220,7 +220,7 @@ def _unquoted(inside: str, separator: str) -> list[str | None] | None:
 
 
 def _without_quotes(quoted: str) -> str:
-    """What stands in quotes, with escapes as JSON and Python write them."""
+    """Remove the quotes from a string and decode its JSON or Python escapes."""
     if "\\" not in quoted:
         return quoted[1:-1]
     for read in (json.loads, ast.literal_eval):

@@ -1,4 +1,4 @@
-"""The lookups of a batch: the unique fids of each table, and the index of every occurrence."""
+"""Build a batch's lookups: the unique feature IDs of each table, and the index of every occurrence."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 class LookupBuilder:
-    """Builds the lookups of batches of one layout, in scratch memory; for one thread.
+    """A builder of lookups for batches of one layout. It reuses scratch memory and is not thread-safe.
 
-    tables: table -> names of the features in it (FeatureLayout.tables).
+    tables: The names of the features in each table (FeatureLayout.tables).
     """
 
     def __init__(self, tables: Mapping[str, Sequence[str]]) -> None:
@@ -28,10 +28,9 @@ class LookupBuilder:
         self._reserve(1)
 
     def build(self, batch: Batch) -> dict[str, Lookup]:
-        """A Lookup for every table, in new arrays.
+        """Return a newly allocated Lookup for every table.
 
-        Unique fids are in the order of first occurrence, feature by feature and example by example,
-        so the same batch gives the same order.
+        Unique fids are ordered by first occurrence, feature by feature, so the order is deterministic.
         """
         return {
             table: self._build(names, [batch.columns[name].fids for name in names])
@@ -39,14 +38,14 @@ class LookupBuilder:
         }
 
     def unique(self, fids: U64) -> tuple[U64, I64]:
-        """The unique fids of some, by first occurrence, and the index of each among them; in new arrays."""
+        """Return the unique feature IDs in order of first occurrence, and each input's index among them."""
         u, inverse = self._number(fids, unique_of_few if len(fids) <= BRIEF else unique_fids)
         return self._unique[:u].copy(), inverse
 
     def _number(
         self, fids: U64, number: Callable[[U64, I32, U64, U32, I64], int] = unique_fids
     ) -> tuple[int, I64]:
-        """How many are unique, which are then in scratch memory, and the index of each among them."""
+        """Deduplicate fids into scratch memory. Return the unique count and each input's index."""
         if len(fids) > len(self._unique):
             self._reserve(len(fids))
         inverse: I64 = np.empty(len(fids), np.int64)
@@ -70,5 +69,5 @@ class LookupBuilder:
 
 
 def _power_of_two(n: int) -> int:
-    """The smallest power of two that is at least n and at least 2."""
+    """Return the smallest power of two that is at least max(n, 2)."""
     return 1 << max(n - 1, 1).bit_length()

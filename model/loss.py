@@ -1,8 +1,8 @@
-"""Losses: what a label means, what a logit predicts of it, and how wrong that is.
+"""Loss functions, which define how logits become predictions and how errors are computed.
 
-A model gives scores. Together with what is known of all labels so far, their rate or mean, a score is a logit, and
-a logit a prediction on the scale of the labels. So a model begins at the mean, and learns as fast from prices in
-cents as in millions. ps.kernels.losses has the same for one example at a time.
+A model outputs scores. Running label statistics, such as the base rate or the mean, turn a score into a
+logit, and the logit into a prediction on the label's scale. A model therefore starts at the mean and trains
+equally fast at any label scale. ps.kernels.losses has the per-example versions.
 """
 
 from __future__ import annotations
@@ -26,36 +26,34 @@ if TYPE_CHECKING:
     from trilith.model.graph import Value
 
 _ONE = np.float32(1)
-# Labels after which the past fades: a mean wants precision.
+# The number of labels after which running statistics start to forget. It is large, for a precise mean.
 _HORIZON = 1e6
-# A rate is believed up to here, log-odds of 14: as in ps.kernels.losses.
+# Clamps the base rate to log odds of about ±14, as in ps.kernels.losses.
 _LEAST_RATE = 1e-6
 _LEAST_MEAN = 1e-12
 _LEAST_SHARE = 0.1
-# Of logistic loss they are 1 at most. With a lower bound, means of labels that vary much would come out too low.
+# Clamps errors (at most 1 for logistic loss). A tighter bound would underestimate heavy-tailed means.
 _LARGEST_ERROR = np.float32(4)
 _LARGEST_EXPONENT = np.float32(30)
-# A single absurd label would else make what is known of all too large to be pushed (ps.gradients.GRADIENT_LIMIT).
+# Otherwise one extreme label could make the statistics too large to push (ps.gradients.GRADIENT_LIMIT).
 _LARGEST_SPREAD = np.float32(9e14)
 
 
 def sigmoid(logits: F32) -> F32:
-    """1 / (1 + exp(-logit)) without overflow, float32[n]."""
+    """Return 1 / (1 + exp(-logit)) as float32[n], without overflow."""
     decay: F32 = np.exp(-np.abs(logits))
     probabilities: F32 = np.where(logits >= 0, np.float32(1), decay) / (np.float32(1) + decay)
     return probabilities
 
 
 class Loss:
-    """Logistic loss: labels are 0 or 1, and predicted is the probability of 1. The base of all others.
+    """Logistic loss for binary labels, and the base class of all other losses.
 
-    kind: its number in ps.kernels.losses. name: as in a job file. of_numbers: labels are numbers, not 0 and 1.
-    is_of_amounts: these are 0 or more.
-
-    known: float32[2] or more, the dense variable `variable`: how many labels there were, their mean, and what else
-    the loss wants. Weights learned by one loss say nothing to another that has another variable.
-
-    heads: the names of the labels, where there are several (model.heads).
+    kind: The loss's number in ps.kernels.losses. name: Its name in a job file. of_numbers: Labels are numeric
+        rather than binary. is_of_amounts: Numeric labels must not be negative.
+    variable: The dense variable with the label statistics, passed to methods as `known` (float32[>= 2]):
+        count, mean and any extra value. Weights do not transfer between losses with different variables.
+    heads: The label names of a multi-task model (model.heads).
     """
 
     kind: int = losses.LOGISTIC
@@ -66,52 +64,52 @@ class Loss:
     heads: tuple[str, ...] = ()
 
     def predictions(self, logits: F32) -> F32:
-        """What the logits say of the labels, on their scale: float32[n], new."""
+        """Convert logits to predictions on the label's scale, as a new float32[n] array."""
         return sigmoid(logits)
 
     def graph(self, logits: Value) -> Value:
-        """The same in ONNX."""
+        """Add the equivalent of predictions() to an ONNX graph."""
         return logits.then("Sigmoid")
 
     def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
-        """The derivative of each example's loss by its logit: float32[n], new. predictions: of these logits.
+        """Return the gradient of each example's loss with respect to its logit, as a new float32[n] array.
 
-        Weights that depend on the prediction are constants to it.
+        Example weights that depend on the prediction are treated as constants.
         """
         return predictions - labels
 
     def known_shape(self) -> DenseShape:
-        """Of what is known of all labels; here as if one half had been seen before."""
+        """Return the shape of the label statistics. Logistic loss uses a prior of one label of 0.5."""
         optimizer = RunningMean(group=2, horizon=_HORIZON, prior=1.0, start=0.5)
         return DenseShape((2,), optimizer=optimizer)
 
     def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
-        """What a batch, of at least one label, adds to what is known, in the form of RunningMean.
+        """Return the label statistics of a non-empty batch, in the form that RunningMean merges.
 
-        logits: float32[n], of the batch, from before learning.
+        logits: float32[n], computed before training on the batch.
         """
         return _count_and_mean(labels, weights)
 
     def logits(self, scores: F32, known: F32) -> F32:
-        """The logits of a model's scores, float32[n], in their place."""
+        """Convert a model's scores (float32[n]) to logits in place."""
         if known.item(0) > 0:
             scores += np.float32(self.base_logit(known.item(1)))
         return scores
 
     def base_logit(self, mean: float) -> float:
-        """The logit of an example of which nothing but the mean of all labels is known, within bounds."""
+        """Return the clamped logit that predicts the mean label."""
         return _log_odds(mean)
 
     def by_score(self, errors: F32, known: F32) -> F32:  # noqa: ARG002
-        """The derivative by the scores, from that by the logits: float32[n]."""
+        """Convert gradients with respect to the logits into gradients with respect to the scores."""
         return errors
 
 
 class FakeNegativeWeighted(Loss):
-    """Logistic loss for a stream in which each positive also came as a negative before (Ktena et al. 2019, 3.2).
+    """Logistic loss for streams in which each positive first arrives as a negative (Ktena et al. 2019, 3.2).
 
-    Positives weigh 1 + p and negatives (1 - p) (1 + p), p being the prediction: then the expected gradient is
-    zero where p is the probability without the fake negatives.
+    With prediction p, positives have weight 1 + p and negatives (1 - p) (1 + p). The expected gradient is
+    then zero when p is the true probability without the fake negatives.
     """
 
     kind = losses.FAKE_NEGATIVE_WEIGHTED
@@ -122,14 +120,14 @@ class FakeNegativeWeighted(Loss):
         return weights * (predictions - labels)
 
     def base_logit(self, mean: float) -> float:
-        # Of 1 + p examples p are positive, but a stream may begin otherwise.
+        # Of 1 + p examples, p are positive, except possibly at the start of a stream.
         return _log_odds(min(mean / (1 - min(mean, 0.5)), (1 + mean) / 2))
 
 
 class FakeNegativeCalibration(Loss):
-    """For the same streams: the model learns the share b of positives among all examples, fake ones too.
+    """Logistic loss that corrects for fake negatives at prediction time (Ktena et al. 2019, 3.2).
 
-    Predicted is b / (1 - b), the probability without them (Ktena et al. 2019, 3.2), at most 1.
+    The model learns the positive rate b including fake negatives, and predicts min(b / (1 - b), 1).
     """
 
     kind = losses.FAKE_NEGATIVE_CALIBRATION
@@ -147,18 +145,18 @@ class FakeNegativeCalibration(Loss):
 
 
 class _LossOfAmounts(Loss):
-    """The base of losses whose labels are 0 or more, and whose logit is the logarithm of the expected label.
+    """The base class of losses for non-negative labels, where the logit is the log of the expected label.
 
-    Each is the likelihood of a distribution. Labels vary more than that, or less: by how much is known of them all,
-    so that errors count for no more than they say (quasi-likelihood: McCullagh and Nelder 1989, chapter 9). Before
-    any label is known, nothing is learned but their mean.
+    Each loss is the likelihood of a distribution. Errors are scaled by the observed dispersion of the labels
+    relative to that distribution (quasi-likelihood: McCullagh and Nelder 1989, chapter 9). Until the first
+    labels are seen, only their mean is learned.
     """
 
     of_numbers = True
     is_of_amounts = True
 
     def _variance(self, means: F32) -> F32:
-        """Of labels with these means, by the distribution."""
+        """Return the distribution's variance at the given means."""
         raise NotImplementedError
 
     def predictions(self, logits: F32) -> F32:
@@ -169,14 +167,14 @@ class _LossOfAmounts(Loss):
         return logits.then("Clip", -_LARGEST_EXPONENT, _LARGEST_EXPONENT).then("Exp")
 
     def known_shape(self) -> DenseShape:
-        """The third: the variance of the labels over that of the distribution."""
+        """Return the shape of the label statistics: count, mean and dispersion."""
         return DenseShape((3,), optimizer=RunningMean(group=3, horizon=_HORIZON))
 
     def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
         count, mean = _count_and_mean(labels, weights).tolist()
         noise = 1.0
         if known[0] > 0:
-            # Predictions that are a smaller share of the mean say nothing of how much labels vary.
+            # When estimating the dispersion, floor predictions at a fraction of the mean.
             least = max(_LEAST_SHARE * float(known[1]), _LEAST_MEAN)
             means = np.maximum(self.predictions(logits), np.float32(least))
             found = np.square(labels - means) / self._variance(means)
@@ -189,18 +187,18 @@ class _LossOfAmounts(Loss):
     def by_score(self, errors: F32, known: F32) -> F32:
         if known[0] <= 0:
             return np.zeros_like(errors)
-        # Optimizers of batches expect a curvature of a quarter an example at most, as of logistic loss.
+        # Batch optimizers expect a curvature of at most 1/4 per example, as with logistic loss.
         mean = np.maximum(known[1:2], np.float32(_LEAST_MEAN))
         curvature = float(mean[0] * mean[0] / self._variance(mean)[0])
         return _bounded(errors / np.float32(max(float(known[2]), 4 * curvature, _LEAST_MEAN)))
 
 
 class WeightedLogistic(_LossOfAmounts):
-    """For watch time: the odds are the expected time (Covington et al. 2016, section 4.2).
+    """A loss for watch time, in which the odds equal the expected time (Covington et al. 2016, section 4.2).
 
-    There an impression is a positive that weighs its time, or a negative that weighs 1. Here it is both: then the
-    odds are the expected time exactly, not only where few impressions are watched. It is the likelihood of a
-    geometric distribution, whose deviation is as large as its mean.
+    In the paper, an impression is either a positive weighted by its time or a negative with weight 1. Here it
+    is both, so the odds equal the expected time even if many impressions are watched. This is the likelihood
+    of a geometric distribution, whose standard deviation is about its mean.
     """
 
     kind = losses.WEIGHTED_LOGISTIC
@@ -215,7 +213,7 @@ class WeightedLogistic(_LossOfAmounts):
 
 
 class Poisson(_LossOfAmounts):
-    """For counts."""
+    """Poisson loss for count labels."""
 
     kind = losses.POISSON
     name = "poisson"
@@ -229,10 +227,10 @@ class Poisson(_LossOfAmounts):
 
 
 class Squared(Loss):
-    """For numbers of any size and sign: the logit is the expected label.
+    """Squared loss for labels of any scale and sign, where the logit is the expected label.
 
-    A score of 2 is one standard deviation of the labels, which gives the loss the curvature of the logistic one
-    in its middle: rates that suit one suit the other.
+    A score of 2 is one standard deviation of the labels. This matches the peak curvature of logistic loss, so
+    the same learning rates suit both.
     """
 
     kind = losses.SQUARED
@@ -250,7 +248,7 @@ class Squared(Loss):
         return predictions - labels
 
     def known_shape(self) -> DenseShape:
-        """The third: the variance of the labels."""
+        """Return the shape of the label statistics: count, mean and variance."""
         return DenseShape((3,), optimizer=RunningMean(group=3, horizon=_HORIZON))
 
     def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
@@ -268,14 +266,14 @@ class Squared(Loss):
         return mean
 
     def by_score(self, errors: F32, known: F32) -> F32:
-        """Of the loss in units of the labels' variance."""
+        """Return the score gradients of the loss, normalized by the label variance."""
         if known[2] <= 0:
             return np.zeros_like(errors)
         return _bounded(errors * np.float32(0.5 / math.sqrt(known[2])))
 
 
 def _count_and_mean(values: F32 | F64, weights: F32 | None) -> F32:
-    """How many values there are, at least one, and their mean: float32[2]; both by weight."""
+    """Return the weighted count and mean of a non-empty array, as float32[2]."""
     if weights is None:
         return np.array([len(values), values.mean()], np.float32)
     count = float(weights.sum(dtype=np.float64))
@@ -284,7 +282,7 @@ def _count_and_mean(values: F32 | F64, weights: F32 | None) -> F32:
 
 
 def _bounded(errors: F32) -> F32:
-    """Errors by the score, none so large that it throws the weights of its batch far beyond its label."""
+    """Clip score gradients so that one outlier cannot push the weights far beyond its label."""
     return np.clip(errors, -_LARGEST_ERROR, _LARGEST_ERROR)
 
 
@@ -310,7 +308,7 @@ LOSSES: Mapping[str, Loss] = MappingProxyType(
 
 
 def finite_predictions(loss: Loss, logits: F32) -> F32 | None:
-    """loss.predictions(logits), for few logits; None if one of them is not finite."""
+    """Return loss.predictions(logits), or None if any logit is not finite. Optimized for small arrays."""
     if type(loss).predictions is Loss.predictions:
         found = np.empty_like(logits)
         fill = sigmoids_of_few if len(logits) <= BRIEF else sigmoids
@@ -319,6 +317,6 @@ def finite_predictions(loss: Loss, logits: F32) -> F32 | None:
 
 
 def loss_of(model: object) -> Loss:
-    """The loss that a model is for: its attribute loss, or else logistic."""
+    """Return a model's `loss` attribute, or logistic loss if it has none."""
     loss: Loss = getattr(model, "loss", LOGISTIC)
     return loss

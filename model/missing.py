@@ -1,4 +1,4 @@
-"""The texts that stand for no value, as programs write null where they cannot leave a field empty."""
+"""Strings that mean a missing value, such as "NULL" and "NaN"."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ USUAL = (
     *("#NA", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN", "NaT", "\\N"),
 )
 
-# Strings that trackers write where they have no ID. Each has an embedding like any category, but identifies nothing:
-# see model.fids.identify_nothing().
+# Strings that trackers write when they have no ID. Each has an embedding like any category, but identifies
+# nothing; see model.fids.identify_nothing().
 PLACEHOLDERS = (
     *("undefined", "Undefined", "UNDEFINED", "[object Object]"),
     *("(not set)", "(none)", "(null)", "<null>", "<nil>", "Null"),
@@ -34,10 +34,10 @@ PLACEHOLDERS = (
 
 @dataclass(frozen=True)
 class MissingTexts:
-    """Which texts mean the same as null. The empty text and NaN always do.
+    """The strings that are treated as null. The empty string and NaN always are.
 
-    texts: in every column; by their value, so "-1" also stands for a typed -1. in_numbers: only where a
-    number, a label or a time is meant: the id "NA" is Namibia.
+    texts: Apply to every column and match by value, so "-1" also matches the integer -1.
+    in_numbers: Apply only to numbers, labels and times, because an ID such as "NA" (Namibia) is valid.
     """
 
     texts: tuple[str, ...] = USUAL
@@ -45,7 +45,7 @@ class MissingTexts:
     _hash: int = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        # What is derived from it is cached, and looked up for every column of every request.
+        # Precompute the hash, since this is a cache key for every column of every request.
         object.__setattr__(self, "_hash", hash((self.texts, self.in_numbers)))
 
     def __hash__(self) -> int:

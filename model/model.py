@@ -13,18 +13,18 @@ if TYPE_CHECKING:
     from trilith.ps.dense import Parts
     from trilith.ps.optimizers import Optimizer
 
-# Dense variables whose names begin so are pushed as their values, not as gradients.
+# Dense variables with this name prefix are pushed as values, not as gradients.
 BUFFER = "buffer."
 
 
 @dataclass(frozen=True, slots=True)
 class DenseShape:
-    """The shape and the initial values of a dense variable of a model.
+    """The shape and initial values of a model's dense variable.
 
-    init_scale: the standard deviation of normal initial values; None: they are zero. parts: the features
-    that each axis belongs to, so that what was learned follows them when a job changes (ps.dense.DenseSpec).
-    optimizer: the only one that makes sense of its gradients; None: any. initial: float32[shape], the initial values
-    themselves; None: by init_scale.
+    init_scale: The standard deviation of normal initial values, or None for zeros. initial: Explicit initial
+        values, float32[shape], which take precedence. optimizer: The optimizer that the variable requires, if
+        any.
+    parts: The features along each axis, so that weights follow them when a job changes (ps.dense.DenseSpec).
     """
 
     shape: tuple[int, ...]
@@ -35,10 +35,10 @@ class DenseShape:
 
 
 class Layered(NamedTuple):
-    """What a model with layers over a factorisation machine says of a batch.
+    """The outputs of a model that has dense layers on top of a factorization machine.
 
-    logits: float32[size], of the whole model. layers: float32[size], what the layers add to them. inputs:
-    float32[size, k], the dense inputs of the linear part.
+    logits: float32[size], from the whole model. layers: float32[size], the part that the layers contribute.
+    inputs: float32[size, k], the dense inputs of the linear part.
     """
 
     logits: F32
@@ -47,58 +47,58 @@ class Layered(NamedTuple):
 
 
 class Model(Protocol):
-    """A pure function of its inputs, with its derivative. It holds no parameters.
+    """A model: a pure forward function and its gradient. The parameters are passed in, not stored.
 
-    It may hold scratch memory, so an object is for one thread. One that wraps another has it as `inner`. One with graph() can be
-    exported (model.graph).
+    An instance may hold scratch memory, so it is not thread-safe. A wrapper exposes the wrapped model as
+    `inner`. A model with a graph() method can be exported to ONNX (model.graph).
     """
 
     @property
     def row_width(self) -> int:
-        """Floats per row of its tables (FM of dim k: 1 + k)."""
+        """The number of floats per table row, such as 1 + k for an FM of dimension k."""
         ...
 
     @property
     def leading_zeros(self) -> int:
-        """How many leading floats of a row start at zero (FM: 1, the linear weight)."""
+        """The number of leading floats of a row that start at zero, such as 1 for an FM's linear weight."""
         ...
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """The dense variables, by name."""
+        """Return the shapes of the model's dense variables, by name."""
         ...
 
     def forward(self, inputs: Inputs) -> F32:
-        """Logits, float32[size]. Keeps what backward needs."""
+        """Return the logits (float32[size]), and keep the activations that backward() needs."""
         ...
 
     def backward(self, dlogits: F32) -> Gradients:
-        """The gradients of the last forward pass; each forward pass allows one backward pass.
+        """Return the gradients for the last forward pass. Call this at most once per forward pass.
 
-        Row gradients are those of sum(dlogits * logits), dense gradients those of its mean over
-        examples. dlogits: float32[size], the derivative of each example's loss by its logit. Raises
-        model.errors.BackwardBeforeForwardError without a forward pass.
+        dlogits: float32[size], the gradient of each example's loss with respect to its logit. Row gradients
+            are summed over examples, and dense gradients are averaged.
+        Raises model.errors.BackwardBeforeForwardError if there was no forward pass.
         """
         ...
 
 
 @runtime_checkable
 class LayeredModel(Model, Protocol):
-    """A factorisation machine with layers over its vectors: the machine can learn by example on its own."""
+    """A factorization machine with dense layers on top. The FM part can be trained per example on its own."""
 
     def forward_layered(self, inputs: Inputs) -> Layered:
-        """As forward(). Keeps what backward_layers needs."""
+        """Run a forward pass that reports the layers' part separately, for use with backward_layers()."""
         ...
 
     def backward_layers(self, dlogits: F32) -> Gradients:
-        """The gradients of the last forward_layered() through the layers alone, in the form of backward().
+        """Return the gradients of the last forward_layered() through the dense layers only.
 
-        Those of the linear part, and of the first weight of each row, are not in it, or zero.
+        The gradients of the linear part and of each row's first weight are omitted or zero.
         """
         ...
 
 
 def prepare_to_serve(model: object) -> None:
-    """Have a model do now what takes seconds and makes predictions faster, if it has a method of this name, or one within has."""
+    """Call prepare_to_serve() on a model and the models it wraps, for slow setup that speeds up inference."""
     while model is not None:
         getattr(model, "prepare_to_serve", lambda: None)()
         model = getattr(model, "inner", None)

@@ -1,4 +1,4 @@
-"""The texts that a batch's ids were made of, for features whose names are kept."""
+"""Recover the original strings of a batch's IDs, for features whose names are kept."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
     from trilith.model.features import ValueFeature
     from trilith.model.missing import MissingTexts
 
-# Most texts are their own canonical form, and need not be looked at one by one.
+# Matches strings that may not be canonical. The rest, which are most, need no per-value conversion.
 _PERHAPS_ANOTHER = "^(-?[0-9].*[.eE]|-0|True|TRUE|False|FALSE)"
 
 
 def id_texts(
     features: Sequence[ValueFeature], columns: pa.RecordBatch, missing: MissingTexts
 ) -> IdTexts:
-    """The texts of all ids that the features make of n usable rows; a missing value has none.
+    """Return the original strings of all non-missing IDs that the features extract from valid rows.
 
-    Raises FeatureError for a missing column.
+    Raises FeatureError if a column is missing.
     """
     rows = Rows(columns, np.zeros(columns.num_rows, np.int64), missing)
     fids: list[U64] = []
@@ -46,13 +46,13 @@ def id_texts(
         texts.append(_written(take(values, first[present])))
     if len(fids) == 1:
         return IdTexts(fids[0], texts[0])
-    # Features that share a slot share ids.
+    # Features that share a slot also share IDs.
     unique, first = np.unique(np.concatenate(fids), return_index=True)
     return IdTexts(unique, np.concatenate(texts)[first])
 
 
 def _written(values: Column) -> npt.NDArray[np.object_]:
-    """The canonical texts of values without nulls, as bytes."""
+    """Return the canonical strings of non-null values, as bytes."""
     texts: Any = values.cast(pa.string())
     plain: list[bytes] = texts.cast(pa.binary()).to_pylist()
     strange: Any = pc.match_substring_regex(texts, _PERHAPS_ANOTHER)

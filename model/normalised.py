@@ -1,10 +1,9 @@
-"""What a model knows of its stream beside its weights: the rate of positives, and the spread of numbers.
+"""Running stream statistics that a model uses besides its weights: the base rate and numeric quantiles.
 
-Both are dense variables of the shard, moved by the same pushes as the weights, so that a resume, a replica and
-a checkpoint have them as they were. A number is given to the model as its normal score: where its place among
-all numbers of its column would be in a normal distribution. That is the usual (x - mean) / deviation for
-numbers that are normal, its logarithm's for those whose logarithm is, and bounded for all others, so that
-outliers, ids and timestamps do no harm and the unit does not matter.
+Both are dense variables updated by the same pushes as the weights, so checkpoints and replicas include them.
+A numeric input is quantile-normalized to a normal score. For normal data, this equals the usual z-score, and
+for log-normal data, the z-score of the logarithm. Scores are always bounded, so units, outliers, IDs and
+timestamps do no harm.
 """
 
 from __future__ import annotations
@@ -37,27 +36,27 @@ if TYPE_CHECKING:
     from trilith.model.model import Layered, Model
 
 QUANTILES = "quantiles"
-# Denser in the middle, where most numbers are; beyond the last, one in 120, differences are noise.
+# The grid is denser in the middle, where most values are. The last point cuts off a tail of 1 in 120.
 SCORES: F32 = np.array(
     [-2.4, -2, -1.6, -1.2, -0.9, -0.6, -0.3, 0, 0.3, 0.6, 0.9, 1.2, 1.6, 2, 2.4], np.float32
 )
 _SHARES = np.array([NormalDist().cdf(float(score)) for score in SCORES])
-# Quantiles of a batch are taken from so many of its rows: more say no more.
+# The number of rows sampled to estimate a batch's quantiles.
 _SAMPLE_ROWS = 1_024
-# Evenly spread (multiples of the golden ratio), and in step with no period that a log may have.
+# Golden-ratio sample positions, which are evenly spread and do not alias with periodic data.
 _PLACES = np.arange(_SAMPLE_ROWS) * (math.sqrt(5) - 1) / 2 % 1
-# A log-normal number of deviation 3 has quantiles that grow like this.
+# The growth between neighboring quantiles of a log-normal distribution with sigma 3.
 _STRETCH = np.float32(4.0)
-# Examples after which the past fades: numbers drift with prices and habits.
+# The number of examples after which quantiles start to forget, since distributions drift.
 _HORIZON = 1e5
-# A score beside which no offset costs precision.
+# A score large enough that subtracting an offset loses no precision.
 _FAR = 2.0**40
 
 
 class Normaliser:
-    """Turns dense inputs into normal scores, and keeps the quantiles that this takes.
+    """Converts the dense inputs in layout.normalised to normal scores, and tracks their quantiles.
 
-    layout.normalised says which. One thread's own.
+    Not thread-safe.
     """
 
     def __init__(self, layout: FeatureLayout) -> None:
@@ -67,9 +66,9 @@ class Normaliser:
         self._level: F32 = np.empty(len(SCORES), np.float32)
 
     def dense_shapes(self) -> dict[str, DenseShape]:
-        """quantiles: for each normalised feature, how many numbers are in it, and the quantiles.
+        """Return the shape of the `quantiles` variable: a count and the quantiles of each normalized feature.
 
-        The first row is no feature's, so that the variable stays when features come and go.
+        The first row is unused, so that the variable persists when features are added or removed.
         """
         width = 1 + len(SCORES)
         parts = ((("", 1), *((name, 1) for name in self.names)), None)
@@ -82,7 +81,7 @@ class Normaliser:
         }
 
     def gradient(self, dense: F32) -> dict[str, F32]:
-        """What a batch adds to the quantiles, in the form of RunningMean. dense: float32[n, k]."""
+        """Return the quantiles of a batch (float32[n, k]), in the form that RunningMean merges."""
         if not self.names:
             return {}
         n = len(dense)
@@ -93,7 +92,7 @@ class Normaliser:
         counts = len(sample) - np.isnan(sample).sum(axis=0)
         whole = np.zeros((1 + len(self.names), 1 + len(SCORES)), np.float32)
         out = whole[1:]
-        # Between the two nearest, unbiased in the median (Hyndman and Fan 1996, definition 8).
+        # Interpolate between neighbors, median-unbiased (Hyndman and Fan 1996, definition 8).
         last = np.maximum(counts - 1, 0)[:, None]
         at = np.clip(_SHARES * (counts[:, None] + 1 / 3) - 2 / 3, 0, last)
         low = at.astype(np.int64)
@@ -107,10 +106,10 @@ class Normaliser:
         return {QUANTILES: whole}
 
     def scores(self, dense: F32, known: F32 | None, own: Mapping[str, F32]) -> F32:
-        """dense (float32[n, k]) with the scores of normalised columns, a new array; the same if there are none.
+        """Return a copy of `dense` (float32[n, k]) with normal scores, or `dense` itself if none are needed.
 
-        known: the quantiles as the shard has them. own: those of this very batch, by gradient(), which count
-        where nothing is known; without any, a column is 0.
+        known: The shard's quantiles. own: This batch's quantiles from gradient(), used for columns that have
+            no stored quantiles yet. A column with neither becomes 0.
         """
         if not self.names or known is None:
             return dense
@@ -130,7 +129,7 @@ class Normaliser:
         return out
 
     def graph(self, numbers: Value, known: F32) -> Value:
-        """What scores() gives: from the first level on, each stretch between two quantiles adds the share that lies below."""
+        """Add the equivalent of scores() to an ONNX graph, as a sum of clipped linear segments."""
         if not self.names:
             return numbers
         quantiles = np.zeros((self._width, len(SCORES)), np.float32)
@@ -150,9 +149,9 @@ class Normaliser:
 
 
 def _without_outliers(quantiles: F32) -> F32:
-    """The quantiles of small batches (float32[c, q]) with none that a single absurd number has moved far.
+    """Limit the effect of a single outlier on the quantiles (float32[c, q]) of a small batch.
 
-    From the middle outwards, each is at most _STRETCH times as far from the median as the one before.
+    Going outward, each quantile is at most _STRETCH times as far from the median as the previous one.
     """
     middle = quantiles.shape[1] // 2
     distances = quantiles - quantiles[:, middle, None]
@@ -165,11 +164,11 @@ def _without_outliers(quantiles: F32) -> F32:
 
 
 class Normalised:
-    """A Model that another model is given normal scores by, and that begins at the mean of the labels observed.
+    """A model wrapper that normalizes numeric inputs and offsets logits by the observed mean label.
 
-    initial_bias: log-odds to begin at instead; None: what is observed. loss: what its logits are for. shift:
-    added to logits that are no part of learning (model.calibration). Training and serving call the same forward;
-    a batch with labels is one to learn from. initial_logit: what whoever learns without forward() has to add.
+    initial_bias: Fixed log odds to use instead of the observed mean. shift: A logit offset applied only at
+        inference (model.calibration), which means for batches without labels.
+    initial_logit: The offset that learners must add if they bypass forward().
     """
 
     def __init__(
@@ -198,7 +197,7 @@ class Normalised:
         return self.inner.leading_zeros
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Those of the model, quantiles, and what is known of all labels unless the bias is given."""
+        """Return the wrapped model's shapes, plus the quantiles and, without a fixed bias, label statistics."""
         shapes = {**self.inner.dense_shapes(), **self._normaliser.dense_shapes()}
         if self._initial_bias is None:
             shapes[self.loss.variable] = self.loss.known_shape()
@@ -223,13 +222,13 @@ class Normalised:
     def graph(self, given: GraphInputs) -> Value:
         numbers = self._normaliser.graph(given.numbers, given.dense[QUANTILES])
         scores = given._replace(numbers=numbers).through(self.inner)
-        # Logits are a straight line of scores: two points say which.
+        # Logits are a linear function of scores, so two points determine it.
         points = np.outer([0, _FAR], np.ones(max(len(self.loss.heads), 1))).astype(np.float32)
         offsets, far = self._logits(points, given.dense)
         return scores.scaled((far - offsets) / _FAR, offsets + self._shift)
 
     def _scored(self, inputs: Inputs) -> Inputs:
-        """With normal scores in place of numbers."""
+        """Replace the numeric inputs with their normal scores."""
         batch = inputs.batch
         learning = batch.labels is not None
         self._quantiles = self._normaliser.gradient(batch.dense) if learning else {}
@@ -239,20 +238,20 @@ class Normalised:
         return replace(inputs, batch=replace(batch, dense=dense))
 
     def _logits(self, found: F32, dense: Mapping[str, F32]) -> F32:
-        """The logits, of what the model within says; in its place."""
+        """Convert the wrapped model's scores to logits in place."""
         if self._initial_bias is None:
             return self.loss.logits(found, dense[self.loss.variable])
         found += np.float32(self._initial_bias)
         return found
 
     def _within(self, dlogits: F32, inputs: Inputs) -> F32:
-        """The derivative by what the model within says."""
+        """Convert logit gradients to gradients with respect to the wrapped model's scores."""
         if self._initial_bias is None:
             return self.loss.by_score(dlogits, inputs.dense[self.loss.variable])
         return dlogits
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Row and dense gradients of the last forward pass; for statistics, the batch's own."""
+        """Return the last forward pass's gradients, plus the batch's quantiles and label statistics."""
         inputs, logits = self._pending.take()
         found = self.inner.backward(self._within(dlogits, inputs))
         dense = {**found.dense, **self._quantiles}
@@ -266,7 +265,7 @@ class Normalised:
 
 
 class NormalisedLayers(Normalised):
-    """The same of a model with layers; whoever learns its linear part by example takes the labels down."""
+    """The normalizing wrapper for layered models. The per-example learner updates the label statistics."""
 
     def __init__(
         self,
@@ -286,7 +285,7 @@ class NormalisedLayers(Normalised):
         return found._replace(logits=logits)
 
     def backward_layers(self, dlogits: F32) -> Gradients:
-        """With the quantiles of the batch."""
+        """Return the layers' gradients, plus the batch's quantiles."""
         inputs, _ = self._pending.take()
         found = self._layered.backward_layers(self._within(dlogits, inputs))
         return Gradients(found.rows, {**found.dense, **self._quantiles})
@@ -299,13 +298,13 @@ def normalised(
     loss: Loss = LOGISTIC,
     shift: float = 0.0,
 ) -> Model:
-    """The model, given normal scores and the observed rate; with layers still where it has them."""
+    """Wrap a model with input normalization and the base-rate offset. A layered model stays layered."""
     if isinstance(model, LayeredModel):
         return NormalisedLayers(model, layout, initial_bias, loss, shift)
     return Normalised(model, layout, initial_bias, loss, shift)
 
 
 def initial_logit_of(model: object) -> float:
-    """What is part of every logit of a model and is not learned: its attribute initial_logit, or else 0."""
+    """Return a model's constant logit offset: its `initial_logit` attribute, or 0."""
     found: float = getattr(model, "initial_logit", 0.0)
     return found

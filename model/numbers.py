@@ -1,4 +1,4 @@
-"""Numbers: a column of any type as float64."""
+"""Convert a column of any type to float64."""
 
 from __future__ import annotations
 
@@ -32,16 +32,15 @@ if TYPE_CHECKING:
     from trilith.model.arrow import Column
     from trilith.model.missing import MissingTexts
 
-# What Arrow reads as a float64, including NaN and infinity.
+# The strings that Arrow parses as float64, including NaN and infinity.
 _NUMBER = r"(?i)^[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|nan|inf|infinity)$"
 
 
 @dataclass(frozen=True, slots=True)
 class Numbers:
-    """A column as numbers: values float64[n], read-only, NaN if missing or unreadable.
+    """A column as read-only float64[n] values, with NaN where a value is missing or invalid.
 
-    unreadable: bool[n], the values that are there and are no numbers; None: there are none. A value may
-    be infinite.
+    unreadable: A bool[n] mask of the values that are not numbers, or None. Values may be infinite.
     """
 
     values: F64
@@ -55,10 +54,10 @@ class Numbers:
 
 
 def numbers_of(column: Column, missing: MissingTexts = USUAL_MISSING) -> Numbers:
-    """Read integers, floats, decimals, booleans and text as float64, whatever the column is.
+    """Convert a column of integers, floats, decimals, booleans or strings to float64.
 
-    Null, NaN, the empty text and what is spelled as missing are missing. A boolean is 0 or 1, as text
-    too; blanks around a text are ignored. Other ways to write a number are read where there is one reading
+    Null, NaN, the empty string and missing-value markers are missing. Booleans become 0 or 1, also as
+    strings. Surrounding whitespace is ignored, and unambiguous formatted numbers are parsed
     (model.written_numbers).
     """
     column = plain(column)
@@ -80,7 +79,7 @@ def numbers_of(column: Column, missing: MissingTexts = USUAL_MISSING) -> Numbers
 
 
 def floats_of_text(column: Column, missing: MissingTexts) -> tuple[Column, Bool | None]:
-    """A string column as float64, null if missing or unreadable; the mask of the unreadable, or None."""
+    """Parse a string column as float64 with null for failures, and return a mask of those (or None)."""
     bare = trimmed(column)
     absent: Any = pc.is_in(bare, value_set=_missing_texts(missing))
     mask: Bool = absent.to_numpy(zero_copy_only=False)
@@ -88,7 +87,7 @@ def floats_of_text(column: Column, missing: MissingTexts) -> tuple[Column, Bool 
 
 
 def _of_text(column: Column, missing: MissingTexts) -> Numbers:
-    """The numbers of a string or binary column; only what is no plain decimal is looked at twice."""
+    """Parse a string or binary column. Only values that are not plain decimals take the slow path."""
     n = len(column)
     if n == 0 or not pt.is_string(column.type):
         return _of_odd_text(column, missing)
@@ -146,6 +145,6 @@ def _missing_texts(missing: MissingTexts) -> Column:
 
 @cache
 def _missing_values(missing: MissingTexts) -> tuple[float, ...]:
-    """The numbers that stand for no value; by default none does."""
+    """Return the numbers configured as missing values. By default there are none."""
     numbers, _ = castable(_missing_texts(missing), pa.float64(), _NUMBER)
     return tuple(value for value in numbers.to_pylist() if value is not None and value == value)

@@ -1,4 +1,4 @@
-"""Columns as Python and NumPy know them, for functions of users: the same value from every format and from a request."""
+"""Convert columns to Python and NumPy values for user functions, identically for all formats and requests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _SECONDS_OF_DAY = 86_400
 
 
 def texts_given(column: Column) -> list[Any]:
-    """The canonical texts, None where there is none; an object as JSON. A list of them for each row of lists."""
+    """Return a column's canonical strings, with None for null, JSON for objects and a list for list rows."""
     column = plain(column)
     if is_list(column.type):
         absent = nulls(column).tolist()
@@ -41,15 +41,17 @@ def texts_given(column: Column) -> list[Any]:
 
 
 def text_lists(column: Column) -> list[list[Any]]:
-    """A list of texts for each row, whatever it has; an empty one where it has nothing."""
+    """Return a list of strings for each row, which is empty for a null row."""
     lists = lists_of(column)
     values, ends = texts_given(lists.values), lists.offsets.tolist()
     return [values[begin:end] for begin, end in pairwise(ends)]
 
 
 def numbers_given(column: Column, missing: MissingTexts) -> Any:
-    """float64[n], NaN where there is none: dates and times in seconds since 1970, times of a day since midnight,
-    durations in seconds. For rows of lists a list of such arrays.
+    """Return a column as float64[n] with NaN for null, or as a list of such arrays for a list column.
+
+    Dates and timestamps become seconds since 1970, times of day seconds since midnight, and durations
+    seconds.
     """
     column = plain(column)
     kind: Any = column.type
@@ -60,7 +62,7 @@ def numbers_given(column: Column, missing: MissingTexts) -> Any:
     numbers = numbers_of(column, missing)
     if numbers.unreadable is None or not pt.is_string(kind):
         return numbers.values
-    # A request sends times as text.
+    # Requests send times as strings.
     rows = np.flatnonzero(numbers.unreadable)
     times = times_of(take(column, rows), ISO)
     values = numbers.values.copy()
@@ -69,7 +71,7 @@ def numbers_given(column: Column, missing: MissingTexts) -> Any:
 
 
 def number_lists(column: Column, missing: MissingTexts) -> list[F64]:
-    """An array of numbers for each row, whatever it has."""
+    """Return an array of numbers for each row, whether the row is a list or a scalar."""
     lists = lists_of(column)
     values = numbers_given(lists.values, missing)
     return [values[a:b] for a, b in zip(lists.offsets, lists.offsets[1:], strict=False)]
@@ -87,7 +89,7 @@ def _seconds(column: Any) -> F64:
 
 
 def _json(value: Any) -> str:
-    """An object as JSON, with values that JSON has no type for as text."""
+    """Serialize an object as JSON, converting unsupported values to strings."""
     return json.dumps(
         dict(value) if isinstance(value, list) else value, default=text_of, ensure_ascii=False
     )

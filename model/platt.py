@@ -1,8 +1,8 @@
-"""Platt scaling at the door: predictions of each segment are put right by what came of the latest ones (Platt 1999).
+"""Online Platt scaling, which calibrates each segment's predictions against recent outcomes (Platt 1999).
 
-A model that learns online follows a rate that has shifted, but every weight of it has to. The scaling has two numbers for a
-segment, an offset and a slope, and follows within some thousand positives. It is a dense variable, moved by the same pushes as the
-weights: it is learned where they are, from predictions made before their examples were learned from, and replicas get it with them.
+An online model follows a shift in the base rate slowly, because all of its weights must move. Platt scaling
+has only an offset and a slope per segment, and adapts within a few thousand positives. It is a dense variable
+that is fitted to progressive-validation predictions, and is pushed and replicated with the weights.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ if TYPE_CHECKING:
     from trilith.model.model import Layered, Model
 
 SCALING = "platt_scaling"
-# What is known of a segment: how much, in expected p (1 - p), which for small rates is in positives; the offset; the
-# mean and the variance of its logits; the slope less one.
+# The state of a segment: its evidence (the sum of p (1 - p), roughly its positives), the offset, the mean and
+# variance of its logits, and the slope minus 1.
 _KNOWN, _OFFSET, _MEAN, _VARIANCE, _SLOPE = range(5)
 _WIDTH = 5
-# How much counts as known before anything is, so that the first positives do not throw it about.
+# Prior evidence, which keeps the first positives from causing large swings.
 _PRIOR = 20.0
-# Of a segment whose logits hardly vary, the slope stays where it is.
+# A variance floor that keeps the slope stable in segments whose logits barely vary.
 _LEAST_VARIANCE = 0.25
-# One batch moves neither number by more.
+# The largest change of the offset or the slope per batch.
 _LARGEST_MOVE = 1.0
 _LEAST_SLOPE, _LARGEST_SLOPE = -0.8, 4.0
 
 
 class Coefficients(NamedTuple):
-    """Of each segment, float32[1 + segments]."""
+    """The logit factor and offset of each segment, both float32[1 + segments]."""
 
     factors: F32
     offsets: F32
@@ -53,10 +53,11 @@ class Coefficients(NamedTuple):
 
 @dataclass(frozen=True)
 class PlattScaling:
-    """An offset and a slope for each segment.
+    """Platt scaling with an offset and a slope for each segment.
 
-    feature: its values are the segments; None: there is one. fids: uint64 each, ascending: values with a segment of their own;
-    all others share the first. memory: positives of a segment after which the past fades.
+    feature: The feature whose values define segments, or None for one segment. fids: The ascending feature
+        IDs that have their own segment; all others share the first. memory: The positives per segment after
+        which old data fades.
     """
 
     feature: str | None = None
@@ -72,14 +73,14 @@ class PlattScaling:
         return np.array(self.fids, np.uint64)
 
     def dense_shape(self) -> DenseShape:
-        """float32[1 + segments, 5]. Each segment has a name, by which a job with other segments goes on with it."""
+        """Return the variable's shape, [1 + segments, 5]. Rows are named, so they survive segment changes."""
         optimizer = RunningMean(group=_WIDTH, horizon=self.memory, prior=_PRIOR)
         own = ((f"segment {fid:016x}\t{self.feature}", 1) for fid in self.fids)
         parts = (("segment of all others", 1), *own), None
         return DenseShape((1 + len(self.fids), _WIDTH), optimizer=optimizer, parts=parts)
 
     def segments(self, batch: Batch) -> I64:
-        """The segment of each example, int64[size]."""
+        """Return the segment of each example, as int64[size]."""
         if self.feature is None or not self.fids:
             return np.zeros(batch.size, np.int64)
         return self._segments_of(batch.columns[self.feature].fids)
@@ -90,18 +91,18 @@ class PlattScaling:
         return found
 
     def coefficients(self, known: F32) -> Coefficients:
-        """What logits of each segment are multiplied by, and what is added then."""
+        """Return the factor and the offset that calibrate each segment's logits."""
         slopes = np.clip(known[:, _SLOPE], _LEAST_SLOPE, _LARGEST_SLOPE)
         return Coefficients(1 + slopes, known[:, _OFFSET] - slopes * known[:, _MEAN])
 
     def corrected(self, logits: F32, segments: I64, known: F32) -> F32:
-        """Logits for the whole stream, put right: float32[n], new."""
+        """Return the calibrated logits as a new float32[n] array. Inputs must be on the unsampled scale."""
         factors, offsets = self.coefficients(known)
         found: F32 = logits * factors[segments] + offsets[segments]
         return found
 
     def segments_of(self, candidates: Candidates, field: int) -> int | I64:
-        """The segment that all candidates share, which is the usual case, or int64[n]. field: the number of the feature."""
+        """Return the candidates' segments by field number `field`: an int if shared, else int64[n]."""
         if not self.fids:
             return 0
         at = candidates.order.tolist().index(field)
@@ -112,17 +113,18 @@ class PlattScaling:
         return self._segments_of(candidates.fids[candidates.places[begin : begin + n]])
 
     def scaled(self, batch: Batch, logits: F32, known: F32) -> F32:
-        """The probabilities of a batch to learn from, float32[size], on the scale of what is learned from: whoever corrects them for
-        sampled negatives gets those that replicas give.
+        """Return calibrated probabilities (float32[size]) for a training batch, on the sampled scale.
+
+        After correction for negative sampling, they equal the predictions that replicas serve.
         """
         shift = np.float32(0 if batch.sampling is None else batch.sampling.shift)
         return sigmoid(self.corrected(logits + shift, self.segments(batch), known) - shift)
 
     def observed(self, batch: Batch, logits: F32, known: F32) -> F32:
-        """What a batch says, in the form of RunningMean. logits: float32[size], as the model learns them.
+        """Return the scaling update for a batch, in the form that RunningMean merges. logits: float32[size].
 
-        One step of Newton's method for the logistic loss of each segment, offset and slope apart: the slope is about the mean
-        of the logits, so that neither has to wait for the other.
+        This is one Newton step on each segment's logistic loss, separately for the offset and the slope. The
+        slope pivots around the mean logit, which decouples the two.
         """
         assert batch.labels is not None  # noqa: S101  # it is one to learn from
         found = np.zeros_like(known)
@@ -160,7 +162,7 @@ class PlattScaling:
 
 
 class ScaledModel:
-    """A Model whose predictions are scaled. What it learns from stays as it was: a batch with labels is one to learn from."""
+    """A model wrapper that applies Platt scaling at inference. Batches with labels get unscaled logits."""
 
     def __init__(self, model: Model, scaling: PlattScaling) -> None:
         self.inner = model
@@ -179,7 +181,7 @@ class ScaledModel:
         return self.inner.leading_zeros
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Those of the model, and the scaling."""
+        """Return the wrapped model's shapes, plus the Platt scaling variable."""
         return {**self.inner.dense_shapes(), SCALING: self.scaling.dense_shape()}
 
     def forward(self, inputs: Inputs) -> F32:
@@ -193,7 +195,7 @@ class ScaledModel:
     def forward_candidates(self, candidates: Candidates) -> F32:
         logits = forward_candidates(self.inner, candidates)
         known = candidates.dense[SCALING]
-        # Computed once for each version of the weights, which are never changed.
+        # Cache the coefficients per model version, whose arrays are immutable.
         if self._last is None or self._last[0] is not known:
             factors, offsets = self.scaling.coefficients(known)
             names = [field.name for field in candidates.layout.fields]
@@ -212,7 +214,7 @@ class ScaledModel:
         return logits
 
     def graph(self, given: GraphInputs) -> Value:
-        """With one more input where there are segments: `fids:FEATURE`, int64[n]."""
+        """Add the scaled model to an ONNX graph. Segments need the extra input `fids:FEATURE` (int64[n])."""
         logits, scaling = given.through(self.inner), self.scaling
         factors, offsets = scaling.coefficients(given.dense[SCALING])
         if not scaling.fids:
@@ -223,7 +225,7 @@ class ScaledModel:
         return logits.scaled(factor, offset)
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Those of the model, and what the batch says of its predictions."""
+        """Return the wrapped model's gradients, plus the batch's update to the Platt scaling."""
         inputs, logits = self._pending.take()
         found = self.inner.backward(dlogits)
         observed = self.scaling.observed(inputs.batch, logits, inputs.dense[SCALING])
@@ -231,7 +233,7 @@ class ScaledModel:
 
 
 class ScaledLayers(ScaledModel):
-    """The same of a model with layers; whoever learns its linear part by example says what came of predictions."""
+    """The Platt scaling wrapper for layered models. The per-example learner updates the scaling."""
 
     def __init__(self, model: LayeredModel, scaling: PlattScaling) -> None:
         super().__init__(model, scaling)
@@ -245,7 +247,7 @@ class ScaledLayers(ScaledModel):
 
 
 def scaled(make_model: Callable[[], Model], scaling: PlattScaling) -> ScaledModel:
-    """A model with scaled predictions; with layers still where it has them."""
+    """Create a model and wrap it with Platt scaling. A layered model stays layered."""
     model = make_model()
     if isinstance(model, LayeredModel):
         return ScaledLayers(model, scaling)
@@ -253,12 +255,12 @@ def scaled(make_model: Callable[[], Model], scaling: PlattScaling) -> ScaledMode
 
 
 def scaling_of(model: object) -> PlattScaling | None:
-    """How a model's predictions are scaled: its attribute scaling; None: they are not."""
+    """Return a model's Platt scaling, or None if it has none."""
     found: PlattScaling | None = getattr(model, "scaling", None)
     return found
 
 
 def log_odds(probabilities: F32) -> F32:
-    """Of probabilities, float32[n]; finite at 0 and 1 as well."""
+    """Convert probabilities to log odds (float32[n]), clipped so that 0 and 1 stay finite."""
     bounded = np.clip(probabilities.astype(np.float64), 1e-12, 1 - 1e-9)
     return np.log(bounded / (1 - bounded)).astype(np.float32)

@@ -1,4 +1,4 @@
-"""Sample weights: a column that says how many examples each example counts for."""
+"""Sample weights, read from a column."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.features.rows import Rows
 
-# One example must not outweigh all others for good; metrics sum losses in integers up to here.
+# Keeps one example from permanently outweighing all others, and the integer metric sums in range.
 LARGEST_WEIGHT = 1e6
 _FEATURE = "weight"
 
 
 @section
 class WeightSpec:
-    """How many examples each example counts for, in learning and in metrics: 3 is as if it came three times.
+    """The weight of each example in training and in metrics. An example with weight 3 counts three times.
 
-    Weights correct for a log that holds only a share of its negatives, or say what an example is worth.
+    Use weights to correct for a log with downsampled negatives, or to express the value of an example.
     """
 
     schema_name = "WeightSection"
 
     column: Text = key(
-        "Column with the weight, from 0 (teaches nothing, counts nothing) to 1,000,000. A "
-        "record without one is quarantined.",
+        "Column that holds the example weight, from 0 (ignored in training and metrics) to 1,000,000. "
+        "Records without a weight are quarantined.",
         "importance",
     )
 
     def extract(self, rows: Rows) -> F32:
-        """Weights, float32[n]. A row without a usable one is rejected and has 0.
+        """Return the weights as float32[n]. Rows without a valid weight are rejected and get 0.
 
-        Raises FeatureError for a missing column.
+        Raises FeatureError if the column is missing.
         """
         numbers = rows.numbers(_FEATURE, self.column)
         bad = ~((numbers.values >= 0.0) & (numbers.values <= LARGEST_WEIGHT))

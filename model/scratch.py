@@ -1,4 +1,4 @@
-"""What a model keeps from pass to pass: memory that it uses again, and what forward leaves for backward."""
+"""Model state between passes: reusable scratch memory, and the activations saved for backward()."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ _FLOAT_BYTES = 4
 
 
 class Scratch:
-    """Named float32 buffers that grow to the largest requested size; contents are undefined.
+    """Named, uninitialized float32 buffers that grow to the largest requested size.
 
-    They begin with a cache line: vectors that straddle two take twice as long to add up.
+    Buffers are cache-line aligned, because vectors that straddle two lines take twice as long to sum.
     """
 
     def __init__(self) -> None:
         self._buffers: dict[str, F32] = {}
 
     def matrix(self, name: str, rows: int, columns: int) -> F32:
-        """A C-contiguous float32[rows, columns]; the same name gives the same memory."""
+        """Return a C-contiguous float32[rows, columns] buffer. The same name reuses the same memory."""
         need = rows * columns
         buffer = self._buffers.get(name)
         if buffer is None or len(buffer) < need:
@@ -38,24 +38,24 @@ class Scratch:
 
 
 def aligned(floats: int) -> F32:
-    """Memory for so many floats that begins with a cache line; its contents are undefined."""
+    """Allocate an uninitialized, cache-line aligned array of `floats` float32 values."""
     memory = np.empty(floats + _LINE_BYTES // _FLOAT_BYTES, np.float32)
     begin = -memory.ctypes.data % _LINE_BYTES // _FLOAT_BYTES
     return memory[begin : begin + floats]
 
 
 class Pending(Generic[T]):
-    """The inputs of the last forward pass and what it computed, until backward takes them."""
+    """The inputs and activations of the last forward pass, saved for the backward pass."""
 
     def __init__(self) -> None:
         self._kept: tuple[Inputs, T] | None = None
 
     def put(self, inputs: Inputs, computed: T) -> None:
-        """Keep inputs and results in place of earlier ones."""
+        """Save the inputs and activations of a forward pass, replacing any earlier ones."""
         self._kept = (inputs, computed)
 
     def take(self) -> tuple[Inputs, T]:
-        """Return them and forget them. Raises BackwardBeforeForwardError if there are none."""
+        """Return and clear the saved forward pass. Raises BackwardBeforeForwardError if there is none."""
         if self._kept is None:
             raise BackwardBeforeForwardError
         kept, self._kept = self._kept, None

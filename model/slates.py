@@ -29,9 +29,9 @@ _ALONE = np.uint64(1 << 63)
 
 
 def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingTexts) -> U64:
-    """Return a key for each row, uint64[n]: its value in the first of the named columns that has one.
+    """Return each row's slate key (uint64[n]), from the first of the named columns that has a value.
 
-    A row without such a value gets a key that no other row of these columns has.
+    A row without such a value gets a key that is unique within these rows.
     """
     keys = np.arange(columns.num_rows, dtype=np.uint64) | _ALONE
     for slot, name in reversed(list(enumerate(names))):
@@ -42,12 +42,12 @@ def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingTe
 
 
 def is_in_slate(keys: U64) -> Bool:
-    """Return which keys come from a value, and so can be compared with the keys of other columns."""
+    """Return a mask of the slate keys that come from a column value, and so are comparable across batches."""
     return keys < _ALONE
 
 
 def slate_starts(keys: U64, places: I64) -> I64:
-    """Return for each row the place of the first row of its slate. places: of each row's record in the stream, ascending."""
+    """Return the stream position at which each row's slate starts. `places` holds the rows' positions."""
     if not len(keys):
         return places
     # Most slates are runs of adjacent rows, so only the runs are sorted.
@@ -65,7 +65,7 @@ def slate_starts(keys: U64, places: I64) -> I64:
 
 
 def run_bounds(numbers: U64 | I64) -> I64:
-    """Return where each run of equal numbers begins, and the end of the last: int64[runs + 1]. There must be a number."""
+    """Return the boundaries (int64[runs + 1]) of the runs of equal values in a non-empty array."""
     begins = np.flatnonzero(numbers[1:] != numbers[:-1]) + 1
     return np.concatenate([[0], begins, [len(numbers)]])
 

@@ -1,7 +1,7 @@
-"""A model in two tiers: what it learns is added to the logit of a frozen model, its base.
+"""A two-tier model, which adds its own logits to those of a frozen base model.
 
-Which base that is, a dense variable of the shard says. So weights are never read above another base than the one
-they were learned against, in training, in serving, or after any crash, and a new base comes in with an ordinary push.
+A dense variable on the shard identifies the base model. The weights are therefore always paired with the base
+model they were trained against, even after a crash, and an ordinary push switches to a new one.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
 
 BASE = "base"
-# float32 counts exactly up to 2^24; a number of a base has 60 bits.
+# float32 is exact up to 2^24, so a 60-bit base model number is split into three words.
 _WORD_BITS = 20
 _WORD = (1 << _WORD_BITS) - 1
-# A mean in which a batch weighs so much more than all before it is that of the batch, bit for bit.
+# With a count this large, a running mean becomes exactly the pushed value.
 _REPLACES = 2.0**30
 
 
 class Base(Protocol):
-    """A frozen model. number: rises with every base there is; 0 is none. layout: of the features that it reads."""
+    """A frozen base model and its feature layout. `number` increases with each version; 0 means none."""
 
     @property
     def number(self) -> int: ...
@@ -42,36 +42,36 @@ class Base(Protocol):
     def layout(self) -> FeatureLayout: ...
 
     def logits(self, batch: Batch) -> F32:
-        """Of examples with these features, float32[size]; for any thread."""
+        """Return the base model's logits for a batch, as float32[size]. Thread-safe."""
         ...
 
 
 class Bases(Protocol):
-    """The bases that a model may have; for any thread."""
+    """A thread-safe source of the versions of a base model."""
 
     def base(self, number: int) -> Base:
-        """The base of a number, which is read if need be; 0: the newest. Raises base.errors.PsError where it is gone."""
+        """Return base model `number` (0: the newest), loading it if needed. Raises PsError if it is gone."""
         ...
 
     def newest(self) -> int:
-        """The number of the newest base that is at hand; 0: none is yet. Returns at once."""
+        """Return the number of the newest loaded base model, or 0 if there is none. Does not block."""
         ...
 
 
 class TieredModel:
-    """A Model that adds its logits to those of a base. The base learns nothing.
+    """A model that adds its own logits to those of a frozen base model.
 
-    A newer base is named by the first batch after it is at hand. The model's own rows stay as they are.
+    The first batch after a newer base model has loaded switches to it. The model's own rows are kept.
     """
 
     def __init__(self, model: Model, layout: FeatureLayout, bases: Bases) -> None:
-        """model: learns; this object's own. layout: of its features, which are all that a base reads, or more."""
+        """Take ownership of the trainable `model`. `layout` must include all features of the base model."""
         self.loss = loss_of(model)
         self.initial_logit = initial_logit_of(model)
         self._model = model
         self._numbers = layout.numbers
         self._bases = bases
-        # What is used goes on being there. Threads that predict leave this to prepare().
+        # Keeps the base model in use alive. For inference, only prepare() sets this.
         self._kept: Base | None = None
         self._dense: Mapping[str, F32] = {}
 
@@ -84,7 +84,7 @@ class TieredModel:
         return self._model.leading_zeros
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Those of the model, and base: float32[4], a count and the number of the base in three words."""
+        """Return the model's shapes, plus `base`: a count and the base model number in three words."""
         named = DenseShape((4,), optimizer=RunningMean(group=4, horizon=1.0))
         return {**self._model.dense_shapes(), BASE: named}
 
@@ -93,14 +93,14 @@ class TieredModel:
         return self._model.forward(inputs) + self.base_logits(inputs.batch, inputs.dense)
 
     def backward(self, dlogits: F32) -> Gradients:
-        """The gradients of the model's own weights, and what names a newer base."""
+        """Return the model's own gradients, plus the update that switches to a newer base model, if any."""
         found = self._model.backward(dlogits)
         return Gradients(found.rows, {**found.dense, **self.successor(self._dense)})
 
     def base_logits(self, batch: Batch, dense: Mapping[str, F32]) -> F32:
-        """What the base adds to the logits of a batch, float32[size]. dense: the variables read with its rows.
+        """Return the base model's logits for a batch (float32[size]). Raises PsError if that model is gone.
 
-        Raises as Bases.base does.
+        dense: The dense variables that were pulled with the batch's rows.
         """
         number = number_of(dense[BASE])
         base = self._kept
@@ -114,13 +114,13 @@ class TieredModel:
         return base.logits(Batch(batch.size, columns, batch.dense[:, numbers], batch.event_ts_us))
 
     def successor(self, dense: Mapping[str, F32]) -> dict[str, F32]:
-        """The gradient that names a newer base than these variables do, if there is one; it goes with any push."""
+        """Return the dense update that switches to a newer base model, or {} if there is none."""
         newest = self._bases.newest()
         return {BASE: naming(newest)} if newest > number_of(dense[BASE]) else {}
 
     def prepare(self, dense: Mapping[str, F32]) -> None:
-        """Have the base at hand that these variables name, if they do, and keep it there. Raises as Bases.base does."""
-        self._bases.newest()  # so that it is there before it is named
+        """Load and retain the base model that `dense` selects, if any. Raises PsError if it is gone."""
+        self._bases.newest()  # start loading it before it is selected
         if BASE not in dense:
             return
         number = number_of(dense[BASE])
@@ -129,12 +129,12 @@ class TieredModel:
 
 
 def naming(number: int) -> F32:
-    """The gradient by which the variable `base` names a base, whatever it named before."""
+    """Return the update that sets the dense variable `base` to a base model number."""
     words = [number >> shift & _WORD for shift in (2 * _WORD_BITS, _WORD_BITS, 0)]
     return np.array([_REPLACES, *words], np.float32)
 
 
 def number_of(variable: F32) -> int:
-    """The number of the base that the variable names; 0: none yet."""
+    """Return the base model number stored in the variable, or 0 if there is none yet."""
     first, second, third = (int(word) for word in variable[1:].tolist())
     return first << 2 * _WORD_BITS | second << _WORD_BITS | third

@@ -1,4 +1,4 @@
-"""Texts that a pattern of strptime describes, as times: each directive means what it means to Python, or is refused."""
+"""Parse string columns with a strptime pattern. Directives behave as in Python or are rejected."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from trilith.model.arrow import Column
     from trilith.model.zones import Zone
 
-# What is no time, and what names a time zone of which nobody can tell the offset.
+# Sentinels for an invalid time and for an ambiguous time zone name.
 UNREADABLE, UNKNOWN_ZONE = -1, -2
 _TOKEN = re.compile(r"%([-_0^#EO]*)(.?)|([^%]+)", re.DOTALL)
-# Directives that stand for several, in the C locale, and other ways to write some.
+# Compound directives (in the C locale) and aliases.
 _MEANS: Mapping[str, str] = MappingProxyType(
     {
         "c": "%a %b %d %H:%M:%S %Y",
@@ -57,7 +57,7 @@ _FORMS: Mapping[str, str] = MappingProxyType(
     }
 )
 _OF_WEEKS = frozenset("GVUW")
-# What Arrow reads rightly, but for days that a month does not have.
+# Directives that Arrow parses correctly, except for days that do not exist in the month.
 _OF_ARROW = frozenset("aAbBdHIMmpSYyz%")
 _MONTHS = "january february march april may june july august september october november december"
 _MONTH_NAMES = {
@@ -67,15 +67,15 @@ _MONTH_NAMES = {
 }
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND_US, _DAY_US = 1_000_000, 86_400_000_000
-# Arrow makes 2 March of 30 February. With an offset that may be the fourth.
+# Arrow turns February 30 into March 2. With a UTC offset, the result can be as late as the 4th.
 _FIRST_DAYS = 4
 
 
 class TimePattern:
-    """A pattern, ready to read columns of text. For any thread."""
+    """A compiled strptime pattern that parses string columns. Thread-safe."""
 
     def __init__(self, pattern: str) -> None:
-        """Raises ValueError, which says what to change, for a pattern that leaves open what time is meant."""
+        """Compile a pattern. Raises ValueError, with advice, if it does not determine a time."""
         self._tokens = list(_tokens(pattern))
         if self._tokens[-1:] == [("", "Z")]:
             self._tokens[-1] = ("z", "")
@@ -85,14 +85,14 @@ class TimePattern:
         self._plain = "".join(f"%{letter}" if letter else text for letter, text in self._tokens)
         form = "".join(_form(letter, text) for letter, text in self._tokens)
         self._form = rf"(?i)^\s*{form}\s*$"
-        # Of digits alone, which a number has without the zeros before them.
+        # An all-digit pattern may arrive as a number that has lost its leading zeros.
         is_number = all(letter in _DIGITS for letter, _ in self._tokens)
         self._width = sum(_DIGITS[letter] for letter in letters) if is_number else 0
 
     def read(self, texts: Column, zone: Zone | None = None) -> I64:
-        """Microseconds since 1970, int64[n], of pa.string(); UNREADABLE or UNKNOWN_ZONE where there is none.
+        """Parse strings into microseconds since 1970 (int64[n]), or UNREADABLE or UNKNOWN_ZONE on failure.
 
-        zone: of texts that name none, and of names that have several meanings; None: UTC.
+        zone: Applies to strings without a zone and resolves ambiguous zone names. The default is UTC.
         """
         if self._width:
             texts = pc.utf8_lpad(texts, self._width, "0")
@@ -151,9 +151,9 @@ class TimePattern:
         return np.where(good, times, np.int64(UNREADABLE))
 
     def _date(self, number: Callable[..., I64], fields: Mapping[str, Any]) -> tuple[I64, Bool]:
-        """Days since 1970, and whether there are such days."""
+        """Return the days since 1970, and a mask of the valid dates."""
         years = number("Y")
-        if "y" in fields:  # as POSIX has it: 69 to 99 are of the last century
+        if "y" in fields:  # as in POSIX, 69 to 99 mean 1969 to 1999
             years = number("y")
             century = number("C") * 100 if "C" in fields else np.where(years < 69, 2_000, 1_900)
             years = years + century
@@ -174,15 +174,17 @@ class TimePattern:
         for letter in letters:
             if letter not in _FORMS and letter not in _OF_WEEKS:
                 raise ValueError(
-                    f"{pattern!r} has %{letter}, which is no directive; a fraction of a second is %f"
+                    f"time pattern {pattern!r} has the unknown directive %{letter}; for fractional "
+                    "seconds, use %f"
                 )
             if letters.count(letter) > 1:
-                raise ValueError(f"{pattern!r} has %{letter} twice")
+                raise ValueError(f"time pattern {pattern!r} has %{letter} twice")
         if not {"Y", "y", "G"} & set(letters):
-            raise ValueError(f"{pattern!r} has no year, which is %Y or %y")
+            raise ValueError(f"time pattern {pattern!r} has no year; add %Y or %y")
         if "I" in letters and "p" not in letters:
             raise ValueError(
-                f"{pattern!r} has %I, hours up to 12, without %p for AM and PM; hours up to 23 are %H"
+                f"time pattern {pattern!r} has the 12-hour directive %I without %p (AM or PM); add %p, "
+                "or use %H for a 24-hour clock"
             )
         if _OF_WEEKS & set(letters):
             plain = "".join(f"%{letter}" if letter else text for letter, text in self._tokens)
@@ -191,12 +193,12 @@ class TimePattern:
 
 @cache
 def time_pattern(pattern: str) -> TimePattern:
-    """See TimePattern."""
+    """Return the cached TimePattern for a strptime pattern."""
     return TimePattern(pattern)
 
 
 def _tokens(pattern: str) -> Iterator[tuple[str, str]]:
-    """The directives of a pattern, each a letter, and what stands between them: ("", text)."""
+    """Split a pattern into (letter, "") for directives and ("", text) for literal text."""
     for _, letter, text in _TOKEN.findall(pattern):
         if letter in _MEANS:
             yield from _tokens(_MEANS[letter])
@@ -205,7 +207,7 @@ def _tokens(pattern: str) -> Iterator[tuple[str, str]]:
 
 
 def _form(letter: str, text: str) -> str:
-    """A directive, or what stands between two, as a regular expression of RE2."""
+    """Convert a directive or literal text to an RE2 regular expression."""
     if letter:
         return f"(?P<{letter}>{_FORMS.get(letter, '')})"
     parts = re.split(r"(\s+)", text.replace("%%", "%"))
@@ -213,7 +215,7 @@ def _form(letter: str, text: str) -> str:
 
 
 def _months(names: Any) -> I64:
-    """The numbers of months by their English names; 0 for others."""
+    """Convert English month names to month numbers, with 0 for unknown names."""
     lower = pc.utf8_rtrim(pc.utf8_lower(names), ".")
     places: Any = pc.index_in(lower, pa.array(_MONTH_NAMES))
     numbers = np.array([0, *_MONTH_NAMES.values()], np.int64)
@@ -221,7 +223,7 @@ def _months(names: Any) -> I64:
 
 
 def _in_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
-    """Local times of zones that are named beside them."""
+    """Convert local times to UTC, using the zone name of each row."""
     encoded: Any = names.dictionary_encode()
     rows = filled_words(encoded.indices.cast(pa.int64()).fill_null(-1))
     times = local_us.copy()
@@ -232,7 +234,7 @@ def _in_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
 
 
 def _each(texts: Column, read: Callable[[str], int]) -> I64:
-    """One text after another, by a reader that raises ValueError."""
+    """Parse strings one by one with `read`, treating ValueError as UNREADABLE."""
     times = np.full(len(texts), UNREADABLE, np.int64)
     for row, text in enumerate(texts.to_pylist()):
         try:

@@ -1,4 +1,4 @@
-"""Detect an `event_ts_us` that was sent in another unit than microseconds."""
+"""Detect an `event_ts_us` that was sent in a unit other than microseconds."""
 
 from __future__ import annotations
 

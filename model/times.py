@@ -1,4 +1,4 @@
-"""Times: a column of any type as microseconds since the Unix epoch."""
+"""Convert a column of any type to microseconds since the Unix epoch."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from trilith.model.time_patterns import TimePattern
     from trilith.model.zones import Zone
 
-# Table rows keep the second they were last seen in 32 bits: 1970 to 2106.
+# Table rows store their last-seen second in 32 bits, which covers 1970 to 2106.
 LIMIT_US = (1 << 32) * 1_000_000
 NO_TIME = -1
 AUTO, ISO, EXCEL = "auto", "iso", "excel"
-# How many microseconds a unit has, and how many of the unit a microsecond has.
+# Each unit in microseconds, as (numerator, denominator).
 UNITS: Mapping[str, tuple[int, int]] = MappingProxyType(
     {
         "s": (1_000_000, 1),
@@ -61,7 +61,7 @@ _SECONDS_OF_DAY = 1_000_000
 _ZONE = r"(?:[Zz]|[+-]\d\d:?(?:\d\d)?)$"
 _DATE = r"^\d{4}-\d\d-\d\d"
 _NUMBER = r"^\d+\.?\d*(?:[eE][+]?\d+)?$"
-# Other ways to write what ISO 8601 writes, and what that is.
+# Rewrite rules from common spellings to ISO 8601.
 _SPELLINGS = (
     (r"^(\d{4})/(\d\d)/(\d\d)", r"\1-\2-\3"),
     (r"(:\d\d),(\d+)", r"\1.\2"),
@@ -69,7 +69,7 @@ _SPELLINGS = (
     (r"^(\d{4}-.*:[\d.]+) ?(?:UTC|GMT)$", r"\1Z"),
 )
 _MAIL = re.compile(r"(?:[A-Z][a-z]{2}, )?\d{1,2} [A-Z][a-z]{2} \d{4} \d\d:\d\d.*")
-# As C, Java, Twitter and Apache write times, and clocks of twelve hours behind a date that leaves no doubt.
+# The time formats of C, Java, Twitter and Apache, and 12-hour clocks after an unambiguous date.
 _USUAL = (
     "%a %b %d %H:%M:%S %Y",
     "%a %b %d %H:%M:%S %Z %Y",
@@ -83,11 +83,11 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def times_of(column: Column, unit: str = AUTO, zone: Zone | None = None) -> I64:
-    """Microseconds since 1970, int64[n]; below 0 for what is no time from 1970 to LIMIT_US.
+    """Convert a column to microseconds since 1970 (int64[n]). Invalid or out-of-range times are negative.
 
-    unit: of numbers, one of UNITS; AUTO: their digits tell it; EXCEL: days as its cells hold them; ISO: numbers are no
-    times but as ISO 8601 has them (20240103). Text is a number, or ISO 8601 and its usual spellings, or the date of a mail.
-    Timestamps and dates need no unit. zone: of dates and clock times that have none of their own; None: UTC.
+    unit: How to read numbers: one of UNITS, AUTO (by digit count), EXCEL (serial days) or ISO (only dates
+        such as 20240103). Strings may be numbers, ISO 8601 and its common variants, or email dates.
+    zone: The time zone of values that have none. The default is UTC.
     """
     column = plain(column)
     kind = column.type
@@ -111,7 +111,7 @@ def times_of(column: Column, unit: str = AUTO, zone: Zone | None = None) -> I64:
 
 
 def times_by_pattern(column: Column, pattern: TimePattern, zone: Zone | None = None) -> I64:
-    """As times_of, of text in a format of strptime."""
+    """Convert a column to times like times_of(), parsing strings with a strptime pattern."""
     if pt.is_timestamp(column.type) or pt.is_date(column.type):
         return times_of(column, zone=zone)
     return pattern.read(texts(column)[0], zone)
@@ -120,7 +120,7 @@ def times_by_pattern(column: Column, pattern: TimePattern, zone: Zone | None = N
 def _of_excel(column: Column, zone: Zone | None) -> I64:
     days = numbers_of(column).values
     times = times_of(column, ISO, zone)
-    # A cell holds no more than about a millisecond of them.
+    # Excel cells are only precise to about a millisecond.
     since_1970 = np.rint((days - _EXCEL_1970) * _MS_OF_DAY)
     rows = np.flatnonzero((since_1970 >= 0) & (since_1970 < LIMIT_US // 1_000))
     times[rows] = _localized(since_1970[rows].astype(np.int64) * 1_000, zone)
@@ -128,7 +128,7 @@ def _of_excel(column: Column, zone: Zone | None) -> I64:
 
 
 def _localized(times: I64, zone: Zone | None) -> I64:
-    """What clocks showed in a zone as times."""
+    """Convert local times in `zone` to UTC, leaving invalid times unchanged."""
     return times if zone is None else np.where(times < 0, times, zone.times_us(times))
 
 
@@ -141,7 +141,7 @@ def _of_words(column: Column, unit: str | tuple[int, int], zone: Zone | None = N
 
 
 def _of_counts(words: I64, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
-    """The times of whole numbers, int64[n]."""
+    """Convert integers (int64[n]) in the given unit to microseconds."""
     if isinstance(unit, str):
         if unit == AUTO:
             return _of_any_unit(words, zone)
@@ -166,7 +166,7 @@ def _of_any_unit(words: I64, zone: Zone | None) -> I64:
 
 
 def _by_unit(numbers: I64 | F64, unit: str) -> Iterator[tuple[str, Bool]]:
-    """The units of numbers, none below 0 but NO_TIME, and which numbers, bool[n], are in each."""
+    """Yield each unit with a mask of the non-negative numbers that are in that unit."""
     if unit != AUTO:
         yield unit, numbers >= 0
         return
@@ -175,7 +175,7 @@ def _by_unit(numbers: I64 | F64, unit: str) -> Iterator[tuple[str, Bool]]:
 
 
 def _with_dates(words: I64, times: I64, zone: Zone | None) -> I64:
-    """The times, but for numbers that are written dates."""
+    """Replace the times of integers that spell a date, such as 20240103."""
     long = words >= _FIRST_DAY * _SECONDS_OF_DAY
     days = np.where(long, words // _SECONDS_OF_DAY, words)
     rows = np.flatnonzero((days >= _FIRST_DAY) & (days <= _LAST_DAY))
@@ -205,7 +205,7 @@ def _of_floats(column: Column, unit: str, zone: Zone | None = None) -> I64:
     for name, mine in _by_unit(values, unit):
         many, few = UNITS[name]
         parts = np.flatnonzero(mine & (values != whole) & (times != NO_TIME))
-        if many > few:  # a part of a microsecond is none
+        if many > few:  # ignore fractions of a microsecond
             times[parts] = np.rint(values[parts] * many).astype(np.int64)
     return times
 
@@ -227,7 +227,7 @@ def _of_texts(column: Column, unit: str, zone: Zone | None) -> I64:
 
 
 def _of_other_texts(column: Column, unit: str, zone: Zone | None) -> I64:
-    """The times of text that is no whole number: each way to write one is tried on what is left."""
+    """Parse strings that are not integers, trying each format on those still unparsed."""
     if unit != ISO:
         try:
             return _of_floats(column.cast(pa.float64()), unit, zone)
@@ -256,7 +256,7 @@ def _of_other_texts(column: Column, unit: str, zone: Zone | None) -> I64:
 
 
 def _of_iso(column: Column, zone: Zone | None) -> I64:
-    """The times of ISO 8601 as Arrow reads it, with and without a zone."""
+    """Parse ISO 8601 strings, with or without a zone, using Arrow."""
     flags: Any = pc.and_(
         pc.match_substring_regex(column, _ZONE), pc.match_substring(column, ":")
     ).fill_null(False)
@@ -272,7 +272,7 @@ def _of_iso(column: Column, zone: Zone | None) -> I64:
 
 
 def _of_text(text: str, zone: Zone | None) -> int:
-    """The time of one text, by Python's readers of ISO 8601 and of mails; a zone may be named behind it."""
+    """Parse one ISO 8601 or email date, optionally followed by a zone name, using Python."""
     named = None if _HALF.fullmatch(text) else _NAMED_ZONE.fullmatch(text)
     meant = zone_in_text(named[2], zone) if named else zone
     if named and meant is None:

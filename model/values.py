@@ -1,7 +1,7 @@
-"""Columns of any type: the canonical texts of their values, and one type for several columns.
+"""Convert columns of any type to canonical strings, and unify the types of several columns.
 
-What a text means to an id, a number, a label or a time is said in model.fids, model.numbers, model.labels
-and model.times.
+model.fids, model.numbers, model.labels and model.times interpret the strings as IDs, numbers, labels and
+times.
 """
 
 from __future__ import annotations
@@ -22,23 +22,22 @@ if TYPE_CHECKING:
     from trilith.base.arrays import Bool
     from trilith.model.arrow import Column
 
-# A float64 holds every whole number up to here.
+# A float64 represents every integer up to this one.
 _EXACT = 1 << 53
-# Begins the bytes of what has no text: no UTF-8 text contains it.
+# Marks a value that has no string form. This byte never occurs in UTF-8.
 _NO_TEXT = b"\xff"
 SHOWN_CHARS = 100
 _FIRST_BEYOND_ASCII = 128
-# From here on looking for a byte beyond ASCII is cheaper than Arrow's validation.
+# Above this many values, scanning for non-ASCII bytes is cheaper than Arrow's validation.
 _MANY = 700
 _TIMESTAMPS = (pa.timestamp("ns"), pa.timestamp("us"), pa.timestamp("ms"), pa.timestamp("s"))
 
 
 def texts(column: Column) -> tuple[Column, Bool | None]:
-    """The canonical texts of a column: pa.string(), null for null; and which values have none.
+    """Return a column's canonical strings, and a bool[n] mask of the values that have none (or None).
 
-    The mask is bool[n], or None if every value has a text; a value without one is null. Bytes that are
-    not UTF-8 have none, nor have dates beyond the year 9999, lists of several values and objects. A list of one
-    value has the text of that value, and an empty list is null.
+    Invalid UTF-8, dates after the year 9999, multi-value lists and objects have no string and become null. A
+    one-element list converts like its element, and an empty list is null.
     """
     column = plain(column)
     kind = column.type
@@ -62,9 +61,9 @@ def texts(column: Column) -> tuple[Column, Bool | None]:
 
 
 def identifiers(column: Column) -> tuple[Column, Bool | None]:
-    """A column for model.fids: integers or text, plain or dictionary-encoded, that mean the same.
+    """Convert a column to the integers or strings that model.fids hashes, with a mask as in texts().
 
-    The mask is that of texts(). A dictionary stays one, since its distinct values are hashed once.
+    Dictionary encoding is preserved, so that each distinct value is hashed only once.
     """
     kind = column.type
     if pt.is_integer(kind) or pt.is_null(kind):
@@ -81,11 +80,10 @@ def identifiers(column: Column) -> tuple[Column, Bool | None]:
 
 
 def unified(columns: Sequence[Column]) -> list[Column]:
-    """Columns of any types as columns of one type, in order, with the meaning of every value kept.
+    """Cast columns to one common type without changing the meaning of any value, to concatenate chunks.
 
-    For readers that join chunks: columns of one type are returned as they are. Integers and floats
-    become the smallest type that holds all of them exactly; a list among scalars makes every scalar a
-    list of one; what has nothing else in common becomes its canonical text.
+    Integers and floats become a type that holds all values exactly. If any column has lists, scalars become
+    one-element lists. Columns with no other common type become canonical strings.
     """
     kinds = {column.type for column in columns}
     if len(kinds) <= 1:
@@ -104,7 +102,7 @@ def unified(columns: Sequence[Column]) -> list[Column]:
 
 
 def _common_type(kinds: set[pa.DataType], columns: Sequence[Column]) -> pa.DataType | None:
-    """The type to which all can be cast without a change of any value; None: there is only text."""
+    """Return a type that holds all values exactly, or None if only strings do."""
     if all(pt.is_integer(kind) for kind in kinds):
         wide = pa.uint64() if any(pt.is_uint64(kind) for kind in kinds) else pa.int64()
         candidates: tuple[pa.DataType, ...] = (wide, pa.int64())
@@ -131,7 +129,7 @@ def _is_exact(column: Column, kind: pa.DataType) -> bool:
 
 
 def _as_texts(columns: Sequence[Column]) -> list[Column]:
-    """Columns as their canonical texts; as bytes if a value has none, which stays unusable as such."""
+    """Convert columns to canonical strings, or to bytes with a marker if some value has no string."""
     found = [texts(column) for column in columns]
     if all(failed is None for _, failed in found):
         return [text for text, _ in found]
@@ -162,7 +160,7 @@ def _single_texts(column: Column) -> tuple[Column, Bool | None]:
 
 
 def _whole_numbers(column: Column) -> Column:
-    """Floats as int64 if all are whole numbers, as pandas writes integers with gaps; else their texts."""
+    """Convert floats to int64 if all are integers (as pandas stores nullable integers), else to strings."""
     wide: Any = column.cast(pa.float64())
     missing = np.isnan(wide.to_numpy(zero_copy_only=False))
     present = without(wide, missing) if missing.any() else wide
@@ -174,7 +172,7 @@ def _whole_numbers(column: Column) -> Column:
 
 
 def _each(column: Column, text: Callable[[Any], str | None]) -> Column:
-    """The column with each distinct value as text."""
+    """Convert a column to strings, calling `text` once per distinct value."""
     encoded: Any = column.dictionary_encode()
     distinct = pa.array([text(value) for value in encoded.dictionary.to_pylist()], pa.string())
     written: Column = distinct.take(encoded.indices)
@@ -182,7 +180,7 @@ def _each(column: Column, text: Callable[[Any], str | None]) -> Column:
 
 
 def _time_texts(column: Column) -> tuple[Column, Bool | None]:
-    """The texts of dates, times and timestamps; Arrow writes "<value out of range: ...>" for some."""
+    """Convert dates, times and timestamps to strings, and flag those that Arrow prints as out of range."""
     if pt.is_timestamp(column.type):
         column = column.cast(pa.timestamp(column.type.unit))
     written: Any = column.cast(pa.string())
@@ -195,9 +193,9 @@ def _time_texts(column: Column) -> tuple[Column, Bool | None]:
 
 
 def python_value(value: Any) -> Any:
-    """An Arrow scalar as a Python value; never raises.
+    """Convert an Arrow scalar to a Python value without ever raising.
 
-    What is not UTF-8 has its odd bytes escaped; a time that Python cannot hold is text with its number.
+    Invalid UTF-8 bytes are escaped. A time outside Python's range becomes a string with its raw number.
     """
     try:
         return value.as_py()
@@ -215,14 +213,14 @@ def python_value(value: Any) -> Any:
 
 
 def shown(value: Any) -> str:
-    """An Arrow scalar for people, in at most SHOWN_CHARS characters; never raises."""
+    """Format an Arrow scalar for display in at most SHOWN_CHARS characters, without ever raising."""
     found = python_value(value)
     text = found if isinstance(found, str) else repr(found)
     return text if len(text) <= SHOWN_CHARS else f"{text[: SHOWN_CHARS - 1]}…"
 
 
 def is_utf8(column: Column) -> bool:
-    """Whether every value of a string column is the text that its type promises."""
+    """Return whether every value of a string column is valid UTF-8."""
     if len(column) > _MANY:
         starts, text = text_buffers(column)
         used = text[starts[0] : starts[-1]]
@@ -236,7 +234,7 @@ def is_utf8(column: Column) -> bool:
 
 
 def _decoded(column: Column) -> tuple[Column, Bool | None]:
-    """Bytes as text, if they are UTF-8."""
+    """Decode a binary column as UTF-8, and return it with a mask of the failures (or None)."""
     try:
         text: Column = column.cast(pa.string())
     except pa.ArrowInvalid:

@@ -1,6 +1,6 @@
-"""Numbers as people write them: with a currency, as a percentage, with signs between thousands, in other digits.
+"""Parse human-formatted numbers: currencies, percentages, thousands separators and non-ASCII digits.
 
-Only what can be read in one way is read. "1,234" is 1234 to some and 1.234 to others, and "(5)" may be -5.
+Only unambiguous forms are parsed. "1,234" could mean 1234 or 1.234, and "(5)" could mean -5.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, Bool
     from trilith.model.arrow import Column
 
-# Minus, and the Arabic signs for decimals and between thousands.
+# The Unicode minus sign, and the Arabic decimal and thousands separators.
 _SIGNS = str.maketrans({"\u2212": "-", "\u066b": ".", "\u066c": ","})
 _CURRENCIES = "$€£¥₹₩₽₺₴₪₫฿"
-# No two parts of a pattern can take the same digit: else a long text that is almost a number would take its length squared.
+# No two parts of a pattern can match the same digit, which prevents quadratic backtracking.
 _PLAIN = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?")
 _OTHER_DIGITS = re.compile(r"[^\D0-9]")
-# Both signs stand in it, so that the last one is the decimal one.
+# If both separators occur, the last one is the decimal separator.
 _DOT_LAST = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}\.\d*")
 _COMMA_LAST = re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+,\d*")
-# What is a number to most, but one of two: 1,234 or 12 345 or (5).
+# Ambiguous numbers, such as 1,234 or 12 345 or (5).
 _DOUBTFUL = re.compile(r"\(?[+-]?\d+(?:[,' _\u00a0\u202f]\d+)*(?:\.\d*)?[-)]?")
 
 
 def numbers_written(column: Column) -> F64:
-    """The numbers of a string column, float64[n]; NaN for what is none beyond doubt."""
+    """Parse a string column of formatted numbers as float64[n], with NaN for invalid or ambiguous ones."""
     texts = column.to_pylist()
     read = {text: number_written(text) for text in set(texts) if text}
     return np.array([read.get(text) for text in texts], np.float64)
 
 
 def doubtful(column: Column, among: Bool) -> Bool:
-    """Which texts of some rows, bool[n], are numbers in one reading or another."""
+    """Return a mask of the rows in `among` (bool[n]) that hold an ambiguous number."""
     found = np.zeros(len(among), np.bool_)
     for row in np.flatnonzero(among).tolist():
         text = python_value(column[row])
@@ -47,7 +47,7 @@ def doubtful(column: Column, among: Bool) -> Bool:
 
 
 def number_written(text: str) -> float | None:
-    """The number that a text is, if it is one beyond doubt."""
+    """Parse a formatted number, or return None if it is invalid or ambiguous."""
     plain = _in_ascii(text)
     share = plain.endswith("%")
     sign = plain[:1] if plain[:1] in ("-", "+") else ""
@@ -71,13 +71,13 @@ def number_written(text: str) -> float | None:
 
 
 def is_doubtful(text: str) -> bool:
-    """Whether a text that is no number beyond doubt is one in some reading."""
+    """Return whether a string that number_written() rejected looks like an ambiguous number."""
     plain = _in_ascii(text).strip("%" + _CURRENCIES).strip()
     return _DOUBTFUL.fullmatch(plain) is not None
 
 
 def _in_ascii(text: str) -> str:
-    """The text with the digits of any script as 0 to 9; no others, such as those of powers and fractions."""
+    """Convert decimal digits of any script to ASCII. Superscripts and fractions are unchanged."""
     bare = text.strip().translate(_SIGNS)
     if bare.isascii():
         return bare

@@ -1,4 +1,4 @@
-"""Time zones that texts name: EDT, GMT+2, Europe/Berlin."""
+"""Resolve time zone names in strings, such as EDT, GMT+2 and Europe/Berlin."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from trilith.model.zones import Zone, zone_named
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# Hours ahead of UTC. Left out are names that several countries use for several times: AST, BST, CST, IST.
+# UTC offsets in hours. Ambiguous abbreviations (AST, BST, CST, IST) are omitted.
 _HOURS = [
     "UTC",
     "0",
@@ -99,14 +99,14 @@ _SECONDS: Mapping[str, int] = MappingProxyType(
     }
 )
 _OFFSET = re.compile(r"(?:UTC|GMT|UT)? ?([+-])(\d\d?)(?::?(\d\d))?", re.IGNORECASE)
-# What a text may name, for RE2 and for Python.
+# Matches a zone name, in both RE2 and Python.
 ZONE_NAME = r"(?:[A-Za-z]+/[A-Za-z_]+(?:[/-][A-Za-z_]+)*|(?:UTC|GMT|UT)? ?[+-]\d\d?(?::?\d\d)?|[A-Za-z]{1,5})"
 
 
 def zone_in_text(name: str, local: Zone | None) -> Zone | None:
-    """The zone that a text names; None: nobody can tell what is meant.
+    """Return the time zone with this name, or None if the name is unknown or ambiguous.
 
-    local: of names that have several meanings, it is that which this zone has for them.
+    local: The zone whose own abbreviations take precedence, which resolves ambiguous names.
     """
     if local is not None and name in local.abbreviations:
         return Zone.fixed(local.abbreviations[name])

@@ -1,4 +1,4 @@
-"""Time zones: what clocks show in them, and when, for whole columns."""
+"""Vectorized conversion between UTC and local time."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
 
 _SECOND_US = 1_000_000
-# Clocks change at most once in so long, and event times end in 2106.
+# A zone's offset changes at most once in this period, and event times end in 2106.
 _STEP_S = 4 * 86_400
 _LAST_S = 1 << 32
 
 
 class Zone:
-    """How far clocks are ahead of UTC, from 1970 on. For any thread.
+    """A time zone's UTC offsets from 1970 on. Thread-safe.
 
-    abbreviations: names that people write for the time of the zone, and the seconds that it is ahead then.
+    abbreviations: The zone's abbreviated names and their UTC offsets in seconds.
     """
 
     def __init__(
@@ -34,32 +34,32 @@ class Zone:
         offsets_s: Sequence[int],
         abbreviations: Mapping[str, int] = MappingProxyType({}),
     ) -> None:
-        """changes_s: when clocks change; offsets_s: of the time before the first change, and after each."""
+        """Build a zone from its transition times, and its offsets before the first and after each one."""
         self.abbreviations = abbreviations
         self._offsets_us = np.array(offsets_s, np.int64) * _SECOND_US
         self._changes_us = np.array(changes_s, np.int64) * _SECOND_US
-        # An hour that clocks repeat is its first run; one that they leave out goes by the clock before.
+        # A repeated hour means its first occurrence. A skipped hour uses the earlier offset.
         latest_us = np.maximum(self._offsets_us[1:], self._offsets_us[:-1])
         self._local_changes_us = self._changes_us + latest_us
 
     @classmethod
     def fixed(cls, ahead_s: int) -> Self:
-        """One whose clocks never change."""
+        """Return a time zone with a constant UTC offset."""
         return cls([], [ahead_s])
 
     def local_us(self, times_us: I64) -> I64:
-        """What clocks show, as microseconds since they showed 1970: int64[n]."""
+        """Convert UTC times to local times, both in microseconds since 1970 (int64[n])."""
         return times_us + self._offsets_us[np.searchsorted(self._changes_us, times_us, "right")]
 
     def times_us(self, local_us: I64) -> I64:
-        """When clocks showed this, in microseconds since the Unix epoch: int64[n]."""
+        """Convert local times to UTC times, both in microseconds since 1970 (int64[n])."""
         rows = np.searchsorted(self._local_changes_us, local_us, "right")
         return local_us - self._offsets_us[rows]
 
 
 @cache
 def zone_named(name: str) -> Zone:
-    """The zone that the IANA calls so, such as Europe/Berlin. Raises ValueError, which says what to change."""
+    """Return the IANA time zone with this name, such as Europe/Berlin. Raises ValueError if it is unknown."""
     try:
         zone = ZoneInfo(name)
     except (OSError, ValueError, LookupError) as error:
@@ -76,7 +76,7 @@ def zone_named(name: str) -> Zone:
 
 
 def _change(zone: ZoneInfo, before_s: int, after_s: int) -> int:
-    """The second at which clocks change between two times."""
+    """Find the second at which the zone's offset changes between two times."""
     ahead_s, _ = _shown(zone, before_s)
     while after_s - before_s > 1:
         middle_s = (before_s + after_s) // 2
@@ -88,7 +88,7 @@ def _change(zone: ZoneInfo, before_s: int, after_s: int) -> int:
 
 
 def _shown(zone: ZoneInfo, time_s: int) -> tuple[int, str]:
-    """How many seconds clocks are ahead, and what that time is called."""
+    """Return the zone's UTC offset in seconds and its abbreviation at a given time."""
     when = datetime.fromtimestamp(time_s, zone)
     return round((when.utcoffset() or timedelta()).total_seconds()), when.tzname() or ""
 
@@ -96,8 +96,11 @@ def _shown(zone: ZoneInfo, time_s: int) -> tuple[int, str]:
 def _unknown(name: str) -> str:
     known = sorted(available_timezones())
     if not known:
-        return f"this machine knows no time zones, {name} among them; install the package tzdata"
+        return (
+            f"cannot load time zone {name}: this machine has no time zone database; install the tzdata "
+            "package"
+        )
     close = get_close_matches(name, known, 1)
-    return f"there is no time zone {name!r}" + (
-        f"; did you mean {close[0]}?" if close else "; names are such as Europe/Berlin"
+    return f"unknown time zone {name!r}" + (
+        f"; did you mean {close[0]}?" if close else "; use an IANA name such as Europe/Berlin"
     )

@@ -1,4 +1,4 @@
-"""A replica as a Ray actor, which the fleet places, starts and watches."""
+"""The Ray actor that runs a replica. The fleet places, starts and monitors it."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ if TYPE_CHECKING:
 
 
 class ReplicaActor:
-    """The class for ray.remote. Needs a thread for each method, as stay() occupies one.
+    """A replica as a class for ray.remote. It needs a thread per method, because stay() blocks one.
 
-    make: makes the replica, in the actor's process.
+    make: Creates the replica in the actor's process.
     """
 
     def __init__(self, make: Callable[[], ReplicaProcess]) -> None:
         self._process = make()
 
     def run(self) -> ReplicaHeartbeat:
-        """Start the replica. Returns its first heartbeat. Raises serving.errors.ServerStartError."""
+        """Start the replica and return its first heartbeat. Raises serving.errors.ServerStartError."""
         self._process.start()
         return self._process.hello()
 
     def stay(self) -> None:
-        """Return once the replica has ended in order. If the process dies first, the call fails."""
+        """Block until the replica has shut down cleanly. The call fails if the process dies first."""
         self._process.wait()
 
     def stop(self) -> bool:
-        """End in order. Returns whether it ended in time."""
+        """Shut the replica down gracefully, and return whether it finished in time."""
         return self._process.stop()
 
     def hello(self) -> ReplicaHeartbeat:

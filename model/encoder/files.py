@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 DEFAULT_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
-# The same weights, for mirrors of the hub that keep a model's ONNX apart. The copy lacks the files of the recipe.
+# The same weights, for Hub mirrors that keep ONNX exports in a separate repository. It has no recipe files.
 _DEFAULT_COPY = "Xenova/all-MiniLM-L6-v2"
 _DEFAULT_RECIPE = Recipe(max_tokens=256, pooling=("mean",), steps=(normalized,))
 MODEL, TOKENIZER = "onnx/model.onnx", "tokenizer.json"
@@ -30,10 +30,10 @@ _EXTERNAL_DATA = f"{MODEL}?data"
 
 @dataclass(frozen=True, slots=True)
 class EncoderSpec:
-    """An encoder and the settings of model.features.vector.EncodedText.
+    """A sentence encoder and its settings, from model.features.vector.EncodedText.
 
-    folder: where a relative name begins. is_legacy: ignore the declared recipe, as the release that wrote the store did.
-    checksum: of the expected files and recipe; None: any will do.
+    folder: The base directory for a relative name. is_legacy: Ignore the declared recipe, as the release that
+        wrote the store did. checksum: The expected checksum of the files and recipe, or None to accept any.
     """
 
     name: str
@@ -51,12 +51,12 @@ class EncoderSpec:
 
     @contextmanager
     def blamed(self) -> Iterator[None]:
-        """Raise any failure to read or run the encoder as ModelError."""
+        """Re-raise any failure to load or run the encoder as ModelError."""
         try:
             yield
         except ModelError:
             raise
-        except Exception as error:  # the libraries raise plain ones
+        except Exception as error:  # the libraries raise plain Exception
             raise ModelError(
                 f"encoder {self.name} cannot be used: {error}; it needs {MODEL} and {TOKENIZER} of a sentence encoder"
             ) from error
@@ -64,7 +64,7 @@ class EncoderSpec:
 
 @dataclass(frozen=True, slots=True)
 class EncoderFiles:
-    """One version of an encoder on this machine. revision: its commit on the hub; None for a folder."""
+    """The local files of one encoder version. `revision` is its Hub commit, or None for a directory."""
 
     path: Path
     revision: str | None
@@ -73,7 +73,7 @@ class EncoderFiles:
 
 
 def encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
-    """Return the files of an encoder. A complete copy in the cache is used without a request. Raises ModelError."""
+    """Locate or download an encoder's files, preferring a complete cached copy. Raises ModelError."""
     if spec.is_folder:
         if spec.revision is not None:
             raise ModelError(
@@ -95,7 +95,7 @@ def encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
             return _read(spec, path, path.name)
     failure: object = "it is not in the cache"
     for source in sources if download else ():
-        logger.warning("downloading the encoder %s, once for this machine", source)
+        logger.warning("downloading the encoder %s; it will be cached on this machine", source)
         try:
             path = _download(hub, source, spec.revision)
         except Exception as error:  # noqa: BLE001  # of any HTTP library
@@ -104,7 +104,8 @@ def encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
             return _read(spec, path, path.name)
     at = "" if spec.revision is None else f" at revision {spec.revision}"
     raise ModelError(
-        f"encoder {spec.name} is not a folder, and cannot be downloaded{at}: {failure}; name a model or a folder with {MODEL} and {TOKENIZER}"
+        f"encoder {spec.name} is not a folder, and cannot be downloaded{at}: {failure}; specify a model "
+        f"or a folder that has {MODEL} and {TOKENIZER}"
     )
 
 

@@ -1,4 +1,4 @@
-"""Reads how an encoder makes one vector of a text, from the configuration files of sentence-transformers."""
+"""Read an encoder's preprocessing and pooling steps (its recipe) from sentence-transformers config files."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
 NEEDED_BY = "a feature of kind text"
-# For an encoder that declares no limit, and for the stores of releases that read none.
+# The token limit for encoders that declare none, and for stores from releases that ignored the limit.
 FALLBACK_TOKENS = 128
-# Unless the job sets max_tokens. Some encoders declare thousands, and one such text takes seconds.
+# The cap unless the job sets max_tokens. Some encoders allow thousands, which takes seconds per text.
 _MAX_TOKENS = 512
 
-# Each takes the vectors of the tokens, [tokens, size], and their positions, from 1.
+# Each function takes the token embeddings [tokens, size] and their 1-based positions.
 POOLINGS: Mapping[str, Callable[[Any, Any], Any]] = {
     "cls": lambda each, _: each[0],
     "max": lambda each, _: each.max(axis=0),
@@ -61,16 +61,16 @@ class Dense:
 
 
 def normalized(vector: F32) -> F32:
-    """Return the vector at length 1, or zeros for zeros."""
+    """Scale a vector to unit length. A zero vector stays zero."""
     return vector / max(np.float32(np.linalg.norm(vector)), np.float32(1e-12))
 
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """The steps before and after the ONNX model.
+    """An encoder's processing steps before and after its ONNX model.
 
-    pooling: keys of POOLINGS; empty if the encoder declares none. pools_prompt: whether the prompt's tokens count in the pooling.
-    steps: those after the pooling, each a Dense or normalized().
+    pooling: Keys of POOLINGS, or empty if none is declared. pools_prompt: Whether prompt tokens are pooled.
+    steps: The steps after pooling, each a Dense or normalized().
     """
 
     prompt: str = ""

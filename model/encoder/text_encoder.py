@@ -1,4 +1,4 @@
-"""Texts as vectors, by a sentence encoder in ONNX Runtime (Reimers and Gurevych 2019)."""
+"""Embed text with a sentence encoder in ONNX Runtime (Reimers and Gurevych 2019)."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A text is cut to so many characters for each token that counts, before it is tokenized.
+# Before tokenization, text is truncated to this many characters per allowed token.
 _CHARACTERS_PER_TOKEN = 16
-# Of the vectors that a process keeps; those used longest ago go.
+# The size of each process's LRU cache of embeddings.
 _CACHE_BYTES = 256 << 20
 # The output of an export that includes the pooling and the steps after it.
 _POOLED = "sentence_embedding"
 
 
 class TextEncoder:
-    """Encodes texts and caches their vectors. Thread-safe. size: of its vectors."""
+    """A thread-safe text encoder that caches its embeddings. `size` is the embedding dimension."""
 
     def __init__(self, spec: EncoderSpec, files: EncoderFiles) -> None:
         self._spec, self._recipe = spec, files.recipe
@@ -60,7 +60,8 @@ class TextEncoder:
         self._output = _POOLED if self._is_pooled else outputs[0]
         if not (self._is_pooled or files.recipe.pooling):
             logger.warning(
-                "encoder %s declares no pooling, so the mean of its tokens is used. If it needs another, add 1_Pooling/config.json",
+                "encoder %s declares no pooling, so mean pooling is used. To use another method, add "
+                "1_Pooling/config.json",
                 spec.name,
             )
         self._lock = threading.Lock()
@@ -69,7 +70,7 @@ class TextEncoder:
         if spec.max_tokens is not None:
             try:
                 self._encoded("a " * spec.max_tokens)
-            except Exception as error:  # ONNX Runtime raises plain ones
+            except Exception as error:  # ONNX Runtime raises plain Exception
                 raise ModelError(
                     f"encoder {spec.name} fails on a text of {spec.max_tokens} tokens; lower max_tokens"
                 ) from error
@@ -79,7 +80,7 @@ class TextEncoder:
         return sum(self._key(text) not in self._known for text in texts)
 
     def vector(self, text: str) -> F32:
-        """Return the vector of a text: float32[size], to be read only."""
+        """Return the embedding of a text as float32[size]. Do not modify the result."""
         key = self._key(text)
         found = self._known.get(key)
         if found is None:

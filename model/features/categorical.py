@@ -1,4 +1,4 @@
-"""Categorical features: one id per example, or several."""
+"""Categorical features, with one or several IDs per example."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 @section
 class Categorical(ValueFeature):
-    """One id for each example, from an integer, a text or a boolean."""
+    """A categorical feature with one ID per example, read from an integer, string or boolean column."""
 
     kind = "categorical"
     reads = "id"
@@ -48,8 +48,9 @@ class Categorical(ValueFeature):
         slot_prefix(self.name, self.slot)
 
     def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
-        """The fids, with the identities of model.fids: the text "12", a typed 12 and 12.0 are the same id; null and the
-        empty text are the missing id. Raises FeatureError for a missing column.
+        """Return the feature IDs. "12", 12 and 12.0 are the same ID, and null and "" are missing.
+
+        Raises FeatureError if the column is missing.
         """
         del done
         return FidColumn(self.identified(rows)[0])
@@ -61,7 +62,7 @@ class Categorical(ValueFeature):
 
 @section
 class MultiValued(ValueFeature):
-    """Any number of ids for each example, from a list, or from a text split at a separator."""
+    """A categorical feature with any number of IDs per example, read from a list or a delimited string."""
 
     kind = "multi_valued"
     reads = "values"
@@ -71,7 +72,7 @@ class MultiValued(ValueFeature):
     column: str
     slot: int
     separator: str | None = key(
-        "What separates the values of a text. null: the column has lists.",
+        "Delimiter between the values in a string. If null, the column must hold lists.",
         "|",
         min_length=1,
         default=None,
@@ -87,16 +88,16 @@ class MultiValued(ValueFeature):
     def meaning(self) -> dict[str, str]:
         settings = {"column": self.column, "pooling": self.pooling}
         if self.separator is not None:
-            # Without one it takes lists alone: it may become one that splits texts, and back.
+            # Omit an unset separator, so that a feature can gain or lose one without a reset.
             settings["separator"] = repr(self.separator)
         return settings
 
     def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
-        """The fids, of values as Categorical has them. Raises FeatureError for a missing column.
+        """Return the feature IDs of each example's values. Raises FeatureError if the column is missing.
 
-        Texts are split at the separator, in a list as well. Blanks around what is split are no part of it, and a text
-        that is a list of Python or JSON is that list (model.listed_texts). A scalar is a list of one. Missing and empty
-        values are dropped; an example may have no value. A repeated value counts each time.
+        Strings are split at the separator and stripped, also inside lists. Python and JSON list literals are
+        parsed (model.listed_texts), and a scalar is a list of one. Missing and empty values are dropped, so
+        an example may have none. Repeated values count each time.
         """
         del done
         fids, _, offsets = self._values(rows)
@@ -111,7 +112,7 @@ class MultiValued(ValueFeature):
         return self._values(rows)[:2]
 
     def _values(self, rows: Rows) -> tuple[U64, Column, I64]:
-        """The fids of all values, the values, and where each row's begin: int64[n + 1]."""
+        """Return the feature IDs of all values, the values, and the row offsets (int64[n + 1])."""
         column = rows.column(self.name, self.column)
         lists = lists_of(column)
         values, failed = identifiers(lists.values)
@@ -128,6 +129,6 @@ class MultiValued(ValueFeature):
         return fids, values, offsets
 
     def _reject(self, rows: Rows, offsets: I64, bad: Bool, problem: str) -> None:
-        """Reject the rows of some values, of which row i has those from offsets[i] on."""
+        """Reject the rows that contain a bad value. Row i's values start at offsets[i]."""
         at = np.searchsorted(offsets, np.flatnonzero(bad), side="right") - 1
         rows.reject(np.isin(np.arange(rows.size), at), self.name, self.column, problem)

@@ -1,4 +1,4 @@
-"""Features of the event time: hour of the day, day of the week."""
+"""Features derived from the event time: hour of day and day of week."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _EPOCH_WEEKDAY = 3  # 1970-01-01 was a Thursday; Monday is 0
 
 @section
 class _ClockFeature(FidFeature):
-    """What both features share: they read the event time only, at a fixed offset from UTC or as clocks of a zone show it.
+    """The base class of features of the local event time, in a time zone or at a fixed UTC offset.
 
-    Raises FeatureError.
+    Raises FeatureError for invalid settings.
     """
 
     reads = "time"
@@ -34,7 +34,8 @@ class _ClockFeature(FidFeature):
     name: str
     slot: int
     utc_offset_hours: float = key(
-        "Hours that local time is ahead of UTC all year. zone knows summer time.",
+        "Fixed offset of local time from UTC, in hours. To account for daylight saving time, use "
+        "`zone` instead.",
         5.5,
         gt=-24,
         lt=24,
@@ -42,7 +43,7 @@ class _ClockFeature(FidFeature):
     )
     table: str = DEFAULT_TABLE
     zone: str | None = key(
-        "Time zone whose clocks tell it, by its name in the IANA's list. null: utc_offset_hours does.",
+        "IANA name of the time zone that defines local time. If null, `utc_offset_hours` is used.",
         "Europe/Berlin",
         min_length=1,
         default=None,
@@ -52,9 +53,7 @@ class _ClockFeature(FidFeature):
         slot_prefix(self.name, self.slot)
         if self.zone is not None:
             if self.utc_offset_hours:
-                raise FeatureError(
-                    self.name, "has both zone and utc_offset_hours; keep one of them"
-                )
+                raise FeatureError(self.name, "set either zone or utc_offset_hours, not both")
             try:
                 zone_named(self.zone)
             except ValueError as error:
@@ -89,12 +88,12 @@ class HourOfDay(_ClockFeature):
 
 @section
 class DayOfWeek(_ClockFeature):
-    """The day of the event time, Monday to Sunday."""
+    """The day of the week of the event time, Monday to Sunday."""
 
     kind = "day_of_week"
 
     def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
-        """The fids, of the days 0 to 6."""
+        """Return the feature IDs of the weekdays, numbered 0 to 6."""
         del done
         days = (self._local_us(rows) // _DAY_US + _EPOCH_WEEKDAY) % 7
         return FidColumn(integer_fids(slot_prefix(self.name, self.slot), days))

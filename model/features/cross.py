@@ -1,4 +1,4 @@
-"""Crosses: one id for a combination of the ids of other features."""
+"""Feature crosses, which hash a combination of other features' IDs into one ID."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 
 @section
 class Cross(FidFeature):
-    """One id for a combination of other features' ids."""
+    """A feature cross, with one ID for each combination of other features' IDs."""
 
     kind = "cross"
     reads = "features"
 
     name: str
     of: tuple[Name, ...] = key(
-        "Names of the features that are combined.", ["device", "country"], min_length=2
+        "Names of the features to cross.", ["device", "country"], min_length=2
     )
     slot: int
     pooling: Pooling = pooling_key()
@@ -52,13 +52,13 @@ class Cross(FidFeature):
         for name in self.of:
             member = others.get(name)
             if member is None:
-                raise FeatureError(
-                    self.name, f"is a cross of {name!r}, but there is no such feature"
-                )
+                raise FeatureError(self.name, f"crosses the unknown feature {name!r}")
             if not isinstance(member, FidFeature) or member.members:
                 kind = type(member).__name__.lower()
                 raise FeatureError(
-                    self.name, f"is a cross of {name!r}, which is {kind}; cross features with ids"
+                    self.name,
+                    f"cannot cross {name!r}, which is a {kind} feature; cross only features that "
+                    "have their own IDs",
                 )
             if member.has_many:
                 multi.append(name)
@@ -73,7 +73,7 @@ class Cross(FidFeature):
         return self.crossed(done)
 
     def crossed(self, done: Mapping[str, FidColumn]) -> FidColumn:
-        """The fids, hashed from those of its members in their order: one for each id of that which has several."""
+        """Hash the members' feature IDs in order. A multi-valued member gives one result per value."""
         members = [done[name] for name in self.of]
         offsets = next((m.offsets for m in members if m.offsets is not None), None)
         prefix = slot_prefix(self.name, self.slot)

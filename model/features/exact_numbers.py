@@ -1,7 +1,7 @@
-"""The exact values of numeric attributes, which filters compare; the model's own input is transformed and rounded.
+"""Exact values of numeric attributes for filters, since the model's inputs are transformed and rounded.
 
-A number is a complex128. Its real part is the nearest float64, and its imaginary part is the remainder of a 64-bit integer
-that float64 cannot hold. NumPy orders complex numbers by their real part first, so they compare as the numbers do.
+A value is a complex128. The real part is the nearest float64, and the imaginary part is the remainder of a
+64-bit integer that float64 cannot hold. NumPy sorts by the real part first, so comparisons are exact.
 """
 
 from __future__ import annotations
@@ -49,9 +49,10 @@ def exact_numbers(column: Column, missing: MissingTexts) -> Exact:
 
 
 def packed(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
-    """Split numbers into two entries of 48 bits. inputs: what the model is given for each number.
+    """Split exact numbers into two 48-bit entries. `inputs` holds the model input of each number.
 
-    The second entry ends with a checksum of the first and of the input, because the three are stored in separate rows.
+    The second entry ends with a checksum of the first and of the input, because all three are in separate
+    rows.
     """
     bits = numbers.real.copy().view(np.uint64)
     high, remainders = bits >> np.uint64(16), (numbers.imag + _OFFSET).astype(np.uint64)
@@ -68,6 +69,6 @@ def unpacked(high: U64, low: U64, inputs: F32) -> Exact:
 
 
 def _checksum(high: U64, inputs: F32) -> U64:
-    """Return 20 bits."""
+    """Return a 20-bit checksum."""
     found: U64 = (high * _MIX ^ inputs.copy().view(np.uint32)) * _MIX >> np.uint64(44)
     return found

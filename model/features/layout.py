@@ -1,4 +1,4 @@
-"""The layout of features: all that a model knows of them."""
+"""The feature layout, which is all that a model needs to know about its features."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class FidField:
-    """A feature with fids. pooling: None: exactly one fid per example. target, longest: see FidFeature."""
+    """A categorical model input. `pooling` is None if it has one ID per example; see also FidFeature."""
 
     name: str
     slot: int
@@ -32,10 +32,10 @@ class FidField:
 
 @dataclass(frozen=True)
 class FeatureLayout:
-    """The features with fids, and the names of the dense inputs, in the order of the specification.
+    """A model's categorical fields and the names of its dense inputs, in specification order.
 
-    normalised: those of the dense inputs that models are given on a scale learned from the stream. counted: how many of them, the
-    last ones, are statistics. vectors: features of several inputs, which DenseFeature.inputs names.
+    normalised: The dense inputs that are quantile-normalized. counted: The number of trailing dense inputs
+        that are statistics. vectors: The features with several inputs, named by DenseFeature.inputs.
     """
 
     fields: tuple[FidField, ...]
@@ -46,7 +46,7 @@ class FeatureLayout:
 
     @cached_property
     def spans(self) -> Mapping[str, slice]:
-        """By feature, where its dense inputs lie."""
+        """The range of dense inputs of each feature, by feature name."""
         names = enumerate(self.numbers)
         begins = [at for at, name in names if name.partition("\t")[2] not in self.vectors]
         ends = pairwise([*begins, self.dense_width])
@@ -54,12 +54,12 @@ class FeatureLayout:
 
     @property
     def has_derived(self) -> bool:
-        """Whether a model with embeddings computes some for each example (model.models.derived)."""
+        """Whether the model computes per-example embeddings from vectors or attention (model.models.derived)."""
         return bool(self.vectors) or any(field.is_attended for field in self.fields)
 
     @property
     def things(self) -> int:
-        """How many things an example says of itself. Statistics say one, in many ways."""
+        """The number of features per example, counting all statistics as one."""
         return len(self.fields) + len(self.spans) - self.counted + bool(self.counted)
 
     @property
@@ -67,13 +67,13 @@ class FeatureLayout:
         return len(self.numbers)
 
     def parts(self, dim: int) -> Parts:
-        """What the inputs [a vector of dim for each field | dense inputs] of a layer belong to."""
+        """Return the feature name and width of each part of a layer input [embeddings | dense inputs]."""
         vectors = ((field.name, dim) for field in self.fields)
         return (*vectors, *((name, 1) for name in self.numbers))
 
     @property
     def tables(self) -> dict[str, tuple[str, ...]]:
-        """Table -> names of the features in it, both in order of appearance."""
+        """The names of the features in each table, both in order of appearance."""
         named: dict[str, tuple[str, ...]] = {}
         for one in self.fields:
             named[one.table] = (*named.get(one.table, ()), one.name)

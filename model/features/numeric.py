@@ -1,4 +1,4 @@
-"""Numeric features: a dense input, or an id for the bucket of a number."""
+"""Numeric features, either as a dense input or bucketized into an ID."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ if TYPE_CHECKING:
 
 Transform = Literal["none", "log1p", "signed_log1p", "sqrt"]
 Buckets = Literal["log2", "criteo"]
-# What float32 can hold, and still take a step from.
+# The range that float32 can hold with headroom for an update.
 _Number = Annotated[float, bounded(ge=-1e30, le=1e30)]
 
-# The largest dense input. Its product with a weight of a thousand is the largest gradient that shards
-# take (ps.gradients.GRADIENT_LIMIT); one beyond it would cost the whole batch.
+# The largest dense input. Times a weight of 1,000, it reaches the largest gradient that shards accept
+# (ps.gradients.GRADIENT_LIMIT). A larger input would get the whole batch rejected.
 LARGEST_INPUT = 1e12
-# The same for one that is normalised: its quantiles are pushed like gradients.
+# The limit for normalized inputs, whose quantiles are pushed like gradients.
 _LARGEST_NUMBER = 1e14
-# Below this, log1p has no number, or soon none: normalised features go on from here with their own logarithm.
+# log1p diverges near here, so normalized features continue below this with a mirrored logarithm.
 _LOG1P_EDGE = -0.999
 # This many significant digits tell any two float32 apart.
 _FLOAT32_DIGITS = 9
-# What takes numbers that a transform has no number for.
+# Advice for values outside a transform's domain.
 _FOR_ALL = {"log1p": "; signed_log1p takes it", "sqrt": "; signed_log1p takes it"}
 _TWO_READINGS = "is a number with two readings, such as 1,234 or (5); write 1234, 1.234 or -5"
 # The largest magnitude of a bucket number, so that it fits an integer identity.
@@ -51,11 +51,10 @@ _LARGEST_BUCKET = 2.0**47
 
 @section
 class Numeric(DenseFeature):
-    """A number. It has no rows.
+    """A numeric feature, given to the model as a dense input without an embedding.
 
-    Without mean and scale its scale is learned from the stream: the model is given its place among all numbers
-    of its column, as a normal score, so that units, outliers, ids and timestamps do no harm. With one of them
-    it is given (transform(x) - mean) / scale.
+    By default, it is quantile-normalized from the stream, so units, outliers, IDs and timestamps do no harm.
+    If `mean` or `scale` is set, the input is (transform(x) - mean) / scale instead.
     """
 
     kind = "numeric"
@@ -64,29 +63,31 @@ class Numeric(DenseFeature):
     name: str
     column: str
     transform: Transform = key(
-        "What is done to the number first. signed_log1p takes negative numbers as well.",
+        "Transform applied to the value before scaling. `signed_log1p` also accepts negative values.",
         "log1p",
         default="none",
     )
     mean: _Number | None = key(
-        "Subtracted from the transformed number. null: 0 with a scale, else learned.",
+        "Mean to subtract from the transformed value. If null, it is 0 when `scale` is set; otherwise "
+        "the scaling is learned.",
         3.2,
         default=None,
     )
     scale: float | None = key(
-        "What the difference is divided by: the usual deviation. null: 1 with a mean, else learned.",
+        "Divisor for the centered value, usually its standard deviation. If null, it is 1 when `mean` "
+        "is set; otherwise the scaling is learned.",
         1.5,
         ge=1e-30,
         le=1e30,
         default=None,
     )
     missing: _Number | None = key(
-        "Number in place of a missing one. null: the middle, where the scale is learned; else the record is "
-        "quarantined.",
+        "Number to use when the value is missing. If null, the median is used when the scaling is "
+        "learned; otherwise the record is quarantined.",
         0,
         default=None,
     )
-    # Whether the scale is learned. Without it mean and scale are 0 and 1 where they are None.
+    # Whether the scaling is learned. If not, mean defaults to 0 and scale to 1.
     normalised: bool = False
     attribute_of: Name | None = attribute_key()
 
@@ -94,13 +95,13 @@ class Numeric(DenseFeature):
         if self.attribute_of is not None and self.missing is None and not self.normalised:
             raise FeatureError(
                 self.name,
-                f"is an attribute of {self.attribute_of!r} on a scale of its own; say what it is where nothing is known (missing: 0), or "
-                "leave mean and scale out",
+                f"is an attribute of {self.attribute_of!r} with fixed scaling, so it needs a default; "
+                "set one (such as missing: 0), or remove mean and scale",
             )
         if self.transform not in get_args(Transform):
             raise FeatureError(
                 self.name,
-                f"there is no transform {self.transform!r}; use {', '.join(get_args(Transform))}",
+                f"unknown transform {self.transform!r}; use {', '.join(get_args(Transform))}",
             )
         if self.mean is not None and not math.isfinite(self.mean):
             raise FeatureError(self.name, f"mean {self.mean} is not a finite number")
@@ -135,7 +136,7 @@ class Numeric(DenseFeature):
         return settings
 
     def meaning(self) -> dict[str, str]:
-        # What stands in for a missing number changes no weight's meaning.
+        # The default for missing values does not change what any weight means.
         if self.normalised:
             return {"column": self.column, "scale": "learned"}
         return {
@@ -147,20 +148,19 @@ class Numeric(DenseFeature):
 
     @property
     def unknown(self) -> float:
-        # NaN stands for the middle of all.
+        # NaN maps to the median.
         return math.nan if self.normalised else 0.0
 
     def extract(self, rows: Rows) -> F32:
-        """The values, float32[n], computed in float64; 0 for rejected rows. Raises FeatureError for a missing column.
+        """Return the inputs as float32[n], 0 for rejected rows. Raises FeatureError for a missing column.
 
-        A row without a value is rejected if there is no `missing`, and what is not a number, infinite, or beyond
-        LARGEST_INPUT after the transform. If the scale is learned, a row without a value has NaN, which stands for
-        the middle, and any finite value is taken, also one that the transform has no number for: what counts is its
-        place among all others, which is below them.
+        With fixed scaling, a row is rejected if its value is invalid, infinite, above LARGEST_INPUT after
+        scaling, or missing without a default. With learned scaling, a missing value is NaN (the median), and
+        any finite value is accepted. Values below the transform's domain rank below all others.
         """
         numbers = rows.numbers(self.name, self.column)
         found = self._bounded(rows, numbers) if self.normalised else self._scaled(rows, numbers)
-        # What is not said is filled in by model.features.attributes.
+        # model.features.attributes fills in the missing values.
         return (
             found
             if self.attribute_of is None
@@ -169,11 +169,10 @@ class Numeric(DenseFeature):
 
     @property
     def without(self) -> float:
-        """The input where there is no number, and nobody knows one."""
         return self.unknown if self.missing is None else float(self._input(np.array(self.missing)))
 
     def estimated(self, inputs: F32) -> F64:
-        """Return for each input the number with the fewest digits that gives it. NaN stays NaN."""
+        """Invert model inputs to the raw values with the fewest digits that produce them. NaN stays NaN."""
         with np.errstate(all="ignore"):
             scaled = inputs.astype(np.float64) * (self.scale or 1.0) + (self.mean or 0.0)
             found = near = self._untransformed(scaled)
@@ -197,7 +196,7 @@ class Numeric(DenseFeature):
         return np.copysign(sizes, values)
 
     def _scaled(self, rows: Rows, numbers: Numbers) -> F32:
-        """Numbers as they are."""
+        """Return the inputs of a feature with fixed scaling."""
         out = self._input(numbers.values)
         good = np.abs(out) <= LARGEST_INPUT  # False for NaN
         if good.all():
@@ -210,7 +209,7 @@ class Numeric(DenseFeature):
         return np.where(good, out, np.float32(0))
 
     def _bounded(self, rows: Rows, numbers: Numbers) -> F32:
-        """Any size of number does: what is beyond the bound has the place of the bound."""
+        """Return the inputs of a feature with learned scaling, clipping very large values."""
         values = numbers.values
         if self.missing is not None:
             values = np.where(numbers.missing, self.missing, values)
@@ -230,7 +229,7 @@ class Numeric(DenseFeature):
             return values.astype(np.float32)
 
     def _transformed(self, values: F64) -> F64:
-        """The transform; of a normalised feature one that rises over all numbers, so that each keeps its place."""
+        """Apply the transform. For a normalized feature, it is extended to be monotonic over all numbers."""
         if self.transform == "signed_log1p":
             return np.copysign(np.log1p(np.abs(values)), values)
         if self.transform == "none":
@@ -246,7 +245,7 @@ class Numeric(DenseFeature):
 
 @section
 class Bucketised(FidFeature):
-    """One id for each example: the bucket that a number falls into. Give boundaries or buckets."""
+    """A number converted to the ID of its bucket. Set either `boundaries` or `buckets`."""
 
     kind = "bucketised"
     reads = "number"
@@ -255,11 +254,11 @@ class Bucketised(FidFeature):
     column: str
     slot: int
     boundaries: tuple[_Number, ...] | None = key(
-        "Where a bucket ends and the next begins, rising.", [15, 30, 60], min_length=1, default=None
+        "Bucket boundaries, in increasing order.", [15, 30, 60], min_length=1, default=None
     )
     buckets: Buckets | None = key(
-        "Buckets that grow with the number. log2: one for each power of 2; criteo: the square of its logarithm, as "
-        "is usual for the Criteo logs.",
+        "Logarithmic bucketing scheme. `log2` makes one bucket per power of 2. `criteo` uses the "
+        "squared logarithm, as is usual for the Criteo dataset.",
         "log2",
         default=None,
     )
@@ -268,10 +267,12 @@ class Bucketised(FidFeature):
     def __post_init__(self) -> None:
         slot_prefix(self.name, self.slot)
         if (self.boundaries is None) == (self.buckets is None):
-            raise FeatureError(self.name, "give either boundaries or buckets")
+            raise FeatureError(self.name, "set exactly one of boundaries and buckets")
         if self.buckets is not None and self.buckets not in get_args(Buckets):
             raise FeatureError(
-                self.name, f"no buckets {self.buckets!r}; there are {', '.join(get_args(Buckets))}"
+                self.name,
+                f"unknown bucketing scheme {self.buckets!r}; use one of "
+                f"{', '.join(get_args(Buckets))}",
             )
         if self.boundaries is not None:
             edges = np.asarray(self.boundaries, np.float64)
@@ -288,9 +289,9 @@ class Bucketised(FidFeature):
         return {"column": self.column, "buckets": self.buckets or f"[{edges}]"}
 
     def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
-        """The fids. Raises FeatureError for a missing column.
+        """Return the bucket IDs. Missing values get the missing ID; invalid or infinite ones are rejected.
 
-        A missing number has the missing id. Rejected: what is not a number, and infinities.
+        Raises FeatureError if the column is missing.
         """
         del done
         numbers = rows.numbers(self.name, self.column)
@@ -304,11 +305,10 @@ class Bucketised(FidFeature):
         return FidColumn(fids)
 
     def _bucket(self, values: F64) -> I64:
-        """Bucket numbers of finite values, int64[n].
+        """Return the bucket numbers (int64[n]) of finite values.
 
-        Bucket i of boundaries holds boundaries[i - 1] <= x < boundaries[i]. log2: floor(log2(1 + |x|)) with the sign of
-        x. criteo: floor(log(x)^2) + 3 for x above 2, else floor(x) (the recipe of the winners of the Criteo challenge,
-        Juan et al. 2014).
+        With boundaries, bucket i holds boundaries[i - 1] <= x < boundaries[i]. log2 is floor(log2(1 + |x|))
+        with the sign of x. criteo is floor(log(x)^2) + 3 for x > 2, else floor(x) (Juan et al. 2014).
         """
         if self.boundaries is not None:
             return np.searchsorted(self.boundaries, values, side="right").astype(np.int64)
@@ -323,7 +323,7 @@ class Bucketised(FidFeature):
 def _reject(
     feature: str, column: str, rows: Rows, numbers: Numbers, bad: Bool, instead: str = ""
 ) -> None:
-    """Reject rows, bool[n], each for the first of these reasons that holds. instead: of the transform."""
+    """Reject the rows in `bad` with the first reason that applies. `instead` is advice on the transform."""
     if numbers.unreadable is not None:
         unreadable = bad & numbers.unreadable
         if unreadable.any():

@@ -1,4 +1,4 @@
-"""The rows of one extraction: raw columns, what they mean, and the reasons of rejections."""
+"""Typed access to raw columns during feature extraction, with the reasons for rejected rows."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ NOT_TEXT = "is bytes that are not UTF-8, an object, or a date beyond the year 99
 _SEVERAL = "holds several values where one is needed; a multi_valued feature takes them"
 
 
-# The problem of a value that is not there.
+# The rejection reason for a missing value.
 MISSING = "is missing"
 
 
 class Rejection(NamedTuple):
-    """Why a row cannot be used: for whom, the column whose value is to blame, and what is wrong with it."""
+    """The reason a row was rejected: the feature, the offending column, and the problem with its value."""
 
     feature: str
     column: str
@@ -38,21 +38,21 @@ class Rejection(NamedTuple):
 
     @property
     def reason(self) -> str:
-        """One of few texts, without the value, so that reasons can be counted."""
+        """The reason as a string. It omits the value, so that equal reasons can be counted."""
         subject = _SUBJECTS.get(self.feature, f"feature {self.feature!r}:")
         return f"{subject} {self.column!r} {self.problem}"
 
     @property
     def is_missing(self) -> bool:
-        """Whether there is no value at all."""
+        """Whether the row was rejected for a missing value."""
         return self.problem == MISSING
 
 
 class Rows:
-    """The rows of one extraction: n rows, or the single row that n candidates share.
+    """The input rows of one feature extraction, and the rejections collected for them by row number.
 
-    columns: the raw record batch. event_ts_us: int64[n]. missing: the texts that stand for no value. shared: one row
-    of further columns, which holds for all. An object is for one extraction: it collects the rejections, by row number.
+    columns: The raw record batch, with n rows or a request's one context row. event_ts_us: int64[n].
+    missing: The missing-value markers. shared: One row of further columns that applies to all rows.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Rows:
         self._numbers: dict[str, Numbers] = {}
 
     def aside(self) -> Rows:
-        """The same rows, with rejections of their own."""
+        """Return a view of the same rows that collects its rejections separately."""
         other = Rows(self._columns, self.event_ts_us, self.missing, self._shared)
         other._numbers = self._numbers
         return other
@@ -82,28 +82,28 @@ class Rows:
         return column in self._index
 
     def column(self, feature: str, name: str) -> Column:
-        """A raw column. Raises FeatureError if there is no column of that name."""
+        """Return a raw column. Raises FeatureError if it does not exist."""
         at = self._index.get(name)
         if at is None and self._shared is not None and name in self._in_shared:
             return take(self._shared.column(name), np.zeros(self.size, np.int64))
         if at is None:
             there = ", ".join(self._index) or "no columns"
-            raise FeatureError(feature, f"column {name!r} is missing; there are {there}")
+            raise FeatureError(feature, f"column {name!r} is missing; the data has {there}")
         return self._columns.column(at)
 
     def optional(self, feature: str, name: str) -> Column | None:
-        """A column with one value a row, as scalars() has it; None: there is none, or it holds nothing."""
+        """Return scalars() of a column, or None if the column is absent or has the null type."""
         return self.scalars(feature, name) if self.says(name) else None
 
     def says(self, name: str) -> bool:
-        """Whether there is such a column, of a type that can hold something."""
+        """Return whether the column exists and has a type other than null."""
         is_there = name in self or name in self._in_shared
         return is_there and not pt.is_null(self.column(name, name).type)
 
     def scalars(self, feature: str, name: str) -> Column:
-        """A column with one value a row: a list of one is its value; a row with several is rejected.
+        """Return a column with one value per row, unwrapping one-element lists and rejecting longer ones.
 
-        Raises FeatureError if there is no column of that name.
+        Raises FeatureError if the column does not exist.
         """
         column = self.column(feature, name)
         if not is_list(column.type):
@@ -115,23 +115,23 @@ class Rows:
         return take(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1))
 
     def identifiers(self, feature: str, name: str) -> Column:
-        """A column for model.fids, one value a row; a row without a usable one is rejected."""
+        """Return a single-valued column ready for model.fids, rejecting rows with invalid values."""
         column, failed = identifiers(self.scalars(feature, name))
         if failed is not None:
             self.reject(failed, feature, name, NOT_TEXT)
         return column
 
     def numbers(self, feature: str, name: str) -> Numbers:
-        """A column as float64, one value a row."""
+        """Return a single-valued column as float64."""
         numbers = self._numbers.get(name)
         if numbers is None:
             numbers = self._numbers[name] = numbers_of(self.scalars(feature, name), self.missing)
         return numbers
 
     def reject(self, bad: Bool, feature: str, column: str, problem: str) -> None:
-        """Reject rows, bool[n], for the value of a column; a row keeps its first reason.
+        """Reject the rows in `bad` (bool[n]) because of a column's value. A row keeps its first reason.
 
-        problem: what is wrong, without the value itself: reasons are counted.
+        problem: A description that omits the value itself, because reasons are counted.
         """
         rows = np.flatnonzero(bad).tolist()
         if not rows:
@@ -142,7 +142,7 @@ class Rows:
 
 
 def _several(name: str, values: Column) -> str:
-    """What to do about a column of lists: some are maps, of which one entry is meant."""
+    """Return the rejection reason for a list column, with advice if it looks like a map."""
     if pt.is_struct(values.type) or (
         pt.is_string(values.type) and str(python_value(values[0])).startswith("{")
     ):

@@ -1,4 +1,4 @@
-"""A history, pooled by how well each of its entries fits what is shown; see model.kernels.attention."""
+"""Attention pooling of a history by each item's relevance to the candidate; see model.kernels.attention."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 
 class Attention:
-    """A model.models.derived.Derivation, which begins as the mean."""
+    """Attention pooling of one history field (a model.models.derived.Derivation). It starts as the mean."""
 
     def __init__(self, field: FidField, width: int, lead: int) -> None:
-        """width: of rows; lead: how many of their floats come before the vector."""
+        """Set up for rows of `width` floats, of which `lead` precede the embedding."""
         self.name = field.name
         self._field = field
         self._target = field.target or ""
@@ -79,7 +79,7 @@ class Attention:
         return rows, self._width, self._lead, targets, entries, offsets_of(inputs, self.name)
 
     def _kept(self, inputs: Inputs) -> tuple[F32, F32]:
-        """What forward leaves for backward."""
+        """Return the buffers in which forward() saves its activations for backward()."""
         entries = len(inputs.batch.columns[self.name].fids)
         units = self._scratch.matrix("units", entries, UNITS)
         return units.reshape(-1), self._scratch.matrix("shares", entries, 1).reshape(-1)

@@ -1,8 +1,7 @@
-"""The exactness probe: a model whose gradient is -1 for every occurrence of every fid.
+"""A test model whose gradient is -1 for every occurrence of a feature ID, to verify exactly-once training.
 
-With SGD of learning rate 1 the weight of a fid equals the number of its occurrences in the stream,
-exactly, up to 2^24, where float32 stops counting. Fault tests compare the two after processes were
-killed and batches replayed. Every logit is zero.
+With SGD at learning rate 1, an ID's weight equals its number of occurrences, exactly up to 2^24. Fault tests
+compare the two after killing processes and replaying batches. Every logit is zero.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Counting:
-    """Rows of one float that starts at zero; no dense variables."""
+    """A model whose single weight per ID counts that ID's occurrences. It has no dense variables."""
 
     def __init__(self, layout: FeatureLayout) -> None:
         del layout
@@ -48,7 +47,7 @@ class Counting:
         return np.zeros(inputs.batch.size, np.float32)
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Minus the counts; dlogits is ignored."""
+        """Return the negated occurrence counts as row gradients, ignoring dlogits."""
         del dlogits
         inputs, _ = self._pending.take()
         rows = {
@@ -60,7 +59,7 @@ class Counting:
 
 @section
 class CountingModel(ModelOptions):
-    """The exactness probe: counts occurrences, predicts nothing."""
+    """A test model that counts ID occurrences to verify exactly-once training. It makes no predictions."""
 
     is_linear = True
     needs_ids = False

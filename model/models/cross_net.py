@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 
 class CrossNet:
-    """x_{i+1} = x_0 * (x_i @ W_i + b_i) + x_i, with W_i = V_i @ U_i if a rank is given.
+    """DCN-v2 cross layers: x_{i+1} = x_0 * (x_i @ W_i + b_i) + x_i, with W_i = V_i @ U_i if a rank is given.
 
-    Variables: {name}.{i}.weight [D, D], or {name}.{i}.v [D, rank] and {name}.{i}.u [rank, D];
-    {name}.{i}.bias [D]. parts: what the D inputs belong to, see DenseShape.
+    The variables are {name}.{i}.bias [D] and either {name}.{i}.weight [D, D], or {name}.{i}.v [D, rank] and
+    {name}.{i}.u [rank, D]. `parts` names the features of the D inputs; see DenseShape.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class CrossNet:
         self._inputs: list[F32] = []
 
     def dense_shapes(self) -> dict[str, DenseShape]:
-        """The variables, by name; the initial scales keep the variance through each product."""
+        """Return the variables' shapes by name, with initial scales that preserve the variance."""
         shapes: dict[str, DenseShape] = {}
         width, rank, parts = self._width, self._rank, self._parts
         for i in range(self._layers):
@@ -57,7 +57,7 @@ class CrossNet:
         return shapes
 
     def forward(self, x0: F32, dense: Mapping[str, F32]) -> F32:
-        """float32[n, D], in scratch memory; x0 must not change before backward."""
+        """Return the output (float32[n, D]) in scratch memory. x0 must not change before backward()."""
         self._inputs = [x0]
         for i in range(self._layers):
             x = self._inputs[-1]
@@ -83,9 +83,9 @@ class CrossNet:
         return x
 
     def backward(self, dout: F32, dense: Mapping[str, F32], grads: dict[str, F32]) -> F32:
-        """The gradient by x0, in scratch memory; puts the variables' summed gradients into grads.
+        """Return the gradient of x0 in scratch memory, and put the variables' summed gradients in `grads`.
 
-        dout: float32[n, D], the gradient by the output; overwritten.
+        dout: float32[n, D], the gradient of the output. It is overwritten.
         """
         x0 = self._inputs[0]
         dx0 = self._scratch.matrix(f"{self._name}.dx0", *x0.shape)

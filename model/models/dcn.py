@@ -1,4 +1,4 @@
-"""DCN-v2: explicit feature crosses beside or beneath an MLP (Wang et al. 2021, section 3)."""
+"""DCN-v2: explicit feature crosses in parallel with or below an MLP (Wang et al. 2021, section 3)."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ _OUT_CROSS = "cross.out.weight"
 
 
 class Dcn:
-    """x0 = [embeddings | dense inputs]; crosses of x0, and an MLP over x0 or over the crosses.
+    """The DCN-v2 model over x0 = [embeddings | dense inputs]. A row is just an embedding.
 
-    parallel: logit = w_c . cross(x0) + w_d . mlp(x0); stacked: logit = w_d . mlp(cross(x0)). The
-    dense inputs and a bias are added linearly, as in the other models. Rows are [v].
+    parallel: logit = w_c . cross(x0) + w_d . mlp(x0). stacked: logit = w_d . mlp(cross(x0)).
+    As in the other models, a bias and a linear term of the dense inputs are added.
     """
 
     def __init__(
@@ -62,23 +62,20 @@ class Dcn:
         self._scratch = Scratch()
         self._parts = layout.parts(dim)
         self._cross = CrossNet("cross", self._parts, cross_layers, rank, self._scratch)
-        # Crossed inputs are others, though as many: weights learned for the ones do not fit the others.
+        # Rename the crossed inputs, so that weights trained on the plain inputs are not reused for them.
         crossed = tuple((f"crossed\t{name}", extent) for name, extent in self._parts)
         self._mlp = Mlp("mlp", self._parts if self._parallel else crossed, hidden, self._scratch)
         self._pending: Pending[tuple[F32, F32]] = Pending()
 
     @property
     def row_width(self) -> int:
-        """A vector."""
         return self._embedding.row_width
 
     @property
     def leading_zeros(self) -> int:
-        """0: the whole vector has random initial values."""
         return 0
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """linear, the variables of the cross layers and of the MLP, and their output vectors."""
         top = self._mlp.out_width
         shapes = {
             LINEAR: linear_shape(self._layout),
@@ -113,7 +110,6 @@ class Dcn:
         return logits + crossed @ given.dense[_OUT_CROSS][:, None] if self._parallel else logits
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Row and dense gradients of the last forward pass."""
         inputs, (crossed, deep) = self._pending.take()
         grads = {LINEAR: linear_gradient(dlogits, inputs.batch.dense)}
         summed = {_OUT_DEEP: dlogits @ deep}
@@ -137,7 +133,7 @@ class Dcn:
 
 @section
 class DcnModel(ModelOptions):
-    """DCN-v2: cross layers and an MLP."""
+    """DCN-v2 (Deep & Cross Network), which combines explicit cross layers with an MLP."""
 
     has_layers = True
     pools = True
@@ -146,12 +142,13 @@ class DcnModel(ModelOptions):
     hidden: Widths = hidden_key()
     cross_layers: int = key("Number of cross layers.", 3, ge=1, le=MOST_LAYERS, default=2)
     rank: Width | None = key(
-        "Rank of the matrices of cross layers, which are cheaper the lower it is. null: full matrices.",
+        "Rank of the cross layers' weight matrices. Lower ranks are cheaper. If null, full-rank "
+        "matrices are used.",
         32,
         default=None,
     )
     structure: Structure = key(
-        "Whether the MLP is beside the cross layers or on top of them.",
+        "Whether the MLP runs in parallel with the cross layers or is stacked on top of them.",
         "stacked",
         default="parallel",
     )

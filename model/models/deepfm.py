@@ -1,4 +1,4 @@
-"""DeepFM: a factorisation machine and an MLP over the same embeddings (Guo et al. 2017)."""
+"""DeepFM: a factorization machine and an MLP that share embeddings (Guo et al. 2017)."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
 
 _OUT = "mlp.out.weight"
-# Callers send the same features in the same place, but nothing makes them.
+# Bounds the cache of field orders. Clients usually use one order, but nothing enforces that.
 _MOST_ORDERS = 64
 
 
 class DeepFm:
-    """logit = FM + w . MLP([embeddings | dense inputs]).
+    """The DeepFM model: logit = FM + w . MLP([embeddings | dense inputs]).
 
-    Rows are [w | v] as in the FM. The bias is linear[0]; the output of the MLP has none of its own.
+    A row is [weight | embedding], as in the FM. The only output bias is linear[0].
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, hidden: Sequence[int]) -> None:
@@ -49,12 +49,11 @@ class DeepFm:
         self._mlp = Mlp("mlp", layout.parts(dim), hidden, self._scratch, self._product)
         self._pending: Pending[tuple[I64, F32, F32, F32]] = Pending()
         self._packed = self._mlp.packed(_OUT)
-        # By the order in which requests have the fields.
+        # The MLP's input mapping for each field order seen in requests.
         self._lines: dict[bytes, I64] = {}
 
     @property
     def row_width(self) -> int:
-        """A weight and a vector."""
         return 1 + self._dim
 
     @property
@@ -62,12 +61,11 @@ class DeepFm:
         return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """linear: float32[1 + dense_width], the MLP's, and mlp.out.weight: float32[last hidden]."""
         top = self._mlp.out_width
         return {
             LINEAR: linear_shape(self._layout),
             **self._mlp.dense_shapes(),
-            # From zero the model begins as the FM: the MLP adds nothing before it has learned something.
+            # Start at zero, so that the model begins as a plain FM.
             _OUT: DenseShape((top,)),
         }
 
@@ -75,7 +73,6 @@ class DeepFm:
         return self.forward_layered(inputs).logits
 
     def forward_layered(self, inputs: Inputs) -> Layered:
-        """The whole logits, float32[size], and what the MLP adds to them."""
         logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense)
         columns = self._product.arrange(inputs)
         x = self._scratch.matrix("x", inputs.batch.size, self._product.width)
@@ -115,7 +112,6 @@ class DeepFm:
         return machine_graph(given, rows, self._dim) + top @ given.dense[_OUT][:, None]
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Row and dense gradients of the last forward pass."""
         inputs, (columns, x, sums, h) = self._pending.take()
         grads, dx = self._backward_mlp(dlogits, inputs, h)
         grads[LINEAR] = linear_gradient(dlogits, inputs.batch.dense)
@@ -127,7 +123,7 @@ class DeepFm:
         return Gradients(rows, grads)
 
     def backward_layers(self, dlogits: F32) -> Gradients:
-        """Those through the MLP alone: vectors, not weights; layers, not the linear part."""
+        """Return the gradients through the MLP only: embeddings and layers, but not the linear weights."""
         inputs, (columns, _, _, h) = self._pending.take()
         grads, dx = self._backward_mlp(dlogits, inputs, h)
         examples = inputs.batch.size
@@ -136,9 +132,9 @@ class DeepFm:
         return Gradients(rows, grads)
 
     def _backward_mlp(self, dlogits: F32, inputs: Inputs, h: F32) -> tuple[dict[str, F32], F32]:
-        """The gradients of the MLP's variables, and by x.
+        """Return the gradients of the MLP's variables and of its input, all averaged over examples.
 
-        Dense gradients are means, those of rows are sums. It is cheaper to multiply the latter back.
+        Row gradients must be sums, but it is cheaper to scale those back up afterward.
         """
         means: F32 = dlogits / np.float32(max(len(dlogits), 1))
         grads: dict[str, F32] = {_OUT: means @ h}
@@ -149,7 +145,7 @@ class DeepFm:
 
 @section
 class DeepFmModel(ModelOptions):
-    """A factorisation machine and an MLP over the same embeddings. Suits numbers and statistics best."""
+    """A factorization machine and an MLP that share embeddings. Best for numeric features and statistics."""
 
     by_example = True
     has_layers = True
@@ -159,7 +155,8 @@ class DeepFmModel(ModelOptions):
     dim: int = dim_key()
     hidden: Widths = hidden_key()
     experts: int | None = key(
-        "With several `labels`: MLPs that each label mixes in its own way (MMoE). null: all labels share one.",
+        "Number of expert MLPs that each label mixes with its own gate (MMoE), for jobs with several "
+        "`labels`. If null, all labels share one MLP.",
         4,
         ge=2,
         le=64,
@@ -169,7 +166,7 @@ class DeepFmModel(ModelOptions):
 
     def identity(self) -> dict[str, Any]:
         settings = ModelOptions.identity(self)
-        if self.experts is None:  # as in stores from before there were any
+        if self.experts is None:  # keeps the fingerprint of stores that predate this option
             del settings["experts"]
         return settings
 
@@ -177,5 +174,5 @@ class DeepFmModel(ModelOptions):
         if heads:
             return MultiHeadDeepFm(layout, self.dim, self.hidden, heads, self.experts)
         if self.experts is not None:
-            raise ModelOptionsError(self.kind, ["experts are for several labels; leave them out"])
+            raise ModelOptionsError(self.kind, ["`experts` requires several labels; remove it"])
         return DeepFm(layout, self.dim, self.hidden)

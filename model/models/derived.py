@@ -1,7 +1,7 @@
-"""Fields whose vector is computed for each example: a history by attention, a given vector by a projection.
+"""Derived fields, whose embedding is computed per example by attention or by projecting a vector.
 
-The model within takes each for a field with one id, whose rows lie in a table of their own, and hands back their gradients. So
-it knows nothing of either (ADR 0060).
+The wrapped model sees each one as an ordinary single-ID field in a separate table, and returns gradients for
+its rows. It therefore needs no knowledge of attention or projections (ADR 0060).
 """
 
 from __future__ import annotations
@@ -30,24 +30,24 @@ _TABLE = "@derived"
 
 
 class Derivation(Protocol):
-    """Computes the vector of one field, called `name`."""
+    """A layer that computes the per-example embedding of the derived field `name`."""
 
     name: str
 
     def dense_shapes(self) -> dict[str, DenseShape]: ...
 
     def forward(self, inputs: Inputs, rows: F32) -> None:
-        """Write the vectors into rows of zeros, float32[n, width]."""
+        """Write the embeddings into `rows` (float32[n, width], zeroed)."""
 
     def backward(self, inputs: Inputs, drows: F32, tables: Mapping[str, F32]) -> dict[str, F32]:
-        """The gradients of its variables, summed over examples. Adds to those of the rows that it read, by table."""
+        """Return the variables' summed gradients, and add the gradients of the rows it read to `tables`."""
 
     def graph(self, given: GraphInputs) -> Value:
-        """The vectors, [n, dim]."""
+        """Add the layer to an ONNX graph and return its embeddings, [n, dim]."""
 
 
 class Projection:
-    """A Derivation: a vector of the records, times a matrix. A new item has it before anybody has seen its id."""
+    """A linear projection of a vector feature, which gives even never-seen items a useful embedding."""
 
     def __init__(self, feature: str, columns: slice, width: int, lead: int) -> None:
         self.name = _projected(feature)
@@ -55,7 +55,7 @@ class Projection:
         self._columns, self._dim, self._lead = columns, width - lead, lead
 
     def dense_shapes(self) -> dict[str, DenseShape]:
-        """A vector of length 1 begins as that of an id does."""
+        """Return the matrix shape. Initially, a unit vector projects to the scale of a new embedding."""
         size = self._columns.stop - self._columns.start
         return {self._variable: DenseShape((size, self._dim), 0.01)}
 
@@ -72,17 +72,17 @@ class Projection:
 
 
 def projection_of(feature: str) -> str:
-    """The dense variable by which a vector becomes one of the model's: float32[size, dim]."""
+    """Return the name of the dense variable (float32[size, dim]) that projects a vector feature."""
     return f"{feature}.projection"
 
 
 def _projected(feature: str) -> str:
-    """As ps.dense.Parts calls what is made of a feature."""
+    """Return the projected field's name, in the format of ps.dense.Parts."""
     return f"projected\t{feature}"
 
 
 class DerivedModel:
-    """A Model with derived fields. build: makes the model within, for a layout."""
+    """A model wrapper that computes derived fields. `build` creates the wrapped model for a layout."""
 
     def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:
         fields = [FidField(f.name, 0, _TABLE) if f.is_attended else f for f in layout.fields]
@@ -123,7 +123,7 @@ class DerivedModel:
         return given._replace(rows={**given.rows, **rows}).through(self.inner)
 
     def _derived(self, inputs: Inputs) -> Inputs:
-        """With a row for each derived field of each example."""
+        """Return the inputs with a row added for each derived field of each example."""
         names, n = [one.name for one in self._derivations], inputs.batch.size
         rows = np.zeros((len(names), n, self.row_width), np.float32)
         for one, own in zip(self._derivations, rows, strict=True):
@@ -139,7 +139,7 @@ class DerivedModel:
         )
 
     def _passed_on(self, inputs: Inputs, found: Gradients) -> Gradients:
-        """With the gradients of derived rows handed to what these were made of."""
+        """Backpropagate the gradients of derived rows to the variables and rows they were computed from."""
         tables, dense, n = dict(found.rows), dict(found.dense), inputs.batch.size
         drows = tables.pop(_TABLE).reshape(len(self._derivations), n, self.row_width)
         for one, own in zip(self._derivations, drows, strict=True):
@@ -149,9 +149,9 @@ class DerivedModel:
 
 
 class DerivedLayers(DerivedModel):
-    """The same of a factorisation machine, with layers or without.
+    """The derived-field wrapper for a factorization machine, with or without dense layers.
 
-    What learns by example knows ids alone. So pairs with a derived field count as layers, and learn from the batch.
+    Per-example training handles only IDs, so pairs with a derived field count as layers and train per batch.
     """
 
     def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:

@@ -1,4 +1,4 @@
-"""The embedding layer: a linear weight and a pooled vector for every field of a layout."""
+"""The embedding layer, which gives every field of a layout a linear weight and a pooled embedding."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 class Embedding:
-    """Rows are [linear weight, if lead | vector of dim]; field f begins at column f * dim of x.
+    """An embedding layer over rows of [linear weight, if `lead` | embedding of size dim].
 
-    The vectors and weights of a multi-valued field are summed or averaged; without values they are
-    zero.
+    Field f starts at column f * dim of the output. A multi-valued field is summed or averaged, and is zero if
+    it has no values.
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, *, lead: bool) -> None:
@@ -28,7 +28,7 @@ class Embedding:
         self._width = len(layout.fields) * dim
         self._columns = np.arange(len(layout.fields), dtype=np.int64) * dim
         self._pooled = [(f, field) for f, field in enumerate(layout.fields) if field.pooling]
-        # Fields with one fid an example go through the kernels together, table by table.
+        # The single-valued fields of a table go through the kernels together.
         self._single: dict[str, tuple[tuple[str, ...], I64]] = {}
         for table in layout.tables:
             fields = enumerate(layout.fields)
@@ -43,18 +43,17 @@ class Embedding:
 
     @property
     def row_width(self) -> int:
-        """Floats in a row."""
         return self._lead + self._dim
 
     @property
     def width(self) -> int:
-        """The number of columns that forward fills."""
+        """The number of output columns that forward() fills."""
         return self._width
 
     def forward(self, inputs: Inputs, linear: F32, x: F32, columns: I64 | None = None) -> None:
-        """Add the fields' weights to linear, float32[n]; put their vectors into x[:, :width].
+        """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width].
 
-        columns: int64[fields], where in x each field begins; None: in their order.
+        columns: int64[fields], each field's offset in x. By default, fields are in layout order.
         """
         rows = {table: for_kernel(found).reshape(-1) for table, found in inputs.rows.items()}
         width, lead, out = self.row_width, self._lead, x.reshape(-1)
@@ -78,11 +77,10 @@ class Embedding:
         columns: I64 | None = None,
         scale: float = 1.0,
     ) -> dict[str, F32]:
-        """Row gradients by table, in new arrays: float32[u, row_width].
+        """Return the row gradients by table, as new float32[u, row_width] arrays.
 
-        dlinear: float32[n]; dx: float32[n, >= width], the gradient by the vectors of forward. columns: as there, or
-        -1 for a field that dx has nothing of.
-        scale: what to multiply dx by.
+        dlinear: float32[n]. dx: float32[n, >= width], the gradient of the embeddings, multiplied by `scale`.
+        columns: As in forward(), with -1 for a field that dx omits.
         """
         grads = {
             table: np.zeros((len(lookup.fids), self.row_width), np.float32)
@@ -107,7 +105,7 @@ class Embedding:
 
 
 def offsets_of(inputs: Inputs, name: str) -> I64:
-    """Where each example's fids begin. A multi-valued field may have one fid an example throughout."""
+    """Return the offsets of each example's feature IDs, even if the column has exactly one per example."""
     offsets = inputs.batch.columns[name].offsets
     if offsets is None:
         return np.arange(inputs.batch.size + 1, dtype=np.int64)

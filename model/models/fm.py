@@ -1,4 +1,4 @@
-"""Factorisation machine of second order (Rendle 2010)."""
+"""The second-order factorization machine (Rendle 2010)."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ if TYPE_CHECKING:
 
 
 class FactorisationMachine:
-    """logit = bias + sum of weights + dense @ w + sum over pairs of fields of <v_f, v_g>.
+    """A factorization machine: logit = bias + sum of weights + dense @ w + sum of pairwise <v_f, v_g>.
 
-    Rows are [w | v]; dense inputs are linear only. The vectors of a multi-valued field are pooled
-    to one vector first, so its values do not interact with each other.
+    A row is [w | v], and dense inputs are only linear. A multi-valued field is pooled first, so its values do
+    not interact with each other.
     """
 
     def __init__(self, layout: FeatureLayout, dim: int) -> None:
         self._layout = layout
         self._dim = dim
         self._embedding = PairEmbedding(layout, dim)
-        # Only pooled vectors have to be kept.
+        # Only pooled embeddings must be saved for the backward pass.
         pooled = np.array([field.pooling is not None for field in layout.fields], np.bool_)
         self._columns = np.where(pooled, (np.cumsum(pooled) - 1) * dim, -1)
         self._width = int(np.count_nonzero(pooled)) * dim
@@ -45,7 +45,6 @@ class FactorisationMachine:
 
     @property
     def row_width(self) -> int:
-        """A weight and a vector."""
         return 1 + self._dim
 
     @property
@@ -53,7 +52,6 @@ class FactorisationMachine:
         return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """linear: float32[1 + dense_width], the bias first."""
         return {LINEAR: linear_shape(self._layout)}
 
     def forward(self, inputs: Inputs) -> F32:
@@ -73,7 +71,6 @@ class FactorisationMachine:
         return machine_graph(given, given.stacked(self._layout), self._dim)
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Row and dense gradients of the last forward pass."""
         inputs, (x, sums) = self._pending.take()
         dx = self._scratch.matrix("dx", *x.shape)
         dx[:] = 0
@@ -82,14 +79,14 @@ class FactorisationMachine:
 
 
 def machine_graph(given: GraphInputs, rows: Value, dim: int) -> Value:
-    """The logits of a factorisation machine, [n, 1], of rows [n, fields, 1 + dim]."""
+    """Return a factorization machine's ONNX logits [n, 1] for rows [n, fields, 1 + dim]."""
     pairs = pairs_of(rows.columns(1, 1 + dim)).sum(1, keepdims=True)
     return given.linear(LINEAR) + rows.columns(0, 1).sum(1) + pairs
 
 
 @section
 class FmModel(ModelOptions):
-    """A factorisation machine."""
+    """A factorization machine (FM), which adds pairwise embedding interactions to logistic regression."""
 
     by_example = True
     pools = True

@@ -18,13 +18,13 @@ _BIAS = ("", 1)
 
 
 def linear_shape(layout: FeatureLayout) -> DenseShape:
-    """float32[1 + dense_width], zeros; the bias first."""
+    """Return the shape of the linear variable: float32[1 + dense_width], bias first, initially zero."""
     parts = (_BIAS, *((name, 1) for name in layout.numbers))
     return DenseShape((len(parts),), parts=(parts,))
 
 
 def linear_logits(weights: F32, dense: F32) -> F32:
-    """bias + dense @ w, a new float32[n]; weights: float32[1 + D], bias first; dense: [n, D]."""
+    """Return bias + dense @ w as a new float32[n]. weights: float32[1 + D], bias first. dense: [n, D]."""
     logits = np.empty(len(dense), np.float32)
     logits.fill(weights[0])
     if dense.shape[1]:
@@ -33,7 +33,7 @@ def linear_logits(weights: F32, dense: F32) -> F32:
 
 
 def linear_gradient(dlogits: F32, dense: F32) -> F32:
-    """The gradient by the weights, float32[1 + D], the mean over the batch."""
+    """Return the gradient of the linear weights (float32[1 + D]), averaged over the batch."""
     grad = np.empty(1 + dense.shape[1], np.float32)
     grad[0] = dlogits.sum()
     grad[1:] = dlogits @ dense

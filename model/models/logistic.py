@@ -1,4 +1,4 @@
-"""Logistic regression: a weight for every fid, one for every dense input, and a bias."""
+"""Logistic regression with a weight for every feature ID and dense input, plus a bias."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 
 class LogisticRegression:
-    """logit = bias + sum of the fids' weights + dense @ w (McMahan et al. 2013, section 3).
+    """Logistic regression: logit = bias + sum of ID weights + dense @ w (McMahan et al. 2013, section 3).
 
-    Everything starts at zero. A multi-valued feature adds the sum or mean of its weights.
+    All weights start at zero. A multi-valued feature adds the sum or mean of its weights.
     """
 
     def __init__(self, layout: FeatureLayout) -> None:
@@ -48,7 +48,6 @@ class LogisticRegression:
         return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """linear: float32[1 + dense_width], the bias first."""
         return {LINEAR: linear_shape(self._layout)}
 
     def forward(self, inputs: Inputs) -> F32:
@@ -68,7 +67,6 @@ class LogisticRegression:
         return sum(given.rows.values(), given.linear(LINEAR))
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Row and dense gradients of the last forward pass."""
         inputs, _ = self._pending.take()
         rows = self._embedding.backward(inputs, dlogits, self._no_vectors)
         return Gradients(rows, {LINEAR: linear_gradient(dlogits, inputs.batch.dense)})

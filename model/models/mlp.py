@@ -25,16 +25,16 @@ class Product(Protocol):
     """The product of a layer's inputs and its weights."""
 
     def forward(self, x: F32, weight: F32, out: F32) -> None:
-        """out = x @ weight: float32[n, D], float32[D, width], float32[n, width]."""
+        """Compute out = x @ weight, with shapes [n, width] = [n, D] @ [D, width]."""
         ...
 
     def backward(self, x: F32, weight: F32, dout: F32, dx: F32) -> F32:
-        """The gradient by weight, summed over examples, in a new array; that by x goes into dx."""
+        """Return the weight gradient, summed over examples, and write the input gradient to `dx`."""
         ...
 
 
 class MatrixProduct:
-    """The product as it stands."""
+    """A plain matrix multiplication."""
 
     def forward(self, x: F32, weight: F32, out: F32) -> None:
         np.matmul(x, weight, out=out)
@@ -46,10 +46,10 @@ class MatrixProduct:
 
 
 class Mlp:
-    """h_i = relu(h_{i-1} @ W_i + b_i). Variables: {name}.{i}.weight [in, out], {name}.{i}.bias.
+    """An MLP with h_i = relu(h_{i-1} @ W_i + b_i) and variables {name}.{i}.weight and {name}.{i}.bias.
 
-    Initial weights have variance 2 / in (He et al. 2015). Without hidden layers it is the identity.
-    parts: what the inputs belong to, see DenseShape. first: how the first layer multiplies.
+    Initial weights have variance 2 / fan_in (He et al. 2015). Without hidden layers, it is the identity.
+    parts: The features of the inputs; see DenseShape. first: A custom product for the first layer.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class Mlp:
         return shapes
 
     def forward(self, x: F32, dense: Mapping[str, F32]) -> F32:
-        """float32[n, out_width], in scratch memory; x must not change before backward."""
+        """Return the output (float32[n, out_width]) in scratch memory. x must not change before backward()."""
         self._outputs = [x]
         for i in range(len(self._widths) - 1):
             h = self._scratch.matrix(self._weight(i), len(x), self._widths[i + 1])
@@ -97,14 +97,14 @@ class Mlp:
         return x
 
     def packed(self, out: str) -> PackedMlp:
-        """The same for candidates, with the variable that its output is multiplied by."""
+        """Return an inference version of this MLP, whose output is multiplied by the variable `out`."""
         layers = [(self._weight(i), self._bias(i)) for i in range(len(self._widths) - 1)]
         return PackedMlp(layers, self._widths, out)
 
     def backward(self, dh: F32, dense: Mapping[str, F32], grads: dict[str, F32]) -> F32:
-        """The gradient by x, in scratch memory; puts the variables' summed gradients into grads.
+        """Return the input gradient in scratch memory, and put the variables' summed gradients in `grads`.
 
-        dh: float32[n, out_width], the gradient by the output; overwritten.
+        dh: float32[n, out_width], the gradient of the output. It is overwritten.
         """
         for i in reversed(range(len(self._widths) - 1)):
             weight = dense[self._weight(i)]

@@ -1,7 +1,7 @@
-"""DeepFM with several heads: one logit for each of several labels, over the same embeddings.
+"""Multi-task DeepFM, which computes one logit per label from shared embeddings.
 
-Heads share the vectors and what the layers make of them: one bottom (Caruana 1997), or several experts that each head
-mixes by a gate of its own (MMoE, Ma et al. 2018).
+The heads share either one bottom MLP (Caruana 1997), or several expert MLPs that each head mixes with its own
+gate (MMoE, Ma et al. 2018).
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 
 class MultiHeadDeepFm:
-    """logit_h = linear_h + (1 + a_h) . pairs + out_h . sum over experts of g_he * MLP_e(x).
+    """Multi-task DeepFM: logit_h = linear_h + (1 + a_h) . pairs + out_h . sum_e(g_he * MLP_e(x)).
 
-    x = [embeddings | dense inputs]; pairs: float32[dim], the products of all pairs of vectors (He and Chua 2017);
-    g_h = softmax(x . gate_h). Rows are [a weight for each head | v]. Each head has variables of its own, which begin at
-    zero: all begin alike, as a factorisation machine. A head without an error in a batch has no gradient in it.
+    x = [embeddings | dense inputs] and g_h = softmax(x . gate_h). `pairs` (float32[dim]) sums the elementwise
+    products of all embedding pairs (He and Chua 2017). A row is [a weight per head | v]. Head variables start
+    at zero, so each head begins as an FM. A head with no errors gets no gradient.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class MultiHeadDeepFm:
         heads: Sequence[str],
         experts: int | None,
     ) -> None:
-        """heads: the names of the labels. experts: None: one bottom for all heads."""
+        """Create one head per label name. If `experts` is None, all heads share one bottom MLP."""
         self._layout = layout
         self._heads = tuple(heads)
         self._dim = dim
@@ -58,7 +58,6 @@ class MultiHeadDeepFm:
 
     @property
     def row_width(self) -> int:
-        """A weight for each head, and a vector."""
         return len(self._heads) + self._dim
 
     @property
@@ -66,7 +65,7 @@ class MultiHeadDeepFm:
         return len(self._heads)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """The layers' variables, and for each head: linear, pairs, out, and its gate where there are experts."""
+        """Return the shapes of the MLPs and of each head's linear, pairs, out and (with experts) gate."""
         shapes: dict[str, DenseShape] = {}
         for mlp in self._mlps:
             shapes |= mlp.dense_shapes()
@@ -125,7 +124,7 @@ class MultiHeadDeepFm:
         return joined(logits) + rows.columns(0, len(self._heads)).sum(1)
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Row and dense gradients of the last forward pass. dlogits: float32[size, heads]."""
+        """Return the gradients of the last forward pass, given dlogits (float32[size, heads])."""
         inputs, (x, sums, pairs, bottoms, gates) = self._pending.take()
         n, fields, heads = inputs.batch.size, len(self._layout.fields), len(self._heads)
         means = dlogits / np.float32(max(n, 1))
@@ -165,7 +164,7 @@ class MultiHeadDeepFm:
         each[:, :, heads:] = dx[:, : fields * self._dim].reshape(n, fields, self._dim)
         each[:, :, heads:] += dpairs[:, None, :] * (sums[:, None, :] - vectors)
         nothing = np.zeros(n, np.float32)
-        # Dense gradients are means, those of rows are sums.
+        # Dense gradients are means, but row gradients are sums.
         return Gradients(self._embedding.backward(inputs, nothing, drows, scale=n), grads)
 
 

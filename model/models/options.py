@@ -1,4 +1,4 @@
-"""What others ask of a kind of model, and the options that several kinds have."""
+"""The base class of model kinds, and the job-file options that several kinds share."""
 
 from __future__ import annotations
 
@@ -23,14 +23,18 @@ Widths = tuple[Width, ...]
 
 
 def dim_key() -> Any:
-    """An option of several kinds."""
+    """Return the job-file key `dim`, which several model kinds share."""
     return key(
-        "Floats of an embedding, the vector that each id gets.", 8, ge=1, le=4_096, default=16
+        "Embedding dimension: the size of the vector learned for each ID.",
+        8,
+        ge=1,
+        le=4_096,
+        default=16,
     )
 
 
 def hidden_key() -> Any:
-    """An option of several kinds."""
+    """Return the job-file key `hidden`, which several model kinds share."""
     return key(
         "Widths of the MLP's layers, first to last.",
         [64, 32],
@@ -71,48 +75,52 @@ class ModelOptions:
 
         @property
         def kind(self) -> str:
-            """Its name in a job file."""
+            """The model kind's name in a job file."""
             raise NotImplementedError
 
     @classmethod
     def name(cls) -> str:
-        """The `kind` of a job file."""
+        """Return the name that selects this class as `kind` in a job file."""
         [name] = get_args(get_type_hints(cls)["kind"])
         return str(name)
 
     def build(self, layout: FeatureLayout, heads: Sequence[str] = ()) -> Model:
-        """The model for a layout.
+        """Build the model for a feature layout. `heads` names the labels, and is empty for a single label.
 
-        heads: the names of the labels that it predicts; none: one label. Raises ModelOptionsError if it cannot predict
-        several, and if it needs a feature with fids and the layout has none.
+        Raises ModelOptionsError if this kind does not support the labels or features.
         """
         if heads and not self.has_heads:
-            raise ModelOptionsError(self.kind, ["it predicts one label; several need deepfm"])
+            raise ModelOptionsError(
+                self.kind, ["this kind supports only one label; use deepfm for several labels"]
+            )
         if self.needs_ids and not layout.fields:
-            raise ModelOptionsError(self.kind, ["it needs at least one feature with fids"])
+            raise ModelOptionsError(self.kind, ["this kind needs at least one categorical feature"])
         if self.pools and layout.has_derived:
             derived = DerivedLayers if self.by_example and not heads else DerivedModel
             return derived(layout, lambda within: self._built(within, heads))
         for one in layout.fields:
             if one.is_attended:
-                problem = f"{one.name} has pooling: attention, which is for fm, deepfm and dcn; leave it out"
+                problem = (
+                    f"feature {one.name} uses pooling: attention, which only fm, deepfm and dcn "
+                    "support; remove it"
+                )
                 raise ModelOptionsError(self.kind, [problem])
         return self._built(layout, heads)
 
     @property
     def loads(self) -> tuple[str, ...]:
-        """The names of what it runs beside Trilith's own code."""
+        """The names of the external code that the model runs."""
         return ()
 
     def in_job(self, folder: Path, seed: int) -> Self:
-        """The options, with the folder where it looks for those, and the job's seed."""
+        """Return the options with the job's seed and the directory in which external code is found."""
         del folder, seed
         return self
 
     def identity(self) -> dict[str, Any]:
-        """All that decides what its weights mean, for fingerprints."""
+        """Return the settings that determine what the weights mean, for fingerprints."""
         return dict(as_written(self))
 
     def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
-        """The model; heads: none unless it can have several."""
+        """Create the model. `heads` is empty unless the kind supports several labels."""
         raise NotImplementedError

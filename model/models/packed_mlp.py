@@ -1,4 +1,4 @@
-"""The perceptron of an Mlp, and its output, for the candidates of a request."""
+"""An inference-only MLP with packed weights, for scoring the candidates of a request."""
 
 from __future__ import annotations
 
@@ -18,20 +18,15 @@ if TYPE_CHECKING:
 
 
 def rounded_up(size: int, to: int) -> int:
-    """The next multiple."""
+    """Round `size` up to a multiple of `to`."""
     return -(-size // to) * to
 
 
 class PackedMlp:
-    """logits += out . mlp([shared | x]), over weights that are packed once a version.
-
-    One thread's own.
-    """
+    """Computes logits += out . mlp([shared | x]), packing weights once per model version. Not thread-safe."""
 
     def __init__(self, layers: Sequence[tuple[str, str]], widths: Sequence[int], out: str) -> None:
-        """layers: the names of each layer's weight and bias. widths: of the inputs and of each layer. out: the name
-        of the output's weights.
-        """
+        """Take each layer's (weight, bias) names, the input and layer widths, and the output weight's name."""
         self._names = [name for layer in layers for name in layer] + [out]
         hidden = [rounded_up(width, COLUMNS) for width in widths[1:]]
         self._widths = np.array([widths[0], *hidden], np.int64)
@@ -41,21 +36,21 @@ class PackedMlp:
         self._packed: F32 = np.empty(0, np.float32)
 
     def inputs(self, size: int, width: int) -> F32:
-        """Memory for the inputs of `size` examples that they do not share: float32[size or more, width], to be set."""
+        """Return an uninitialized float32[>= size, width] buffer for the per-candidate inputs."""
         return self._scratch.matrix("x", rounded_up(size, ROWS), width)
 
     def lines(self, order: I64) -> I64:
-        """What add() wants to know of inputs that come in this order: first the shared ones, then those of x."""
+        """Return the input mapping for add(), given the input order: shared inputs first, then those of x."""
         return np.concatenate([order, np.arange(self._widest)])
 
     def add(self, shared: F32, x: F32, lines: I64, dense: Mapping[str, F32], logits: F32) -> None:
-        """Add to logits, float32[n]. shared: float32[S]. x: from inputs(). lines: from lines()."""
+        """Add the MLP's output to `logits` (float32[n]). `x` comes from inputs(), and `lines` from lines()."""
         variables = [dense[name] for name in self._names]
         if len(self._variables) != len(variables) or any(
             new is not old for new, old in zip(variables, self._variables, strict=True)
         ):
-            # Dense variables are replaced, never changed.
-            self._variables = []  # should this be interrupted
+            # Dense variables are replaced, never modified in place.
+            self._variables = []  # in case packing is interrupted
             self._pack(variables)
             self._variables = variables
         add_mlp(
@@ -70,7 +65,7 @@ class PackedMlp:
         )
 
     def _pack(self, variables: Sequence[F32]) -> None:
-        """Lay the weights out as add_mlp() wants them: on a request, so in the same memory each time."""
+        """Pack the weights for add_mlp(). This runs during a request, so it reuses the same buffer."""
         widths: list[int] = self._widths.tolist()
         pairs = list(pairwise(widths))
         if not len(self._packed):

@@ -1,4 +1,4 @@
-"""The embedding layer of a factorisation machine: what rows add by themselves, and in pairs."""
+"""The embedding layer of a factorization machine, which computes its linear and pairwise terms."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ _ONE = np.float32(1)
 
 
 class PairEmbedding(Embedding):
-    """Rows are [weight | vector of dim]. The vectors of a multi-valued field are pooled before they interact."""
+    """An FM embedding layer over rows of [weight | embedding]. Multi-valued fields are pooled first."""
 
     def __init__(self, layout: FeatureLayout, dim: int) -> None:
         super().__init__(layout, dim, lead=True)
 
     def forward_pairs(self, inputs: Inputs, logits: F32, x: F32, columns: I64) -> F32:
-        """Add weights and interactions to logits, float32[n]; put vectors into x. Returns the sums of vectors.
+        """Add the linear and pairwise terms to `logits`, and write the embeddings to `x` (float32[n, D]).
 
-        columns: int64[fields], where in x (float32[n, D]) each field begins; -1: nowhere, which a multi-valued field
-        cannot have. The sums, float32[n, dim], are a new array.
+        columns: int64[fields], each field's offset in x, or -1 to omit a single-valued field.
+        Returns each example's sum of embeddings as a new float32[n, dim] array.
         """
         dim, flat = self._dim, x.reshape(-1)
         sums = np.zeros((inputs.batch.size, dim), np.float32)
@@ -58,10 +58,10 @@ class PairEmbedding(Embedding):
         return sums
 
     def add_candidates(self, candidates: Candidates, logits: F32, shared: F32, x: F32) -> None:
-        """Add weights and interactions to logits, float32[n].
+        """Add the candidates' linear and pairwise terms to `logits` (float32[n]).
 
-        shared: float32[D], set to the vectors of shared fields; x: float32[n or more, E], whose rows begin with those of
-        the others. In the order of candidates.order. Without columns: they are not wanted.
+        Embeddings are written in candidates.order: shared fields to `shared` (float32[D]), and the others to
+        the start of each row of `x` (float32[>= n, E]). If x has no columns, none are written.
         """
         rows = for_kernel(candidates.rows)
         add = add_pairs_of_few if len(candidates.places) <= BRIEF else add_pairs
@@ -88,10 +88,10 @@ class PairEmbedding(Embedding):
         columns: I64,
         scale: float = 1.0,
     ) -> dict[str, F32]:
-        """Row gradients by table, in new arrays: float32[u, 1 + dim], of what forward_pairs() computed.
+        """Backpropagate through forward_pairs(), and return the row gradients (float32[u, 1 + dim]) by table.
 
-        sums: its result, overwritten. dx: float32[n, D], the gradient by x, which is multiplied by scale; that of
-        multi-valued fields is overwritten.
+        sums: The result of forward_pairs(), overwritten. dx: float32[n, D], the gradient of x, multiplied by
+            `scale`. Its multi-valued columns are overwritten.
         """
         dim, flat, flat_dx = self._dim, x.reshape(-1), dx.reshape(-1)
         times, share = np.float32(scale), np.float32(1.0 / scale)

@@ -1,4 +1,4 @@
-"""A PyTorch module as a model. Rows stay in the shards; its parameters and buffers are dense variables (ADR 0061)."""
+"""Run a PyTorch module as a model. Its parameters and buffers become dense variables (ADR 0061)."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.model.models.torch_onnx import Runtime
 
-# Examples times parameters that are worth a thread: with less, threads mostly wait for each other.
+# The work (examples * parameters) that justifies one more thread. With less, threads mostly wait.
 _WORK_OF_A_THREAD = 1 << 25
-# A mean in which a batch weighs so much more than all before it is that of the batch.
+# With a count this large, a running mean becomes exactly the pushed value.
 _REPLACES = np.float32(2.0**30)
 # The threads of OpenMP do not survive a fork.
 _FIRST_PROCESS = os.getpid()
 
 
 class ModuleModel:
-    """Rows are [weight | vector]. A batch with labels is one to learn from; all others find the module in eval()."""
+    """A model that runs a PyTorch module over rows of [weight | embedding], in eval() mode without labels."""
 
     def __init__(self, spec: ModuleSpec, options: PyTorchModel, *, has_heads: bool) -> None:
-        """Raises ModelOptionsError, MissingExtraError."""
+        """Create and check the module. Raises ModelOptionsError or MissingExtraError."""
         self._options, self._has_heads = options, has_heads
         self._torch = import_torch()
         self._use_threads(1)
@@ -76,7 +76,7 @@ class ModuleModel:
         return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """module.NAME for each parameter; buffer.NAME: 0 as long as the module has not changed it, and its values."""
+        """Return module.NAME for each parameter, and buffer.NAME (a changed flag and values) per buffer."""
         shapes = {
             name: DenseShape(one.shape or (1,), initial=one)
             for name, one in self._initial.items()
@@ -93,7 +93,7 @@ class ModuleModel:
             start_runtime(self._spec)
 
     def forward(self, inputs: Inputs) -> F32:
-        """Raises ModelOptionsError for whatever the module does."""
+        """Return the logits. Any exception from the module is raised as ModelOptionsError."""
         arrays, state = self._arrays(inputs), self._state(inputs.dense)
         if inputs.batch.labels is not None:
             logits = self._learning(inputs, arrays, state)
@@ -152,7 +152,7 @@ class ModuleModel:
         self._load(state, training=batch.size > 1 or not self._spec.has_own_statistics)
         tensors = [*map(self._tensor, arrays)]
         leaves = self._spec.leaves(tensors)
-        # By its place in the stream: a batch that is read again drops the same units.
+        # Seed by stream position, so that a replayed batch gets the same dropout masks.
         place = repr([self._spec.seed, *((int(span.begin), int(span.end)) for span in batch.spans)])
         # The context slows every operation down, and a module without buffers does not need it.
         norms = streaming_batch_norm(batch.size) if self._buffers else nullcontext()
@@ -175,7 +175,7 @@ class ModuleModel:
         return np.array(_array(logits), order="C")
 
     def _arrays(self, inputs: Inputs) -> list[Any]:
-        """The flat list of ModuleSpec. The module may write into all of it."""
+        """Return the module's inputs as ModuleSpec's flat list. The module may modify them."""
         n, spec = inputs.batch.size, self._spec
         ids, linear = self._scratch.matrix("ids", n, self._embedding.width), np.zeros(n, np.float32)
         self._embedding.forward(inputs, linear, ids)
@@ -193,7 +193,7 @@ class ModuleModel:
         return found
 
     def _state(self, dense: Mapping[str, F32]) -> list[Any]:
-        """The values of all parameters, then of all buffers."""
+        """Return the values of all parameters, followed by all buffers."""
         each = self._initial.items()
         parameters = [dense[name].reshape(one.shape) if one.size else one for name, one in each]
         return parameters + [self._buffer(name, dense) for name in self._buffers]
@@ -214,55 +214,57 @@ class ModuleModel:
         return self._torch.from_numpy(for_kernel(array)).to(self._device or "cpu")
 
     def _use_threads(self, threads: int) -> None:
-        """For what the calling thread computes."""
+        """Set the number of PyTorch threads for the calling thread. A forked process always gets one."""
         threads = threads if os.getpid() == _FIRST_PROCESS else 1
         if self._torch.get_num_threads() != threads:
             self._torch.set_num_threads(threads)
 
 
 def _array(tensor: Any) -> Any:
-    """On the processor, a view."""
+    """Return a tensor as a NumPy array, which is a view if the tensor is on the CPU."""
     return tensor.numpy(force=True)
 
 
 def _there(inputs: Inputs, history: FidField) -> Bool:
-    """Which places of each example's history have an entry: bool[n, longest]."""
+    """Return a bool[n, longest] mask of the history positions that have an entry."""
     return np.arange(history.longest or 0) < inputs.batch.columns[history.name].lengths[:, None]
 
 
 @section
 class PyTorchModel(ModelOptions):
-    """A PyTorch module of your own, over the embeddings. Needs the extra `torch`."""
+    """Your own PyTorch module, applied to the embeddings. Requires the `torch` extra."""
 
     has_layers = True
     has_heads = True
 
     module: str = key(
-        "MODULE:NAME of its class, which may lie beside the job file.",
+        "Import path of the module's class, as MODULE:NAME. The Python file may be next to the job file.",
         "my_ranker:Ranker",
         pattern=r"^[\w.]+:[\w.]+$",
     )
     dim: int = dim_key()
     arguments: dict[str, Any] | None = key(
-        "What the class is given by name, after the shapes. null: nothing.",
+        "Keyword arguments passed to the module's class after the shapes argument.",
         {"hidden": [64, 32]},
         default=None,
     )
     device: str | None = key(
-        "Where it learns, as PyTorch calls it. null: on a GPU if there is one.",
+        "PyTorch device to train on. If null, a GPU is used if one is available.",
         "cpu",
         min_length=1,
         default=None,
     )
     threads: int | None = key(
-        "Threads of a worker that compute a batch. null: as many as the batch keeps busy, up to all cores.",
+        "Number of PyTorch threads per worker. If null, it is chosen from the batch and model size, up "
+        "to the number of CPU cores.",
         4,
         ge=1,
         le=1_024,
         default=None,
     )
     served_by: Literal["onnx", "torch"] = key(
-        "What answers requests. onnx: ONNX Runtime if the module can be exported, which takes some seconds at a start; else PyTorch.",
+        "Runtime used for inference. `onnx` uses ONNX Runtime, which adds a few seconds at startup, "
+        "and falls back to PyTorch if the module cannot be exported.",
         "torch",
         default="onnx",
     )

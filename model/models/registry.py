@@ -39,17 +39,17 @@ def build_model(
     options: Mapping[str, object] | None = None,
     heads: Sequence[str] = (),
 ) -> Model:
-    """A built-in model for a layout. options: None: the defaults. heads: see ModelOptions.build().
+    """Build a built-in model for a layout. Options default if None; for `heads`, see ModelOptions.build().
 
-    Raises UnknownModelError; ModelOptionsError for options that the model does not have or cannot take.
+    Raises UnknownModelError for an unknown kind, and ModelOptionsError for invalid options.
     """
     parser = MODELS.get(kind)
     if parser is None:
         raise UnknownModelError(kind, list(MODELS))
-    # No process of a job comes here: it has the options from the job file.
+    # Imported lazily. A job's processes never get here, because they have parsed options already.
     from pydantic import ConfigDict, TypeAdapter, ValidationError
 
-    # A dataclass takes these rules from what it is in.
+    # A dataclass inherits this validation config from its container.
     adapter: Any = TypeAdapter(tuple[parser], config=ConfigDict(extra="forbid"))  # type: ignore[valid-type]
     try:
         parsed: ModelOptions = adapter.validate_python([{**(options or {}), "kind": kind}])[0]
@@ -63,5 +63,5 @@ def build_model(
             f"{'.'.join(map(str, e['loc'][1:]))}: {e['msg']}, found {e['input']!r}"
             for e in error.errors()
         ]
-        raise ModelOptionsError(kind, [*problems, f"its options are: {known}"]) from error
+        raise ModelOptionsError(kind, [*problems, f"the valid options are: {known}"]) from error
     return parsed.build(layout, heads)

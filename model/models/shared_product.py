@@ -1,4 +1,4 @@
-"""The first product of a layer over embeddings, with what a row adds to it computed once a batch."""
+"""The first layer's product over embeddings, computed once per unique row for low-cardinality fields."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.scratch import Scratch
 
-# Below this, adding up shares from memory costs what the product would have.
+# With fewer examples per row, summing precomputed rows costs as much as the full product.
 _EXAMPLES_PER_ROW = 6
-# In fewer examples hardly any field has ids that come back so often.
+# In smaller batches, few fields repeat their IDs often enough.
 _LEAST_EXAMPLES = 256
 
 
 class _SharedField(NamedTuple):
-    """A field whose rows are multiplied once.
+    """A field whose unique rows are each multiplied once.
 
-    rows: its rows of the table. vectors: float32[u, dim], theirs. lines: its own of the weight matrix. shares: where
-    its rows lie in the matrix of shares.
+    rows: Its range of table rows. vectors: float32[u, dim], their embeddings. lines: Its range of the weight
+        matrix. shares: Its range of the matrix of partial products.
     """
 
     table: str
@@ -37,20 +37,20 @@ class _SharedField(NamedTuple):
 
 
 class SharedProduct:
-    """x @ weight, for x = [a vector of dim for each field | dense inputs].
+    """Computes x @ weight for x = [an embedding per field | dense inputs], reusing repeated rows.
 
-    The product is a sum over fields. Where a batch has few ids of a field, each row is multiplied once, and this
-    share is added to every example that has the id. The other fields and the dense inputs are one product over all
-    examples. Which are which depends on the batch alone. Shared fields are not in x.
+    If a field has few distinct IDs in the batch, each of its rows is multiplied once, and the result is added
+    to every example with that ID. Such fields are left out of x, and the rest is one matrix product. The
+    choice depends only on the batch.
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, lead: int, scratch: Scratch) -> None:
-        """lead: how many floats of a row come before its vector."""
+        """Set up for rows in which `lead` floats precede the embedding."""
         self._dim, self._lead, self._scratch = dim, lead, scratch
         self._dense_width = layout.dense_width
         self._width = len(layout.fields) * dim + layout.dense_width
         self._in_order = np.arange(len(layout.fields), dtype=np.int64) * dim
-        # Of each table, the fields with one fid an example.
+        # The single-valued fields of each table.
         self._single: dict[str, dict[str, int]] = {}
         for f, field in enumerate(layout.fields):
             if field.pooling is None:
@@ -62,16 +62,16 @@ class SharedProduct:
 
     @property
     def width(self) -> int:
-        """How many columns x has for the present batch."""
+        """The number of columns of x for the current batch."""
         return self._width - len(self._shared) * self._dim
 
     def arrange(self, inputs: Inputs) -> I64:
-        """Take the next batch. Returns the column of x at which each field begins, -1 for those not in it."""
+        """Choose the shared fields for a new batch. Return each field's offset in x, or -1 if it is shared."""
         self._shared, places = [], []
         n, dim, begin = inputs.batch.size, self._dim, 0
         for table, fields in self._single.items() if n >= _LEAST_EXAMPLES else ():
             found = inputs.lookups[table].places(list(fields)).reshape(-1, n)
-            # Fids are numbered as they first occur, field by field: those of one field are neighbours.
+            # Fids are numbered by first occurrence, field by field, so a field's rows are contiguous.
             firsts, lasts = found.min(axis=1).tolist(), found.max(axis=1).tolist()
             for f, own, first, last in zip(fields.values(), found, firsts, lasts, strict=True):
                 u = last + 1 - first
@@ -96,10 +96,7 @@ class SharedProduct:
         return columns
 
     def forward(self, x: F32, weight: F32, out: F32) -> None:
-        """out = the vectors of all fields and the dense inputs @ weight.
-
-        x: float32[n, width of x], weight: float32[D, width], out: float32[n, width].
-        """
+        """Compute out = [all embeddings | dense inputs] @ weight, including the shared fields that x omits."""
         if not self._shared:
             np.matmul(x, weight, out=out)
             return
@@ -110,9 +107,9 @@ class SharedProduct:
         add_shares(shares.reshape(-1), self._places, weight.shape[1], out.reshape(-1))
 
     def backward(self, x: F32, weight: F32, dout: F32, dx: F32) -> F32:
-        """The gradient by weight, in a new array; that by the vectors in x goes into dx.
+        """Return the weight gradient, and write the gradient of the embeddings in x to `dx`.
 
-        That by dense inputs is left out, and that by shared vectors: see add_to().
+        Dense inputs get no gradient. For the shared fields' embeddings, call add_to().
         """
         vectors = x.shape[1] - self._dense_width
         if not self._shared:
@@ -129,7 +126,7 @@ class SharedProduct:
         return dweight
 
     def add_to(self, grads: Mapping[str, F32], scale: float) -> None:
-        """Add the gradients of shared fields' vectors, times scale, to those of rows (by table); after backward()."""
+        """Add the shared fields' embedding gradients, times `scale`, to `grads`. Call backward() first."""
         if self._shared:
             for field, taught in zip(self._shared, self._taught, strict=True):
                 grads[field.table][field.rows, self._lead :] += np.float32(scale) * taught

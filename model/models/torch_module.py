@@ -1,4 +1,4 @@
-"""A PyTorch module of one's own: how it is made, and what it is given. torch is imported when one is made."""
+"""Construction and inputs of a user-defined PyTorch module. torch is imported on first use."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
 
     from trilith.model.features import FeatureLayout, FidField
 
-# PyTorch has one source of chance for a process.
+# PyTorch has one global random generator per process.
 _chance = threading.RLock()
 
 
 class ModuleShapes(NamedTuple):
-    """What a module is made for: the first argument of its class.
+    """The input and output shapes of a PyTorch module, passed as the first argument of its class.
 
-    dim: floats of an id's vector. ids, numbers: the features of ModuleInputs.ids and .numbers, in order. histories: how long each
-    is at most. vectors: the size of each. labels: how many logits an example needs.
+    dim: The embedding size. ids, numbers: The feature names in ModuleInputs.ids and .numbers, in order.
+    histories: Each history's maximum length. vectors: Each vector's size. labels: The logits per example.
     """
 
     dim: int
@@ -43,11 +43,11 @@ class ModuleShapes(NamedTuple):
 
 
 class ModuleInputs(NamedTuple):
-    """The tensors of n examples: the argument of a module's forward().
+    """The tensors of a batch of n examples, passed to a PyTorch module's forward().
 
-    ids: [n, len(ids), dim], pooled where a feature has several. linear: [n], the sum of the weights that these ids have beside their
-    vectors. numbers: [n, len(numbers)], scaled. histories: each [n, longest, dim], latest first and zeros after the last. lengths:
-    theirs, int64[n]. vectors: each [n, size].
+    ids: [n, len(ids), dim], embeddings, pooled if multi-valued. linear: [n], the sum of the IDs' linear
+        weights. numbers: [n, len(numbers)], scaled. vectors: Each [n, size].
+    histories: Each [n, longest, dim], latest first and zero-padded. lengths: Their lengths, int64[n].
     """
 
     ids: Any
@@ -59,13 +59,13 @@ class ModuleInputs(NamedTuple):
 
 
 def import_torch() -> Any:
-    """Raises MissingExtraError."""
+    """Import and return torch. Raises MissingExtraError if it is not installed."""
     return import_extra("torch", "torch", "a model of kind torch")
 
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """What is drawn on the processor meanwhile follows from the seed; the rest of the program draws as it would have."""
+    """Seed PyTorch's CPU random generator within the context, and restore its state afterward."""
     generator = import_torch().default_generator
     with _chance:
         before = generator.get_state()
@@ -78,12 +78,11 @@ def seeded(seed: int) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class ModuleSpec:
-    """All that it takes to make the same module in any process. path: MODULE:CLASS. arguments: as JSON.
+    """Everything needed to create the same module in any process. path: MODULE:CLASS. arguments: JSON.
 
-    Tensors travel as a flat list: ids, linear, all dense inputs, then the vectors and the lengths of each history.
-
-    model.models.torch_trial sets the last two fields. never_empty: the histories for which the module gets one entry of zeros
-    instead of none. has_own_statistics: whether its own code updates buffers from the values of a batch.
+    Tensors are passed as a flat list: ids, linear, all dense inputs, then each history's embeddings and
+    lengths. model.models.torch_trial sets the last two fields. never_empty: Histories that get one entry of
+    zeros instead of none. has_own_statistics: The module's own code updates buffers from each batch.
     """
 
     path: str
@@ -121,15 +120,19 @@ class ModuleSpec:
         torch = import_torch()
         # The fused Transformer of eval() mode returns NaN for an empty history, and other values at padded positions.
         torch.backends.mha.set_fastpath_enabled(False)
-        with seeded(self.seed), self.blamed("cannot be made"):
+        with seeded(self.seed), self.blamed("cannot be created"):
             make = imported(self.path, Path(self.folder))
             if other := other_source(self.path, Path(self.folder)):
-                raise self.error(f"is known to this process as {other}; rename one of the files")
+                raise self.error(
+                    f"conflicts with the already imported file {other}; rename one of the files"
+                )
             module = make(self.shapes, **json.loads(self.arguments))
             if not isinstance(module, torch.nn.Module):
-                raise self.error(f"makes a {type(module).__name__}; it must be a torch.nn.Module")
+                raise self.error(
+                    f"returned a {type(module).__name__}; it must create a torch.nn.Module"
+                )
             module.float().eval()
-            # Lazy layers get their shapes by it.
+            # This first call gives lazy layers their shapes.
             with torch.no_grad():
                 self.logits(module, [*map(torch.from_numpy, self.made_up(3, empty=()))])
         return module
@@ -185,7 +188,7 @@ class ModuleSpec:
 
     @contextmanager
     def blamed(self, what: str) -> Iterator[None]:
-        """Raise whatever the module's own code does as ModelOptionsError, with its file and line."""
+        """Re-raise any exception from the module's code as ModelOptionsError, with its file and line."""
         try:
             yield
         except ModelOptionsError:
@@ -208,6 +211,6 @@ class ModuleSpec:
 
 
 def saved_buffers(module: Any) -> dict[str, Any]:
-    """What a module keeps beside its parameters, such as the averages of a batch norm, by name."""
+    """Return a module's non-empty persistent buffers by name, such as batch norm statistics."""
     saved = module.state_dict()
     return {name: one for name, one in module.named_buffers() if name in saved and one.numel()}

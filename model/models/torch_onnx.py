@@ -1,6 +1,6 @@
-"""A PyTorch module as ONNX. Its parameters are inputs of the graph, so one export serves all weights that follow.
+"""Export a PyTorch module to ONNX. Its parameters are graph inputs, so one export serves all model versions.
 
-The exporter patches PyTorch while it traces, which no other thread would survive. So it has a process to itself.
+The exporter patches PyTorch while it traces, which would break other threads, so it runs in a subprocess.
 """
 
 from __future__ import annotations
@@ -31,46 +31,46 @@ logger = logging.getLogger(__name__)
 
 _DEADLINE_S = 300.0
 _exporting = threading.Lock()
-# Of this process, and those forked from it: the graph of each module, and what runs it; None: PyTorch does.
+# Each module's graph and runtime (None means PyTorch), cached for this process and its forks.
 _graphs: dict[ModuleSpec, bytes] = {}
 _runtimes: dict[ModuleSpec, Runtime | None] = {}
 
 
 def by_name(values: Sequence[Any]) -> dict[str, Any]:
-    """The inputs of the graph, of the flat list of ModuleSpec, then all parameters and all saved buffers."""
+    """Name the graph's inputs, given ModuleSpec's flat list followed by all parameters and buffers."""
     return {f"given_{at}": value for at, value in enumerate(values)}
 
 
 class Runtime:
-    """An exported module in ONNX Runtime, for any thread. Measured by benchmarks.pytorch."""
+    """A thread-safe ONNX Runtime session for an exported module. Benchmark: benchmarks.pytorch."""
 
     def __init__(self, graph: bytes) -> None:
         self._session = session_of(graph, "torch")
         self._read = {one.name: int(one.name.split("_")[1]) for one in self._session.get_inputs()}
 
     def __call__(self, values: Sequence[Any]) -> Any:
-        """Logits, [n, labels]. values: see by_name()."""
+        """Return the logits [n, labels] for the values described in by_name()."""
         return self._session.run(None, {name: values[at] for name, at in self._read.items()})[0]
 
 
 def start_runtime(spec: ModuleSpec) -> None:
-    """Export a module, unless that was tried. The log says why it cannot be."""
+    """Export a module and start its ONNX runtime, at most once. Logs a warning on failure."""
     with _exporting:
         if spec not in _runtimes:
             try:
                 _runtimes[spec] = Runtime(exported(spec))
             except ModelError as error:
-                logger.warning("%s. PyTorch answers requests, which is slower", error)
+                logger.warning("%s. Falling back to PyTorch for inference, which is slower", error)
                 _runtimes[spec] = None
 
 
 def runtime_of(spec: ModuleSpec) -> Runtime | None:
-    """What start_runtime() has made; None: nothing."""
+    """Return the runtime that start_runtime() created for a module, or None."""
     return _runtimes.get(spec)
 
 
 def exported(spec: ModuleSpec) -> bytes:
-    """The graph, which was seen to answer as the module does. Takes seconds the first time. Raises ModelError."""
+    """Return the module's verified ONNX graph. The first call takes seconds. Raises ModelError."""
     if spec in _graphs:
         return _graphs[spec]
     with TemporaryDirectory(prefix="trilith-") as folder:
@@ -95,15 +95,15 @@ def exported(spec: ModuleSpec) -> bytes:
     with spec.blamed("cannot be run by ONNX Runtime"):
         is_same = _answers_alike(spec, Runtime(graph))
     if not is_same:
-        raise ModelError(f"{spec.path} returns other logits once it is exported to ONNX")
+        raise ModelError(f"{spec.path} returns different logits after export to ONNX")
     return _graphs.setdefault(spec, graph)
 
 
 def _answers_alike(spec: ModuleSpec, runtime: Runtime) -> bool:
-    """As the module that this process has, whose file may have changed since; for other numbers of examples than were traced."""
+    """Check that the export matches the module loaded in this process, at batch sizes that were not traced."""
     torch, module, rng = import_torch(), spec.make(), np.random.default_rng(0)
     weights = [one.detach().numpy() for one in module.parameters()]
-    for one in weights:  # a layer that begins at zero would hide all below it
+    for one in weights:  # a layer that starts at zero would hide the layers below it
         one += rng.normal(0, 0.05, one.shape)
     weights += [one.numpy() for one in saved_buffers(module).values()]
     for arrays in map(spec.made_up, (1, 12)):
@@ -168,7 +168,7 @@ def _export(spec: ModuleSpec) -> bytes:
 
 
 def main() -> None:
-    """Write the module of standard input to a file. The last line of standard error says why that cannot be."""
+    """Export the pickled ModuleSpec on stdin to a file. On failure, stderr's last line gives the reason."""
     try:
         Path(sys.argv[1]).write_bytes(_export(pickle.load(sys.stdin.buffer)))  # noqa: S301  # from exported()
     except Exception as error:  # noqa: BLE001  # told by whoever asked

@@ -1,4 +1,4 @@
-"""Runs a PyTorch module on the batches that a stream will bring, before the job starts (ADR 0082)."""
+"""Check a PyTorch module on the kinds of batch that a stream produces, before the job starts (ADR 0082)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def tried_out(spec: ModuleSpec) -> ModuleSpec:
 
 
 class _Trial:
-    """The checks of one module. Those that find a remedy change `spec`."""
+    """The startup checks of one module. A check that finds a workaround updates `spec`."""
 
     def __init__(self, spec: ModuleSpec, module: Any) -> None:
         self.spec, self._module, self._torch = spec, module, import_torch()

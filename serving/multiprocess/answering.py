@@ -1,4 +1,4 @@
-"""A process that answers Predict calls from rows that another process keeps current."""
+"""A request-serving process, which answers Predict requests from rows that its parent keeps up to date."""
 
 from __future__ import annotations
 
@@ -52,19 +52,19 @@ if TYPE_CHECKING:
     from trilith.serving.config import ImpressionSettings, ServingConfig
     from trilith.serving.replica.row_store import TableStores
 
-# How often counts are sent to the process that exports them.
+# How often metrics are sent to the parent process, which exports them.
 _COUNT_S = 1.0
-# How often a process whose parent is gone looks for its successor.
+# How often an orphaned process checks whether a successor is serving.
 _LOOK_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
 class AnsweringSpec:
-    """What an answering process needs to know, besides the weights.
+    """The configuration of a request-serving process, apart from the weights.
 
-    name: what requests call the model; model: what blocks call it. tables: makes their stores. config: of its server; the
-    port is one that it shares. orphaned_s: how long it answers after the process that applies blocks has died, unless a new
-    one has taken over.
+    name: The model's name in requests. model: Its name in blocks. tables: Factories for the row stores.
+    config: The server settings, with a shared port. orphaned_s: How long to keep serving after the parent
+        process dies, unless a successor takes over.
     """
 
     features: FeatureSpec
@@ -81,9 +81,9 @@ class AnsweringSpec:
 
 
 def rehearse(spec: AnsweringSpec) -> None:
-    """Predict with a model that has learned nothing, so that its code is there in all processes forked later.
+    """Warm up with an untrained model, so that processes forked later have the compiled code loaded.
 
-    Without a server: gRPC does not survive a fork.
+    No server is started, because gRPC does not survive a fork.
     """
     stores = {name: replace(made, shared=False) for name, made in spec.tables.items()}
     shapes = spec.make_model().dense_shapes()
@@ -98,10 +98,10 @@ def rehearse(spec: AnsweringSpec) -> None:
 
 
 def answer(channel: ProcessChannel, spec: AnsweringSpec) -> None:
-    """Answer calls until told to stop. channel: to the process that applies blocks.
+    """Serve requests until the parent process, which applies blocks, sends a stop over `channel`.
 
-    If that dies, calls are answered with the weights there are: until the processes of its successor answer, but no longer
-    than spec.orphaned_s.
+    If the parent dies, keep serving the current weights until a successor is serving, for at most
+    spec.orphaned_s.
     """
     parent = channel.maker
     return_freed_memory()
@@ -137,10 +137,10 @@ def _obey(
     server: PredictServer,
     written: queue.SimpleQueue[str | None],
 ) -> None:
-    """Do what the process that applies blocks says.
+    """Handle the parent's messages until a stop. Raises EOFError or OSError if it dies, or ServerStartError.
 
-    It listens from the first model on: else Linux would give it connections while others could answer. Returns after a stop.
-    Raises EOFError or OSError if that process has died, ServerStartError.
+    Listening starts only with the first model. Otherwise Linux would send connections here while other
+    processes could serve them.
     """
     rows, files = AttachedRows(), dict[int, int]()
     while True:
@@ -172,8 +172,8 @@ def _count(channel: ProcessChannel, server: PredictServer) -> None:
 
 
 def _outlive(server: PredictServer, spec: AnsweringSpec, parent: int) -> None:
-    """Answer until others do than those of the parent, which is dead, or for a while; then end in order."""
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # nobody else will end this process
+    """Keep serving after the parent's death until a successor serves or time runs out, then shut down."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no parent is left to stop this process
     clock = SystemClock()
     until_s = clock.monotonic_s() + spec.orphaned_s
     host, port = spec.config.host, spec.config.port

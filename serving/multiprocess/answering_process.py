@@ -1,4 +1,4 @@
-"""One of the processes that answer for a replica, as seen by the one that has the rows."""
+"""The parent's handle on one of a replica's request-serving processes."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class AnsweringProcess:
-    """known: the memories it has got. told: the set that it serves, or soon will. heard_s: when it sent something last, in
-    seconds of attention; None: nobody listens to it at the moment.
+    """A request-serving process. known: The shared-memory segments it has received. told: The shard set last
+    sent to it. heard_s: The stopwatch time of its last message, or None while one is being handled.
     """
 
     pid: int
@@ -31,7 +31,7 @@ class AnsweringProcess:
     heard_s: float | None = None
 
     def give(self, newest: ShardSet, parcel: Parcel, files: Mapping[int, int]) -> bool:
-        """Send a set, with the memories that it does not have; False if it reads too slowly. Raises OSError if it is gone."""
+        """Send a shard set and its new memory segments. Return False if it would block. Raises OSError."""
         new = [number for number in files if number not in self.known]
         for start in range(0, len(new), MOST_FILES):
             numbers = new[start : start + MOST_FILES]
@@ -46,6 +46,6 @@ class AnsweringProcess:
         return True
 
     def kill(self) -> None:
-        """No effect where it has ended."""
+        """Kill the process, unless it has already exited."""
         with suppress(ProcessLookupError):
             os.kill(self.pid, signal.SIGKILL)

@@ -1,7 +1,7 @@
-"""A Predict server of several processes: this one keeps the rows, the others answer on one port.
+"""A multi-process Predict server: this process maintains the rows, and its children serve one port.
 
-They map the same memory, so the rows are there once. One that dies or hangs is replaced; if this one dies, they go on until its
-successor has taken over (docs/adr/0055).
+All processes map the same memory, so the rows are stored once. A child that dies or hangs is replaced. If
+this process dies, the children keep serving until a successor takes over (docs/adr/0055).
 """
 
 from __future__ import annotations
@@ -53,26 +53,26 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How long processes whose parent has died go on answering where nothing takes its place.
+# How long orphaned processes keep serving if no successor appears.
 ORPHANED_S = 60.0
-# A process that lived this long had begun well: another one is started at once.
+# A process that lived this long started successfully, so it is replaced without backoff.
 _LASTING_S = 5.0
 _DELAYS = RetryDelays()
-# A process that reads too slowly is told of the newest model this much later.
+# The delay before retrying to send the newest model to a process that reads too slowly.
 _SLOW_S = 0.05
-# Where the kernels of the model were not compiled before, that takes up to a minute.
+# Startup can take a minute if the model's kernels are not compiled yet.
 _START_S = 300.0
-# Each sends its counts every second. One that has not for so long hangs: the kernel goes on giving it connections.
+# Each process sends metrics every second. One that is silent for _HUNG_S is hung but still gets connections.
 _PULSE_S, _HUNG_S = 1.0, 5.0
-# What an end takes beyond the grace of the calls.
+# The time allowed for shutdown beyond the requests' grace period.
 _END_S = 2.0
 
 
 @dataclass(slots=True)
 class _Seat:
-    """The place of an answering process. process: None: it is about to be started, or was stopped.
+    """The slot for one request-serving process. `process` is None before it starts and after it stops.
 
-    has_begun: whether one ever did. has_finished: whether the last one answered all calls before its end.
+    has_begun: A process has started here before. has_finished: The last one finished all its requests.
     """
 
     number: int
@@ -82,9 +82,9 @@ class _Seat:
 
 
 class AnsweringProcesses:
-    """Answers as a PredictServer does, by config.processes processes. The replica's rows must be in shared memory.
+    """A PredictServer equivalent that serves from config.processes processes over shared-memory rows.
 
-    Starting and stopping it is one thread's business.
+    Start and stop it from a single thread.
     """
 
     def __init__(
@@ -96,9 +96,11 @@ class AnsweringProcesses:
         *,
         orphaned_s: float = ORPHANED_S,
     ) -> None:
-        """impressions: see PredictServer. orphaned_s: see AnsweringSpec."""
+        """Create the server. See PredictServer for `impressions`, and AnsweringSpec for `orphaned_s`."""
         if not shared_stores(predictor.replica.stores):
-            raise ValueError("the replica's rows are not in memory that other processes can map")
+            raise ValueError(
+                "serving from several processes requires the replica's rows to be in shared memory"
+            )
         self.config = config
         self.metrics = ServingMetrics(predictor.replica)
         self._merged = MergedMetrics(self.metrics.registry)
@@ -120,29 +122,29 @@ class AnsweringProcesses:
 
     @property
     def port(self) -> int:
-        """The port they listen on. Raises ServerStartError before start."""
+        """The gRPC port that the processes share. Raises ServerStartError before start()."""
         if self._port is None:
             raise ServerStartError("the server was not started; call start() first")
         return self._port.port
 
     @property
     def target(self) -> str:
-        """host:port, for a client on this machine."""
+        """The host:port address for a client on this machine."""
         return joined(self.config.host, self.port)
 
     @property
     def http_port(self) -> int | None:
-        """None where there is none, and before start."""
+        """The HTTP port, or None if HTTP is disabled or the server has not started."""
         return None if self._http_port is None else self._http_port.port
 
     @property
     def metrics_port(self) -> int | None:
-        """The port of the metrics page, None where there is none."""
+        """The port of the metrics endpoint, or None if it is disabled."""
         return None if self._page is None else self._page.port
 
     @property
     def pids(self) -> list[int]:
-        """Of the answering processes that run now."""
+        """The process IDs of the running request-serving processes."""
         with self._changed:
             return [seat.process.pid for seat in self._seats if seat.process]
 
@@ -156,11 +158,11 @@ class AnsweringProcesses:
             return sum(seat.process.is_serving for seat in self._seats if seat.process)
 
     def requests(self) -> RequestCounts:
-        """Calls to Predict that all processes have had, as of about a second ago."""
+        """Return the Predict request counts of all processes, as of about a second ago."""
         return self._merged.requests()
 
     def start(self) -> None:
-        """Start the processes. They listen as soon as there is a model. Raises ServerStartError."""
+        """Start the processes, which listen as soon as there is a model. Raises ServerStartError."""
         config = self.config
         try:
             if config.tls is not None:
@@ -184,18 +186,20 @@ class AnsweringProcesses:
                     lambda: self._fault or all(seat.has_begun for seat in self._seats), _START_S
                 )
                 if self._fault or not are_there:
-                    raise ServerStartError(self._fault or "answering processes take too long")
+                    raise ServerStartError(
+                        self._fault or "timed out waiting for the serving processes to start"
+                    )
         except (PortUnavailableError, SpecError) as error:
             raise ServerStartError(str(error)) from error
 
     def withdraw(self) -> None:
-        """Say NOT_SERVING from now on, and go on answering: clients turn to other servers meanwhile."""
+        """Report NOT_SERVING to health checks but keep serving, so that clients move to other servers."""
         self._order(Withdraw())
 
     def stop(self, grace_s: float | None = None) -> bool:
-        """Refuse new calls, finish those under way, end all processes; whether all were finished within grace_s.
+        """Reject new requests, drain those in flight and stop all processes. Safe to call again.
 
-        grace_s None takes the configured one. May be called again.
+        Returns whether all requests finished within `grace_s`, which defaults to the configured value.
         """
         grace_s = self.config.grace_s if grace_s is None else grace_s
         with self._changed:
@@ -249,10 +253,10 @@ class AnsweringProcesses:
         self._threads.append(thread)
         thread.start()
 
-    # A thread for each seat.
+    # Each process slot has its own supervising thread.
 
     def _keep(self, seat: _Seat) -> None:
-        """Have a process in a seat until the end."""
+        """Keep a process running in one slot until shutdown."""
         failures = 0
         while True:
             begun_s = self._clock.monotonic_s()
@@ -264,13 +268,13 @@ class AnsweringProcesses:
                 return
             lasted_s = self._clock.monotonic_s() - begun_s
             failures = 0 if lasted_s >= _LASTING_S else failures + 1
-            logger.warning("an answering process of %s has ended; starting another", self.target)
+            logger.warning("a serving process of %s exited; starting a replacement", self.target)
             with self._changed:
                 wait_s = _DELAYS.after(failures) if failures > 1 else 0.0
                 self._changed.wait_for(lambda: self._stopping, wait_s)
 
     def _attend(self, seat: _Seat) -> None:
-        """Start a process, and hear it until it is gone. Raises ServerStartError, OSError."""
+        """Start a process and handle its messages until it exits. Raises ServerStartError or OSError."""
         assert self._fork_server is not None  # noqa: S101  # start() has made it
         channel, theirs = ProcessChannel.pair()
         with theirs:
@@ -321,7 +325,7 @@ class AnsweringProcesses:
                 seat.has_finished = finished
 
     def _end_hung(self) -> None:
-        """Kill whoever serves and gives no sign of life; the thread of its seat then starts another."""
+        """Kill serving processes that have gone silent. Their supervising threads start replacements."""
         attention = Attention(self._clock, _PULSE_S)
         while True:
             with self._changed:
@@ -332,7 +336,9 @@ class AnsweringProcesses:
             for process in serving:
                 heard_s = process.heard_s
                 if heard_s is not None and self._attention_s - heard_s >= _HUNG_S:
-                    logger.warning("an answering process of %s hangs; it is killed", self.target)
+                    logger.warning(
+                        "a serving process of %s is not responding; killing it", self.target
+                    )
                     process.is_serving = False
                     process.kill()
 
@@ -341,9 +347,9 @@ class AnsweringProcesses:
             self._fault = reason
             self._changed.notify_all()
         if self._newest is not None and not self._stopping:
-            logger.warning("an answering process cannot begin: %s", reason)
+            logger.warning("cannot start a serving process: %s", reason)
 
-    # What is served, from the replica to all seats.
+    # Forwarding the served model from the replica to all processes.
 
     def _note(self, shards: ShardSet) -> None:
         with self._changed:
@@ -351,12 +357,12 @@ class AnsweringProcesses:
             self._changed.notify_all()
 
     def _behind(self) -> list[AnsweringProcess]:
-        """Processes that do not have the newest set."""
+        """Return the processes that do not have the newest shard set."""
         running = [seat.process for seat in self._seats if seat.process]
         return [one for one in running if one.told is not self._newest]
 
     def _tell(self) -> None:
-        """Tell every process of the newest set, and of none that was replaced meanwhile."""
+        """Send the newest shard set to every process, skipping sets that have already been replaced."""
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._stopping or self._behind())
@@ -371,7 +377,9 @@ class AnsweringProcesses:
                 try:
                     is_slow |= not process.give(newest, parcel, files)
                 except OSError:
-                    process.told = newest  # it is gone, which the thread of its seat notices
+                    process.told = (
+                        newest  # the process is gone, which its supervising thread will notice
+                    )
             if is_slow:
                 with self._changed:
                     self._changed.wait_for(lambda: self._stopping, _SLOW_S)

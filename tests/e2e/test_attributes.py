@@ -180,7 +180,7 @@ def test_a_request_that_names_ids_alone_gets_what_was_last_said_and_its_own_word
         ),
         (
             {"features": [*FEATURES[:2], {**WEIGHT, "missing": None}]},
-            "say what it is where nothing is known (missing: 0), or leave mean and scale out",
+            "so it needs a default; set one (such as missing: 0), or remove mean and scale",
         ),
     ],
 )

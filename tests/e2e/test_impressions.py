@@ -165,9 +165,9 @@ def test_a_job_that_is_cut_off_counts_every_impression_once(tmp_path: Path) -> N
     [
         ({"source": {"format": "csv", "path": "x.csv"}}, "explode: has no separator"),
         ({"label": {"column": "clicked"}}, "explode.positive_in gives the column label"),
-        ({"explode": {**EXPLODE, "positive_at": "at"}}, "keep one of positive_in"),
+        ({"explode": {**EXPLODE, "positive_at": "at"}}, "set only one of positive_in"),
         ({"explode": {"columns": {"headline": "shown"}}}, "label: is missing"),
-        ({"explode": {**EXPLODE, "position": "section"}}, "made twice"),
+        ({"explode": {**EXPLODE, "position": "section"}}, "would be created twice"),
     ],
 )
 def test_a_job_that_cannot_be_meant_is_refused(

@@ -74,7 +74,10 @@ def test_counts_are_learned_reported_scored_and_explained(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"label": {"column": "cooked", "loss": "squared", "positive_if": "> 1"}}, "leave one out"),
+        (
+            {"label": {"column": "cooked", "loss": "squared", "positive_if": "> 1"}},
+            "remove positive_if or change the loss",
+        ),
         ({"train": {"initial_bias": -3}}, "begin at the mean of the labels so far; leave it out"),
         (
             {
@@ -149,7 +152,7 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
         run("explain", file, "-c", "recipe=c2", "--label", "time", "--json").stdout
     )
     assert np.exp(explained["logit"]) == pytest.approx(scored[2][1], rel=1e-3)
-    assert "there is no label 'x'" in run("explain", file, "-c", "recipe=c2", "--label", "x").output
+    assert "unknown label 'x'" in run("explain", file, "-c", "recipe=c2", "--label", "x").output
 
     plan = resolve(load_job(file))
     with LocalRun(plan, clock=SystemClock(), serve=True) as served:
@@ -166,7 +169,7 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
     ("changes", "message"),
     [
         ({"label": {"column": "cooked"}}, "label: is for jobs with one label"),
-        ({"model": {"kind": "fm"}}, "several need deepfm"),
+        ({"model": {"kind": "fm"}}, "use deepfm for several labels"),
         ({"train": {"grain": "example"}}, "several labels train on batches"),
         (
             {"labels": [{"column": "cooked"}, {"column": "cooked"}]},

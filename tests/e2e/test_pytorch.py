@@ -185,8 +185,8 @@ def test_a_candidate_brings_no_code_to_running_servers(tmp_path) -> None:
     ("model", "says"),
     [
         ({"module": "nowhere:Ranker"}, "nowhere:Ranker cannot be imported: No module named"),
-        ({"module": "builtins:list"}, "makes a list; it must be a torch.nn.Module"),
-        ({}, "cannot be made: TypeError: .* 'what'"),
+        ({"module": "builtins:list"}, "returned a list; it must create a torch.nn.Module"),
+        ({}, "cannot be created: TypeError: .* 'what'"),
         (
             {"arguments": {"what": "vectors"}},
             r"returned \[3, 16\] for 3 examples; return logits of shape \[3\]",

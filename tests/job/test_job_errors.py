@@ -162,7 +162,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
     ({"source": _CSV}, ["label: is missing", "positive_if"]),
     (
         {"label": {"column": "y", "positive_if": "4 or more"}},
-        ["label", "4 or more", "is not a rule", ">= 4"],
+        ["label", "4 or more", "is not a valid rule", ">= 4"],
     ),
     ({"event_time": {}}, ["event_time: give either column, or records_per_s"]),
     (
@@ -184,7 +184,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
     ),
     (
         {"features": [{"name": "b", "kind": "bucketised"}]},
-        ["features[b]", "give either boundaries or buckets"],
+        ["features[b]", "set exactly one of boundaries and buckets"],
     ),
     (
         {
@@ -204,7 +204,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
     ),
     (
         {"model": {"kind": "fm"}, "features": [{"name": "age", "kind": "numeric"}]},
-        ["model: model 'fm'", "at least one feature with fids"],
+        ["model: model 'fm'", "at least one categorical feature"],
     ),
     ({"serve": {"listen": "h:65535", "replicas": 2}}, ["serve.listen", "ports end at 65535"]),
     ({"serve": {"parts": 2, "processes": 2}}, ["serve.processes", "raise serve.replicas"]),

@@ -116,7 +116,7 @@ def test_rules_make_labels_of_numbers() -> None:
     ],
 )
 def test_what_is_no_rule_is_refused_with_an_example(rule: str) -> None:
-    with pytest.raises(FeatureError, match="is not a rule; write one of"):
+    with pytest.raises(FeatureError, match="is not a valid rule; use >=, <=, > or <"):
         LabelSpec("x", rule)
 
 
@@ -322,5 +322,5 @@ def test_labels_of_numbers_are_those_that_the_loss_can_use() -> None:
 
 
 def test_a_rule_for_positives_and_a_loss_of_numbers_exclude_one_another() -> None:
-    with pytest.raises(FeatureError, match="poisson loss is of numbers; leave one out"):
+    with pytest.raises(FeatureError, match="poisson loss needs numeric labels; remove positive_if"):
         LabelSpec("x", "> 3", LOSSES["poisson"])

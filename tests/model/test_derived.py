@@ -79,5 +79,5 @@ def test_layers_are_all_that_the_machine_of_ids_leaves(given) -> None:
 
 
 def test_a_model_without_embeddings_refuses_attention() -> None:
-    with pytest.raises(ModelOptionsError, match="before has pooling: attention, which is for fm"):
+    with pytest.raises(ModelOptionsError, match="before uses pooling: attention, which only fm"):
         build_model("logistic", LAYOUT)

@@ -226,11 +226,11 @@ def test_what_cannot_be_meant_is_refused() -> None:
     for fields, words in (
         ({"lists": {}}, "no list"),
         ({"separator": ""}, "empty"),
-        ({"positive_in": "a", "positive_at": "b"}, "keep one"),
-        ({"lists": {"label": "labels"}, "positive_in": "a"}, "made twice"),
-        ({"position": "item"}, "made twice"),
+        ({"positive_in": "a", "positive_at": "b"}, "set only one"),
+        ({"lists": {"label": "labels"}, "positive_in": "a"}, "would be created twice"),
+        ({"position": "item"}, "would be created twice"),
     ):
         with pytest.raises(FeatureError, match=words):
             ExplodeSpec(**{"lists": {"item": "shown"}, **fields})  # type: ignore[arg-type]
-    with pytest.raises(FeatureError, match="'shown' is missing; there are other"):
+    with pytest.raises(FeatureError, match="'shown' is missing; the data has other"):
         exploded(ExplodeSpec({"item": "shown"}), other=[1])

@@ -297,7 +297,7 @@ def test_a_cross_has_an_id_for_each_value_of_a_multi_valued_member() -> None:
 
 
 def test_a_missing_column_is_named() -> None:
-    with pytest.raises(FeatureError, match=r"feature 'c': column 'y' is missing; there are x"):
+    with pytest.raises(FeatureError, match=r"feature 'c': column 'y' is missing; the data has x"):
         extract(Categorical("c", "y", 1), pa.array([1]))
 
 
@@ -306,18 +306,18 @@ def test_specifications_that_cannot_work_are_refused() -> None:
     refused: list[tuple[str, Any]] = [
         ("two features", lambda: FeatureSpec((a, Categorical("a", "y", 2)))),
         ("belongs to one table", lambda: FeatureSpec((a, Categorical("b", "y", 1, "other")))),
-        ("no such feature", lambda: FeatureSpec((a, Cross("c", ("a", "b"), 3)))),
+        ("unknown feature 'b'", lambda: FeatureSpec((a, Cross("c", ("a", "b"), 3)))),
         (
-            "which is numeric",
+            "which is a numeric feature",
             lambda: FeatureSpec((a, Numeric("n", "n"), Cross("c", ("a", "n"), 3))),
         ),
         ("at least one feature", lambda: FeatureSpec(())),
         ("two or more", lambda: Cross("c", ("a", "a"), 3)),
         ("outside 0..65535", lambda: Categorical("a", "x", 65536)),
-        ("no transform 'log'", lambda: Numeric("n", "x", "log")),  # type: ignore[arg-type]
+        ("unknown transform 'log'", lambda: Numeric("n", "x", "log")),  # type: ignore[arg-type]
         ("scale 0.0", lambda: Numeric("n", "x", scale=0.0)),
         ("no finite log1p", lambda: Numeric("n", "x", "log1p", missing=-1.0)),
-        ("either boundaries or buckets", lambda: Bucketised("b", "x", 1)),
+        ("exactly one of boundaries and buckets", lambda: Bucketised("b", "x", 1)),
         ("strictly increasing", lambda: Bucketised("b", "x", 1, boundaries=(1.0, 1.0))),
         ("separator is empty", lambda: MultiValued("m", "x", 1, separator="")),
         ("between -24 and 24", lambda: HourOfDay("h", 1, 30.0)),

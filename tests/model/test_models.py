@@ -197,9 +197,9 @@ def test_unknown_kinds_and_options_are_named() -> None:
         UnknownModelError, match="unknown model 'gbdt'; the available models are logistic, fm"
     ):
         build_model("gbdt", layout)
-    with pytest.raises(ModelOptionsError, match=r"dims.*its options are: dim"):
+    with pytest.raises(ModelOptionsError, match=r"dims.*the valid options are: dim"):
         build_model("fm", layout, {"dims": 4})
     with pytest.raises(ModelOptionsError, match=r"dim: .*greater than or equal to 1, found 0"):
         build_model("deepfm", layout, {"dim": 0})
-    with pytest.raises(ModelOptionsError, match="at least one feature with fids"):
+    with pytest.raises(ModelOptionsError, match="at least one categorical feature"):
         build_model("fm", FeatureLayout((), ("x", "y")), {})

@@ -138,7 +138,7 @@ def test_heads_with_the_same_weights_and_errors_learn_the_same(experts: int | No
 
 
 def test_only_deepfm_has_several_heads_and_only_they_have_experts() -> None:
-    with pytest.raises(ModelOptionsError, match="several need deepfm"):
+    with pytest.raises(ModelOptionsError, match="use deepfm for several labels"):
         build_model("fm", LAYOUTS["single"], {}, HEADS)
-    with pytest.raises(ModelOptionsError, match="experts are for several labels"):
+    with pytest.raises(ModelOptionsError, match="`experts` requires several labels"):
         build_model("deepfm", LAYOUTS["single"], {"experts": 2})

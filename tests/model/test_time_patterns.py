@@ -106,7 +106,7 @@ def test_a_number_may_lack_the_zeros_before_it() -> None:
     ("form", "told"),
     [
         ("%H:%M", "has no year"),
-        ("%Y-%m-%d %L", "a fraction of a second is %f"),
+        ("%Y-%m-%d %L", "for fractional seconds, use %f"),
         ("%d/%m/%Y %I:%M", "without %p"),
         ("%Y-%m-%Y", "twice"),
     ],

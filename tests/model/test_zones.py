@@ -81,7 +81,7 @@ def test_times_that_name_no_zone_are_those_of_the_setting(column: Any) -> None:
 def test_an_unknown_zone_is_refused_with_the_name_that_is_meant() -> None:
     with pytest.raises(FeatureError, match="did you mean Europe/Berlin"):
         HourOfDay("hour", 1, zone="Europe/Berln")
-    with pytest.raises(FeatureError, match="no time zone"):
+    with pytest.raises(FeatureError, match="unknown time zone"):
         EventTimeSpec("t", zone="Mars")
-    with pytest.raises(FeatureError, match="keep one of them"):
+    with pytest.raises(FeatureError, match="either zone or utc_offset_hours, not both"):
         HourOfDay("hour", 1, 2.0, zone="Europe/Berlin")
