@@ -318,7 +318,7 @@ def test_a_store_another_process_writes_to_is_exit_code_4(tmp_path: Path) -> Non
     with acquire_lease(open_location(str(store)), holder, clock=SystemClock(), lease_s=60.0):
         result = trilith("train", job, "--store", store)
     assert result.exit_code == 4
-    assert "is being written by another job" in result.output
+    assert "is in use by another job" in result.output
 
 
 @pytest.mark.system

@@ -96,8 +96,8 @@ def test_the_heaviest_ids_of_a_feature(store: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ((), "give either --candidate, or --slot"),
-        (("--slot", "recip"), "there are reader (1), recipe (2)"),
+        ((), "give either --candidate or --slot"),
+        (("--slot", "recip"), "choose one of reader (1), recipe (2)"),
         (("-c", "minutes=long"), "is not a number"),
     ],
 )

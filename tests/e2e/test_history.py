@@ -217,7 +217,10 @@ LOG = {"format": "log", "path": "events"}
         ({"event_time": None}, "stages: history ends at an event time, but events have none"),
         ({"train": {"passes": 2}}, "train.passes: applies to the whole stream"),
         ({"source": {**LOG, "from": "end"}}, "source.from: found end"),
-        ({"stages": {"history": {**PAST, "follow": True}}}, "stages.history.follow: history ends"),
+        (
+            {"stages": {"history": {**PAST, "follow": True}}},
+            "stages.history.follow: the history must be finite",
+        ),
         (
             {"stages": {"history": LOG}},
             "stages.until: is missing; the history is a stream that may still grow",

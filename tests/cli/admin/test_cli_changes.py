@@ -185,7 +185,7 @@ def test_failover_pause_resume_and_expire(server: AdminServer, job: RecordingJob
     assert "training is paused" in run("pause", "training", "-t", server.address).stdout
     found = json.loads(run("pause", "publishing", "-t", server.address, "--json").stdout)
     assert found == {"paused": "publishing"}
-    assert run("resume", "training", "-t", server.address).stdout == "training goes on\n"
+    assert run("resume", "training", "-t", server.address).stdout == "training resumed\n"
     assert run("pause", "serving", "-t", server.address).exit_code == 2
     assert "12 of users" in run("expire", "-t", server.address).stdout
     found = json.loads(run("expire", "-t", server.address, "--json").stdout)

@@ -87,7 +87,7 @@ def test_nested_progress_sets_the_text_of_the_outer_one(
 def test_a_memory_store_of_another_process_is_no_empty_store() -> None:
     for command in ("status", "list"):
         result = run(command, "-t", "memory://nobody-knows")
-        assert "this process's memory has none" in result.stderr
+        assert "this process's in-memory store is empty" in result.stderr
         assert "never written" not in result.stderr
         assert "HOST:PORT of a running job" in result.stderr
 

@@ -37,7 +37,7 @@ def test_the_job_that_holds_the_lease_is_asked(
     writer.close()
     result = run("status", "-t", tmp_path)
     assert result.exit_code == 3
-    assert f"no job runs on store {tmp_path}; clicks (process" in result.stderr
+    assert f"no job runs on store {tmp_path}; it was last used by clicks (process" in result.stderr
     assert "ago. To start a job from it, run trilith train JOB.yaml" in result.stderr
     assert len(job.calls) == 4
 

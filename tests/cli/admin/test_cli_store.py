@@ -128,7 +128,7 @@ class TestOneStore:
         result = run("verify", "-t", store, "--json", "--", which)
         assert result.exit_code == 1
         assert json.loads(result.stdout)["error"] == "NoCheckpointError"
-        assert "it has epochs 1 to 4, and snapshots v1: see ps-admin list" in result.stderr
+        assert "it has epochs 1 to 4, and snapshots v1 (see ps-admin list)" in result.stderr
 
     def test_dry_runs_and_refusals_change_nothing(self, store: Path) -> None:
         before = {file: file.read_bytes() for file in store.rglob("*") if file.is_file()}
@@ -198,7 +198,7 @@ def test_the_store_of_a_running_job_is_read_in_this_process(
     job.state = replace(job.state, store=None)
     result = run("verify", "-t", server.address)
     assert result.exit_code == 1
-    assert "needs a block store" in result.stderr
+    assert "needs a checkpoint store" in result.stderr
 
 
 @pytest.mark.system
@@ -212,5 +212,5 @@ def test_a_store_can_be_read_while_a_job_without_an_admin_service_runs(tmp_path:
         result = run(*command, "-t", tmp_path, "--json")
         assert result.exit_code == 4
         assert json.loads(result.stdout)["error"] == "StoreInUseError"
-        assert "is being written by clicks (process" in result.stderr
+        assert "is in use by clicks (process" in result.stderr
     writer.close()

@@ -286,7 +286,7 @@ def test_a_deadline_ends_the_wait_but_not_the_operation(
 def test_operations_are_logged(client: AdminClient, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", logger="trilith.cluster.admin"):
         client.reshard(3, dry_run=False)
-    assert "reshard to 3, asked for by ipv4:127.0.0.1" in caplog.text
+    assert "reshard to 3, requested by ipv4:127.0.0.1" in caplog.text
     assert "shards_after: 3" in caplog.text
 
 
@@ -316,7 +316,7 @@ def test_a_stopped_server_is_unreachable(server: AdminServer) -> None:
 def test_a_port_in_use_is_an_error(server: AdminServer, job: RecordingJob) -> None:
     second = AdminServer(job, AdminSection(port=server.port))
     with pytest.raises(
-        AdminStartError, match=r"127\.0\.0\.1:\d+ cannot be listened on: its port is in use"
+        AdminStartError, match=r"127\.0\.0\.1:\d+ cannot be listened on: the port is in use"
     ):
         second.start()
     second.stop()
