@@ -153,7 +153,7 @@ def test_a_port_in_use_is_one_line_before_the_store_is_touched(
     assert code == 1
     assert err.splitlines()[-1] == (
         f"{job}: {target} cannot be listened on: its port is in use by another process; change "
-        f"{key}, or set its port to 0 for any free one"
+        f"{key}, or set its port to 0 to pick a free port"
     )
     assert "GRPC" not in err.upper().replace(str(job).upper(), "")
     assert not (tmp_path / "store").exists()

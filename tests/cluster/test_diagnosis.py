@@ -58,7 +58,7 @@ def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
     [
         (NOISY, WorkerSkew(3, 86_400), {"max_drift": "7d"}, "lower train.max_drift"),
         (NOISY, WorkerSkew(3, 86_400), {"shards": 2}, "little signal"),
-        (BIASED, WorkerSkew(), {}, "times the observed labels"),
+        (BIASED, WorkerSkew(), {}, "times the mean label"),
         (NOISY, WorkerSkew(), {}, "train.grain: batch"),
         (NOISY, WorkerSkew(), {"grain": "batch"}, "little signal"),
         (OVERCONFIDENT, WorkerSkew(), {"grain": "batch"}, "trilith tune"),

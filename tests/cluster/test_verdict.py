@@ -53,7 +53,7 @@ def test_guessing_costs_the_entropy_of_the_rate() -> None:
 def test_a_model_that_loses_against_the_rate_is_told_loudly() -> None:
     good, text = verdict_on((0.5, 1_000, 2), (0.066, 1_000, 2))
     assert good is False
-    assert text.startswith("WORSE THAN GUESSING THE RATE")
+    assert text.startswith("WORSE THAN THE BASE-RATE BASELINE")
     assert "0.2 %" in text
     assert "33 times as many positives" in text
     assert "train.initial_bias: -6.2" in text
@@ -68,14 +68,14 @@ def test_a_model_that_is_good_by_now_is_not_blamed_for_its_first_guesses() -> No
 def test_a_model_that_has_gone_bad_is() -> None:
     good, text = verdict_on((0.01, 400, 0), (0.99, 400, 400), (0.3, 300, 5), (0.3, 600, 5))
     assert good is False
-    assert text.startswith("WORSE THAN GUESSING THE RATE over the latest half")
+    assert text.startswith("WORSE THAN THE BASE-RATE BASELINE over the latest half")
 
 
 @pytest.mark.parametrize("positives", [0, 5])
 def test_one_label_alone_is_no_model(positives: int) -> None:
     good, text = verdict_on((0.5, 5, positives))
     assert good is None
-    assert "nothing to tell apart" in text
+    assert "the model cannot be evaluated" in text
 
 
 def test_the_latest_half_is_whole_windows_with_at_least_half_of_the_examples() -> None:

@@ -118,7 +118,7 @@ def test_a_pod_beside_passes_clicks_on_and_learns_once_the_other_has_ended(site)
     old = pod()
     teach(old, "chair")
     new = pod()
-    new.says("this process waits for its turn")
+    new.says("this process waits for the lease")
     teach(new, "lamp")
     target = f"{new.machine.address}:{ports['grpc']}"
     with PredictClient(target, token=TOKENS["predict.token"], timeout_s=60) as client:
@@ -136,7 +136,7 @@ def test_a_pod_learns_where_the_one_beside_it_is_killed(site) -> None:
     teach(old, "chair")
     new = site.start(of_pod(POD))
     new.answers("/readyz")
-    new.says("this process waits for its turn")
+    new.says("this process waits for the lease")
     old.kill()
     teach(new, "lamp")
 
@@ -172,7 +172,7 @@ def test_the_pods_of_the_ray_cluster_learn_and_answer(site) -> None:
         pod.until(lambda pod=pod: is_probed(pod, group))
     head.says("serving shop on")
     # The name of a pod does not come back, so what stays on one machine has to be on the head.
-    assert f"taking events on {head.machine.address}:" in head.said
+    assert f"accepting events on {head.machine.address}:" in head.said
     for port in objects("ray")["Service"]["spec"]["ports"]:
         [there] = [pod.machine for pod in pods if is_open(pod.machine, port["port"])]
         if port["name"].startswith("http"):

@@ -49,7 +49,7 @@ def test_counts_are_learned_reported_scored_and_explained(tmp_path: Path) -> Non
     report = tmp_path / "report.html"
     result = run("train", file, "--json", out, "--report", report)
     assert result.exit_code == 0, result.output
-    assert "Better than guessing the mean: root mean squared error" in result.output
+    assert "Better than the mean baseline: root mean squared error" in result.output
     found = json.loads(out.read_text(encoding="utf-8"))
     assert found["mean_prediction"] == pytest.approx(found["mean_label"], rel=0.05)
     assert found["rmse"] < found["rmse_of_guessing"]
@@ -126,7 +126,7 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
     file, out = shop(tmp_path), tmp_path / "figures.json"
     result = run("train", file, "--json", out, "--report", tmp_path / "report.html")
     assert result.exit_code == 0, result.output
-    assert "time: Better than guessing the mean" in result.output
+    assert "time: Better than the mean baseline" in result.output
     found = json.loads(out.read_text(encoding="utf-8"))
     assert found["labels"]["cooked"]["auc"] == found["auc"] > 0.65
     assert found["labels"]["cooked"]["examples"] == 4_000

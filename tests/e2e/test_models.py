@@ -67,21 +67,23 @@ def test_what_cannot_be_served_is_refused_with_what_to_do(tmp_path: Path) -> Non
         refused(source_of(tmp_path, "new"), NoCheckpointError, "holds no model yet")
         alike = source_of(tmp_path, "champion", features=[segment])
         alike = replace(alike, store=str(tmp_path / "store-wider"))
-        refused(alike, SpecError, "a name of its own")
+        refused(alike, SpecError, "is already served; rename the other job")
         refused(ModelSource("", job_text(job="x"), "x.yaml"), NoStoreError, "needs a block store")
         refused(ModelSource("", "job: [", "x.yaml"), SpecError, "x.yaml")
         # Whoever may add models gets neither the secrets of this process nor has it run code.
         refused(ModelSource("", job_text(job="${HOME}"), "x.yaml"), SpecError, "HOME is not set")
         band = {"band": {"function": "no_such_module:f", "of": {"user_id": "number"}}}
         refused(source_of(tmp_path, "new", computed=band), SpecError, "code is not added")
-        refused(wider, SpecError, "reads user_segment, which no model of this server does")
+        refused(wider, SpecError, "reads user_segment, which no served model reads")
         past = learned(tmp_path, "past", source={"format": "synthetic", "records": 500})
         target.add_model(past, 0.0, new_columns=False)
         until(lambda: is_ready(target, "past"))
         until(lambda: bool(run.coordinator.is_finished))
         until(lambda: max(one.behind_s or 0.0 for one in target.models()) > 0.0)
         until(lambda: "ended" in [one.trainer and one.trainer.state for one in target.models()])
-        with pytest.raises(SpecError, match="its job has ended: start it again, or allow it with"):
+        with pytest.raises(
+            SpecError, match="its job has ended: start it again, or allow the lag with"
+        ):
             target.promote("past", max_behind_s=0.0)
         target.remove_model("past")
         target.add_model(wider, 0.0, new_columns=True)
@@ -92,6 +94,6 @@ def test_what_cannot_be_served_is_refused_with_what_to_do(tmp_path: Path) -> Non
                 assert client.predict(context, [{"item_id": 1}], model=model).model == model
         with pytest.raises(SpecError, match="there is no model 'x'"):
             target.promote("x", max_behind_s=60.0)
-        with pytest.raises(SpecError, match="always have"):
+        with pytest.raises(SpecError, match="cannot be removed"):
             target.remove_model("champion")
         assert [one.name for one in target.models()] == ["champion", "wider"]

@@ -136,7 +136,7 @@ def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
         ({"serve": {"processes": 2}}, "leave it out, and raise replicas"),
         (
             {"features": [{"name": "user", "kind": "categorical", "column": "user_id"}]},
-            "it reads item; add the same features",
+            "it uses the features item; add them",
         ),
         (
             {
@@ -162,7 +162,7 @@ def test_a_snapshot_of_a_job_that_has_learned_nothing_is_no_base(folder: Path) -
     [snapshot] = found.snapshots()
     empty = replace(snapshot.manifest, positions={"a": 0}, rows={"default": 0})
     assert not found._misfit(snapshot)
-    assert "had learned nothing" in found._misfit(replace(snapshot, manifest=empty))
+    assert "was created before job" in found._misfit(replace(snapshot, manifest=empty))
 
 
 def test_features_of_the_job_keep_the_slots_of_its_base(folder: Path) -> None:

@@ -27,7 +27,7 @@ __all__ = ["start"]
 def told(run: LocalRun) -> list[tuple[str, str]]:
     """What the page calls wrong with the job behind the model that answers."""
     found = problems_of(run.job.snapshot())
-    return [(one.level, one.text) for one in found if "The model that answers" in one.text]
+    return [(one.level, one.text) for one in found if "The live model" in one.text]
 
 
 def state_of(model: ServedModel) -> str:

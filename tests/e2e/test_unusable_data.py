@@ -63,7 +63,7 @@ def test_a_stream_without_a_record_has_ended(tmp_path: Path) -> None:
     result = run("train", job_on(tmp_path, []), "--plain")
     assert result.exit_code == 0
     assert "holds no records" in result.output
-    assert "Nothing was learned from" in result.output
+    assert "No examples were trained on" in result.output
 
 
 @pytest.mark.parametrize("header", ["TS,USER,STARS", "ts, user, stars", "Ts,User,Stars"])

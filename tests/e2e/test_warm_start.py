@@ -75,8 +75,8 @@ def test_the_same_job_takes_everything_over_but_the_place_in_the_stream(
     learned: Path, tmp_path: Path
 ) -> None:
     said = begun(tmp_path / "new", learned)
-    assert [line for line in said if "begins" in line] == [
-        f"begins with checkpoint {Catalog(open_location(str(learned))).newest_cursor().epoch} of {learned}"
+    assert said == [
+        f"starting from checkpoint {Catalog(open_location(str(learned))).newest_cursor().epoch} of {learned}"
     ]
     (before, old), (after, new) = held_in(learned), held_in(tmp_path / "new")
     assert before.keys() == after.keys()
@@ -117,7 +117,7 @@ def test_features_that_changed_or_went_are_named_and_the_others_go_over(
 ) -> None:
     by_comma, kept = {**TAGS, "separator": ","}, {**USER, "ttl": "1h"}
     said = begun(tmp_path / "new", learned, features=[by_comma, kept, AGE])
-    assert [line for line in said if "begins with" not in line] == [
+    assert [line for line in said if "starting from" not in line] == [
         "begins afresh: tags: separator is ',' in the job, '|' in the store",
         "left out, as the job does not have it: item",
         "other settings for user: kept 3600 s, all admitted; kept for ever, all admitted before",
@@ -150,7 +150,7 @@ def test_what_cannot_be_begun_with_is_refused(learned: Path, tmp_path: Path) -> 
         resolve(parse_job(job_text(init_from={"store": str(learned)})))
     with pytest.raises(JobFileError, match="is the job's own store"):
         plan_of(learned, init_from={"store": str(learned)})
-    with pytest.raises(NoCheckpointError, match="holds no model to begin with"):
+    with pytest.raises(NoCheckpointError, match="holds no model to start from"):
         begun(tmp_path / "new", tmp_path / "nothing")
     by_name = plan_of(tmp_path / "new", init_from={"store": str(learned), "checkpoint": "launch"})
     with pytest.raises(NoCheckpointError, match="has no checkpoint 'launch'"):

@@ -158,7 +158,7 @@ def test_a_job_over_a_base_gets_all_kernels(tmp_path: Path) -> None:
 
 def test_a_variable_that_says_what_is_learned_is_asked_for(tmp_path: Path) -> None:
     features = [{"name": "user", "kind": "${NO_KIND}"}]
-    with pytest.raises(JobFileError, match="environment variable that is not set; set it"):
+    with pytest.raises(JobFileError, match="environment variable is not set; set the variable"):
         plan_alone(write_job(tmp_path, features=features))
 
 

@@ -190,7 +190,7 @@ def test_a_reset_feature_begins_afresh_and_all_others_go_on(tmp_path: Path) -> N
     run_on(plan_of(tmp_path, FEATURES))
     changed = with_changes("age", scale=100)
     said = run_on(plan_of(tmp_path, changed), reset=("age", "user"))
-    assert any("but for age, user: begun afresh" in line for line in said)
+    assert any(", and reset age, user" in line for line in said)
     assert check_plan(plan_of(tmp_path, changed), ResumeSpec()).changes == ()
     with pytest.raises(SpecError, match="there is no 'ages' to reset"):
         check_plan(plan_of(tmp_path, changed), ResumeSpec(reset=("ages",)))

@@ -85,7 +85,7 @@ def test_the_report_has_the_figures_of_the_stream(tmp_path: Path) -> None:
     assert found["base_rate_log_loss"] == pytest.approx(entropy(labels), rel=1e-9)
     assert tile(html, "Log loss") == (
         f"{found['log_loss']:.4f}",
-        f"✓ guessing the rate: {entropy(labels):.4f}",
+        f"✓ base-rate baseline: {entropy(labels):.4f}",
     )
     assert tile(html, "Examples")[0] == f"{len(records):,}"
     assert found["verdict_good"] is True

@@ -151,7 +151,9 @@ def test_metrics_that_cannot_be_read_begin_afresh_alone() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
     state = replace(worker.state, metrics={"version": 99})
-    assert begun_afresh(state, SPEC) == ["all metrics (metrics state of version 99, not 2)"]
+    assert begun_afresh(state, SPEC) == [
+        "all metrics (the metrics state has version 99, expected 2)"
+    ]
     other = worker_on(make_shard(), state).ledger
     assert other.metrics.totals().examples == 0
     assert other.examples == state.examples

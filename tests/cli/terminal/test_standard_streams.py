@@ -67,7 +67,7 @@ def test_a_full_disk_behind_the_output_costs_the_output_alone(
     with Path("/dev/full").open("w") as full:
         assert train(tmp_path, full.fileno(), said.fileno()) == 1
     errors = text_in(said)
-    assert errors.endswith("standard output could not be written: No space left on device\n")
+    assert errors.endswith("cannot write to standard output: No space left on device\n")
     assert "Traceback" not in errors
     assert learned(tmp_path) == RECORDS
 

@@ -38,7 +38,7 @@ def test_an_unresponsive_store_is_failing_and_reports_for_how_long(
         scheduler.sleep(17.0)
         status = store.status()
         assert status.state == "failing"
-        assert "has not answered for 26 s; check that it can be reached" in str(status.last_error)
+        assert "has not responded for 26 s; check that it is reachable" in str(status.last_error)
     assert (store.status().state, store.status().last_error) == ("ok", None)
 
 

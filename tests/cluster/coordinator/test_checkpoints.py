@@ -92,7 +92,9 @@ def test_a_shard_with_a_gap_in_its_blocks_is_restored(make_world: Callable[..., 
     world.until(
         lambda: coordinator.routing_table.leaders[1] not in (None, before), "it is restored"
     )
-    assert any("restored from the store" in message for message in world.messages)
+    assert any(
+        "restoring shard 1 from the checkpoint store" in message for message in world.messages
+    )
     world.finish_and_check()
 
 

@@ -45,7 +45,7 @@ def test_failed_and_hanging_calls_do_not_affect_the_others() -> None:
     answers = fanout.each("call", {0: a, 1: b, 2: c}, call, 1.0)
     assert answers.results == {0: "a"}
     assert type(answers.errors[1]) is SpecError
-    assert "no answer within 1 s" in str(answers.errors[2])
+    assert "no response within 1 s" in str(answers.errors[2])
     # A process is not called again while its first call is overdue.
     again = fanout.each("call", {0: a, 2: c}, call, _LONG_S)
     assert again.results == {0: "a"}

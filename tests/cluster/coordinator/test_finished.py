@@ -60,7 +60,9 @@ def test_a_leader_dies_while_the_manifest_with_its_block_is_written(
     world.cluster.store.observers.append(replace_leader)
     coordinator.checkpoints.commit()
     world.finish_and_check()
-    assert any("is restored from the store" in message for message in world.messages)
+    assert any(
+        "restoring shard 0 from the checkpoint store" in message for message in world.messages
+    )
     assert coordinator.is_finished
 
 

@@ -54,8 +54,8 @@ def test_suspected_leaders_are_probed_concurrently(
 
     monkeypatch.setattr(coordinator.job.fanout, "each", record)
     coordinator.supervisor.suspect(range(3))
-    world.until(lambda: "is it there" in calls, "the leaders are probed")
-    assert calls["is it there"] == {0, 1, 2}
+    world.until(lambda: "confirm that it leads" in calls, "the leaders are probed")
+    assert calls["confirm that it leads"] == {0, 1, 2}
 
 
 def test_the_result_is_known_if_shards_are_lost_after_the_last_checkpoint(

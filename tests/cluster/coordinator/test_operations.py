@@ -181,7 +181,7 @@ def test_a_barrier_times_out_if_a_worker_hangs(make_world: Callable[..., World])
     stuck = world.cluster.worker_seats[1]
     world.suspend(stuck)
     with (
-        pytest.raises(JobBusyError, match=r"worker\(s\) 1 did not come to rest"),
+        pytest.raises(JobBusyError, match=r"worker\(s\) 1 did not pause"),
         standstill(job, "a test", 5.0),
     ):
         raise AssertionError("the barrier was reached without worker 1")

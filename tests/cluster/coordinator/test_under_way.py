@@ -47,7 +47,7 @@ def test_other_operations_run_while_resharding_waits_for_capacity(
     good = target.create_snapshot("meanwhile")
     assert target.failover(1).source == "store"
     assert target.rollback(good.epoch, {}, dry_run=False).to_epoch == good.epoch
-    with pytest.raises(JobBusyError, match="reshard to 3 is under way, so reshard to 4 was not"):
+    with pytest.raises(JobBusyError, match="reshard to 3 is in progress, so reshard to 4 was not"):
         target.reshard(4, dry_run=False)
     world.cluster.has_room = True
     assert resharding.result().shards_after == 3
@@ -62,13 +62,13 @@ def test_other_operations_run_while_resharding_waits_for_capacity(
 def test_a_cancelled_resharding_changes_nothing(make_world: Callable[..., World]) -> None:
     world = make_world()
     resharding, target = reshard_without_capacity(world), world.target
-    with pytest.raises(SpecError, match="there is 'reshard to 3'"):
+    with pytest.raises(SpecError, match="in progress: 'reshard to 3'"):
         target.cancel("reshard to 4")
     assert target.cancel().name == "reshard to 3"
     with pytest.raises(OperationCancelledError, match="reshard to 3 was cancelled"):
         resharding.result()
     assert len(world.cluster.shard_seats) == len(target.status().shards) == 2
-    with pytest.raises(SpecError, match="nothing is under way"):
+    with pytest.raises(SpecError, match="no operation in progress"):
         target.cancel()
     world.cluster.has_room = True
     assert len(world.finish_and_check().shards) == 2
@@ -83,7 +83,7 @@ def test_a_cancelled_resharding_releases_its_new_shard_servers(
     stuck = world.cluster.worker_seats[1]
     world.suspend(stuck)
     resharding = world.in_background(lambda: world.target.reshard(3, dry_run=False))
-    until_waiting_for(world, "worker(s) 1 to come to rest")
+    until_waiting_for(world, "worker(s) 1 to pause")
     assert len(world.cluster.shard_seats) == 3
     world.target.cancel()
     with pytest.raises(OperationCancelledError):
@@ -104,7 +104,7 @@ def test_an_operation_that_is_changing_the_job_cannot_be_cancelled(
     is_rolling_back = world.before("roll_back", world.leader(1), released.wait)
     rollback = world.in_background(lambda: target.rollback(good.epoch, {}, dry_run=False))
     assert is_rolling_back.wait(TIMEOUT_S)
-    with pytest.raises(JobBusyError, match="changes the job already"):
+    with pytest.raises(JobBusyError, match="is already changing the job"):
         target.cancel()
     released.set()
     assert rollback.result().to_epoch == good.epoch
@@ -130,7 +130,7 @@ def test_a_hanging_save_blocks_only_operations_that_need_the_store(
         "reshard to 3": lambda: target.reshard(3, dry_run=False),
     }
     operation = world.in_background(operations[name])
-    until_waiting_for(world, "the checkpoint under way to be saved")
+    until_waiting_for(world, "the current checkpoint to be saved")
     world.train_to(None)
     assert target.failover(1).source == "standby"
     assert target.cancel().name.startswith(name)
@@ -164,7 +164,7 @@ def test_an_invalid_operation_is_rejected_without_waiting_for_the_lock(
     target = world.target
     target.create_snapshot("good")
     with world.coordinator.operations.turn:
-        with pytest.raises(SpecError, match="there is a snapshot 'good' already"):
+        with pytest.raises(SpecError, match="snapshot 'good' already exists"):
             target.create_snapshot("good")
         with pytest.raises(SpecError, match="no shard 2"):
             target.failover(2)
@@ -184,7 +184,7 @@ def test_a_traffic_share_cannot_be_cancelled_while_it_is_written(
     def write(record: ServingRecord) -> None:
         assert record.shares == {"other": 0.5}
         assert wait_reasons(world) == ["the store"]
-        with pytest.raises(JobBusyError, match="changes the job already"):
+        with pytest.raises(JobBusyError, match="is already changing the job"):
             target.cancel()
 
     monkeypatch.setattr(world.coordinator.job.store, "keep_serving", write)
@@ -196,7 +196,7 @@ def test_stop_cancels_waiting_operations(make_world: Callable[..., World]) -> No
     world = make_world()
     resharding = reshard_without_capacity(world)
     world.finish_and_check()
-    with pytest.raises(OperationCancelledError, match="the job ends"):
+    with pytest.raises(OperationCancelledError, match="the job is stopping"):
         resharding.result()
 
 
@@ -224,7 +224,7 @@ def test_an_operation_waits_for_another_until_a_timeout(scheduler: Scheduler) ->
     assert messages == ["expire waits for rollback to epoch 7 to end"]
     assert second.wait(TURN_S)
     with pytest.raises(
-        JobBusyError, match="rollback to epoch 7 is under way, so expire was not started"
+        JobBusyError, match="rollback to epoch 7 is in progress, so expire was not started"
     ):
         second.result()
     third = pool.submit(expire)

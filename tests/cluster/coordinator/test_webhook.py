@@ -61,5 +61,5 @@ def test_a_server_that_refuses_is_named_without_its_secret(
         hook.close(60.0)
     server.shutdown()
     server.server_close()
-    assert "127.0.0.1 was not told of an alarm: it answers 404" in caplog.text
+    assert "could not post the guard's event to 127.0.0.1: HTTP status 404" in caplog.text
     assert SECRET not in caplog.text

@@ -60,7 +60,7 @@ def test_a_worker_that_runs_other_code_gets_no_partitions(
     [message] = [message for message in world.messages if "0.0 py3.11 other" in message]
     assert "node of worker-1" in message
     assert useless(world.coordinator.job) == {
-        "worker-1": "it runs 0.0 py3.11 other on node of worker-1, and not the job's code"
+        "worker-1": "it runs 0.0 py3.11 other on node of worker-1, which is not the job's code"
     }
     world.finish_and_check()
 

@@ -172,7 +172,7 @@ def test_a_rollback_forgets_what_came_after_and_leaves_out_what_is_told(
     again = job.target.rollback(good.epoch, {}, dry_run=False)
     assert again.learned_again == skips
     job.learn(SEVERAL)
-    with pytest.raises(SpecError, match="has learned a part"):
+    with pytest.raises(SpecError, match="has already trained on records that you want to skip"):
         job.target.rollback(job.target.create_snapshot("with").epoch, skips, dry_run=False)
     job.check()
 
@@ -236,7 +236,7 @@ def test_another_jobs_model_takes_over_and_gives_back(job: RunningCounts, tmp_pa
     source = ModelSource("", other.read_text(), str(other), str(tmp_path))
     job.target.add_model(source, 0.0, new_columns=False)
     job.until("it is ready", lambda: all(one.ready for one in job.target.models()))
-    with pytest.raises(SpecError, match="older than the newest that is served"):
+    with pytest.raises(SpecError, match="behind the most recent served model"):
         job.target.promote("other", max_behind_s=0.0)
     [replica] = job.target.status().replicas
     with PredictClient(replica.address, timeout_s=PATIENCE_S) as client:
@@ -282,9 +282,11 @@ def test_what_cannot_be_is_refused(job: RunningCounts, request: pytest.FixtureRe
     target = job.target
     if request.node.callspec.params["shared_job"] == "ray":
         for dry_run in (True, False):
-            with pytest.raises(JobBusyError, match=r"no room for more shards.*free: .* has .* CPU"):
+            with pytest.raises(
+                JobBusyError, match=r"no capacity for more shards.*free: .* has .* CPU"
+            ):
                 target.reshard(100, dry_run=dry_run)
-    with pytest.raises(SpecError, match="nothing is under way"):
+    with pytest.raises(SpecError, match="no operation in progress"):
         target.cancel()
     with pytest.raises(SpecError, match="no shard 7"):
         target.failover(7)

@@ -63,10 +63,10 @@ def test_a_hung_leader_is_the_cause_of_old_weights_and_of_learning_that_stands_s
     away = {"shard-1.0": "no answer for 12 s"}
     job = replace(WELL, workers=stalled, replicas=old, absent=away)
     cause, *others = problems_of(job)
-    assert cause.text == "shard-1.0, which leads shard 1, is away: no answer for 12 s"
+    assert cause.text == "shard-1.0, which leads shard 1, is down: no answer for 12 s"
     assert [one.text for one in others] == [
-        "Nothing has been learned for 12 s, though the stream has more",
-        "What users get is 12 s old",
+        "Training has stalled for 12 s, although the stream has more records",
+        "The served weights are 12 s old",
     ]
     assert {one.cause for one in others} == {cause.text}
 
@@ -96,4 +96,4 @@ def test_who_has_no_part_in_old_weights_is_not_their_cause() -> None:
     assert {one.cause for one in problems_of(job)} == {""}
     both = replace(job, absent={**away, "shard-1.0": "no answer for 12 s"})
     causes = {one.text: one.cause for one in problems_of(both)}
-    assert "shard-1.0" in causes["What users get is 12 s old"]
+    assert "shard-1.0" in causes["The served weights are 12 s old"]

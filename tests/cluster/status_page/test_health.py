@@ -34,7 +34,7 @@ def test_the_worst_comes_first() -> None:
     job, _, _ = in_trouble()
     found = problems_of(job)
     assert [one.level for one in found] == ["bad", "bad", "warning", "warning"]
-    assert found[0].text.startswith("The guard holds publishing: category is missing")
+    assert found[0].text.startswith("The guard is holding back model updates: category is missing")
     assert "epoch 6,810" in found[0].advice
 
 
@@ -59,35 +59,35 @@ def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
             lambda job: replace(job, leaders={0: "shard-0.0"}),
             "1 shard without a leader",
         ),
-        (lambda job: replace(job, replicas=[]), "nobody is answered"),
+        (lambda job: replace(job, replicas=[]), "no requests are served"),
         (
             lambda job: replace(job, absent={"events": "no answer for 5 s"}),
-            "Events are not taken: the process events is away, no answer for 5 s",
+            "Events are not being accepted: the process events is down, no answer for 5 s",
         ),
         (
             lambda job: replace(job, absent={"worker-1": "its process has ended"}),
-            "worker-1 is away: its process has ended",
+            "worker-1 is down: its process has ended",
         ),
         (lambda job: replace(job, replicas=job.replicas[:2]), "1 replica of 3 not ready"),
         (
             lambda job: replace(job, absent={"replica-2": "no answer for 3 s"}),
-            "replica-2 is away: no answer for 3 s",
+            "replica-2 is down: no answer for 3 s",
         ),
         (
             lambda job: replace(job, absent={"shard-0.0": "no answer for 3 s"}),
-            "shard-0.0, which leads shard 0, is away: no answer for 3 s",
+            "shard-0.0, which leads shard 0, is down: no answer for 3 s",
         ),
         (
             lambda job: replace(job, absent={"shard-0.1": "no answer for 3 s"}),
-            "shard-0.1 is away: no answer for 3 s",
+            "shard-0.1 is down: no answer for 3 s",
         ),
         (
             lambda job: replace(job, joining=JoinStanding(fault="the disk is full")),
-            "Events are not joined to examples: the disk is full",
+            "Events are not being joined into examples: the disk is full",
         ),
         (
             lambda job: replace(job, joining=JoinStanding(stalled_s=21.0)),
-            "No examples have been made of events for 21 s",
+            "The joiner has produced no examples for 21 s",
         ),
         (
             lambda job: with_workers(job, unread="no Kafka broker answers at ml-9:9092"),
@@ -95,11 +95,11 @@ def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
         ),
         (
             lambda job: with_workers(job, stalled_s=7.0, stalled_at="read"),
-            "The stream has not answered for 7 s",
+            "Reading the stream has been blocked for 7 s",
         ),
         (
             lambda job: with_workers(job, stalled_s=7.0, stalled_at="push"),
-            "Nothing has been learned for 7 s, though the stream has more",
+            "Training has stalled for 7 s, although the stream has more records",
         ),
         (stale, "42 s old"),
         (
@@ -108,7 +108,7 @@ def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
                 status=replace(job.status, metrics={"window_calibration": 1.31}),
                 window_positives=400.0,
             ),
-            "31% more than came true",
+            "31% more than was observed",
         ),
     ],
 )
@@ -123,9 +123,9 @@ def test_a_standby_that_cannot_follow_says_why() -> None:
     alone = [replace(one, standby_epoch=None) for one in WELL.status.shards]
     job = replace(WELL, status=replace(WELL.status, shards=alone))
     [problem] = problems_of(job)
-    assert (problem.text, problem.advice) == ("Shard 0, 1 has no standby", "one is being started")
+    assert (problem.text, problem.advice) == ("Shard 0, 1 has no standby", "a standby is starting")
     [problem] = problems_of(replace(job, standby_faults={1: "a base is damaged"}))
-    assert problem.advice == "it cannot follow: a base is damaged"
+    assert problem.advice == "the standby cannot follow its leader: a base is damaged"
 
 
 def test_a_replica_that_is_not_ready_says_why() -> None:
@@ -137,7 +137,7 @@ def test_a_replica_that_is_not_ready_says_why() -> None:
     [problem] = problems_of(replace(WELL, replicas=idle))
     assert problem.advice == fault
     [problem] = problems_of(replace(WELL, replicas=[*WELL.replicas[:2], idle[2]]))
-    assert problem.advice == f"the others answer; {fault}"
+    assert problem.advice == f"the other replicas are serving; {fault}"
 
 
 def test_a_window_may_be_off_by_luck() -> None:
@@ -153,7 +153,7 @@ def test_requests_that_fail_are_told_of_and_those_that_are_wrong_are_not() -> No
     assert problems_of(asked(OK=3, INTERNAL=1)) == []  # too few to say
     [problem] = problems_of(asked(OK=800, RESOURCE_EXHAUSTED=200))
     assert problem.text == "20% of requests fail, most with RESOURCE_EXHAUSTED"
-    assert "add some" in problem.advice
+    assert "add more" in problem.advice
 
 
 def test_what_users_get_may_be_old_while_nothing_is_learned() -> None:
@@ -191,10 +191,10 @@ NEW = Trainer("new", "s3://models/new", "alive", "ml-7", 4711, 900.0, 1_700_000_
         (
             "vanished",
             "bad",
-            "answers, new, learns no more: the job new has died (process 4711 on ml-7)",
+            "live model, new, is no longer training: the job new has died (process 4711 on ml-7)",
         ),
         ("ended", "warning", "the job new ended at 2023-11-14 22:13:20 UTC"),
-        ("silent", "warning", "the job new has given no sign of life for 15 min 00 s"),
+        ("silent", "warning", "the job new has not renewed its lease for 15 min 00 s"),
         ("replacing", "warning", "the coordinator of the job new has died"),
         ("unknown", "warning", "store s3://models/new cannot be read"),
     ],
@@ -207,7 +207,7 @@ def test_the_job_behind_the_model_that_answers_has_a_sentence(
     assert text in problem.text
     [problem] = problems_of(behind(replace(NEW, state=state), label="candidate"))
     assert problem.level == "warning"
-    assert "candidate new, which answers 5 % of the requests," in problem.text
+    assert "challenger new, which serves 5 % of the requests," in problem.text
 
 
 def test_a_promoted_model_whose_stream_is_quiet_is_no_trouble_whatever_its_age() -> None:

@@ -63,7 +63,7 @@ def test_what_is_under_way_says_what_it_waits_for(browser: Browser) -> None:
     waiting = Operation("reshard to 3", "room for shard 2", job.status.now_us - 40_000_000, True)
     job = replace(job, status=replace(job.status, operations=(waiting,)))
     with served((job, history, incidents)) as url, opened(browser, url, "light") as page:
-        told = "Under way for 40 s: reshard to 3, waits for room for shard 2."
+        told = "In progress for 40 s: reshard to 3, waiting for room for shard 2."
         page.locator("#summary", has_text=told).wait_for()
 
 
@@ -82,10 +82,10 @@ def test_one_look_says_that_all_is_well(browser: Browser, look: Look) -> None:
 
 def test_then_it_says_what_is_not(browser: Browser) -> None:
     with served(in_trouble()) as url, opened(browser, url) as page:
-        page.get_by_role("heading", name="4 things need a look").wait_for()
+        page.get_by_role("heading", name="4 problems need attention").wait_for()
         page.locator(".charts canvas").nth(5).wait_for()
         photograph(page, "status-trouble")
-        assert "The guard holds publishing" in page.locator("#problems li").first.inner_text()
+        assert "The guard is holding back" in page.locator("#problems li").first.inner_text()
         page.get_by_role("button", name="24 h").click()
         page.locator("button[aria-pressed=true]", has_text="24 h").wait_for()
 

@@ -212,7 +212,9 @@ class Killer:
             if now is None or now.pid == before.pid:
                 return False
             # Replicas answer all the while, and the next one knows.
-            assert not any("nobody is answered" in one.text for one in now.problems), now.problems
+            assert not any("no requests are served" in one.text for one in now.problems), (
+                now.problems
+            )
             return True
 
         world.wait("the coordinator answers", answers)

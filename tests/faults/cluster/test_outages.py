@@ -182,7 +182,7 @@ def stop_the_coordinator(site: Site) -> None:
                 stopped.add(process)
         time.sleep(POLL_S)
     assert stopped
-    assert "the coordinator does not answer" in site.head.output("serve.log")
+    assert "the coordinator does not respond" in site.head.output("serve.log")
     for process in stopped:
         with suppress(psutil.NoSuchProcess):
             process.resume()
@@ -206,7 +206,9 @@ def kill_the_head(site: Site) -> None:
     site.start_ray(site.head)
     site.wait_for_checkpoint()
     print(f"a new checkpoint {time.monotonic() - began_s:.1f} s after `ray start --head`")
-    site.wait(lambda: "the coordinator answers again" in site.stable.output("serve.log"), "news")
+    site.wait(
+        lambda: "the coordinator is responding again" in site.stable.output("serve.log"), "news"
+    )
     assert watcher.poll() is None
     assert site.replicas() == replicas
 
@@ -248,13 +250,13 @@ def stop_the_job(site: Site) -> None:
         return site.trilith(site.stable, f"stop {site.file}", "stop.log").wait(200)
 
     if stop() != 0:
-        assert "start it again if it has ended" in site.stable.output("stop.log")
+        assert "restart it if it has exited" in site.stable.output("stop.log")
         assert "RemovePlacementGroupBundles batch" in site.head_log()
         print("Ray's head crashed during `trilith stop`")
         site.head.kill()
         site.head.boot()
         site.start_ray(site.head)
-        assert stop() == 0 or "no job counts runs" in site.stable.output("stop.log")
+        assert stop() == 0 or "job counts is not running" in site.stable.output("stop.log")
 
 
 @pytest.mark.more

@@ -149,7 +149,7 @@ def test_no_call_fails_and_each_event_is_learned_once(tmp_path, serve, ports) ->
         )
 
     job, old = write(2, 64), serve("--replace")
-    old.wait_for(f"answering HTTP at http://{ports['http']}, http://")
+    old.wait_for(f"serving HTTP at http://{ports['http']}, http://")
     until(lambda: Web(f"http://{ports['http']}").status("/readyz") == 200)
     machines = replicas()
     assert sorted(machines) == ["counts.replica-0", "counts.replica-1"]
@@ -217,7 +217,7 @@ def fail_to_replace(serve, write) -> None:
         write(admin={"listen": f"127.0.0.1:{taken.getsockname()[1]}"})
         code, _, said = serve("--replace").end()
     assert (code, "change admin.listen" in said) == (1, True), said
-    assert "2 old replica(s) of counts go on answering" in said
+    assert "2 old replica(s) of counts keep serving" in said
     write()
 
 
@@ -227,24 +227,24 @@ def test_what_cannot_take_over_is_refused_before_anything_is_stopped(serve, writ
     def refused(code: int, why: str, *options: str) -> None:
         found, _, said = serve(*options).end()
         assert (found, why in said) == (code, True), said
-        assert "--replace" not in options or "nothing of counts was stopped" in said
+        assert "--replace" not in options or "no process of counts was stopped" in said
         assert {name: begun_actors().get(name) for name in actors} == actors
 
     write()
     old = begun(serve(), ports)
     actors = dict(begun_actors())
     write(train={"batch_size": 32})
-    refused(1, "trilith serve --replace takes its place")
+    refused(1, "replace it with zero downtime (trilith serve --replace)")
     write(source={"format": "csv", "path": "nowhere.csv"}, label={"column": "click"})
     refused(3, "nowhere.csv", "--replace")
     write(model={"kind": "fm", "dim": 4})
     refused(2, "--reset", "--replace")
     write(cluster={"replicas": 4, "resources": NEEDS})
-    refused(1, "there is none for more replicas: 2 × 2.1 CPU", "--replace")
+    refused(1, "there are no resources for more replicas: 2 × 2.1 CPU", "--replace")
     write(serve={"listen": ports["grpc"], "processes": 2})
-    refused(1, "with serve.processes", "--replace")
+    refused(1, "either run sets serve.processes", "--replace")
     write()
-    refused(1, "the new run has no replicas", "--replace", "--replicas", "0")
+    refused(1, "the new run has none", "--replace", "--replicas", "0")
     with alone("counts"):
         refused(1, "another command is replacing it", "--replace")
         refused(1, "another command is replacing it")
@@ -265,9 +265,9 @@ def test_old_replicas_answer_through_failed_runs_and_killed_drivers(serve, write
         fail_to_replace(serve, write)
         os.kill(first.pid, signal.SIGCONT)
         code, _, said = first.end()
-        assert (code, "another command has taken the job over" in said) == (0, True), said
+        assert (code, "another command replaced it" in said) == (0, True), said
         callers.wait_answered()
-        for moment in ("reserving room", "starting processes"):
+        for moment in ("reserving resources", "starting processes"):
             driver = serve("--replace")
             driver.wait_for(moment)
             if moment == "starting processes":
@@ -294,7 +294,7 @@ def test_a_start_and_a_stop_end_what_a_failed_run_has_left(
     begun(serve(), ports)
     fail_to_replace(serve, write)
     again = serve()
-    again.wait_for("ending 2 old replica")
+    again.wait_for("stopping 2 old replica")
     begun(again, ports)
     assert sorted(replicas()) == ["counts.replica-0", "counts.replica-1"]
     fail_to_replace(serve, write)

@@ -119,11 +119,14 @@ def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
     [
         ("model.dims=2,4", "model.dims: unknown key, did you mean dim?"),
         ("model.dim=2,many", 'model.dim: found "many"; it should be an integer'),
-        ("model.dim", "--vary: model.dim: has no values; give some, as in model.dim=4,8"),
-        ("source.records=1,2", "source.records: is of the stream, which all models share"),
-        ("serve.listen=a,b", "serve.listen: makes no other model; vary what is learned"),
+        ("model.dim", "--vary: model.dim: has no values; list them as in model.dim=4,8"),
+        (
+            "source.records=1,2",
+            "source.records: changes the stream, which all compared models share",
+        ),
+        ("serve.listen=a,b", "serve.listen: does not affect the model; vary a key under"),
         ("features[shop].ttl=1d,2d", "features: has no item shop; allowed: user, item"),
-        ("job.name=1,2", "job.name: makes no other model"),
+        ("job.name=1,2", "job.name: does not affect the model"),
         ("model.kind=logistic,fm", "--vary 'model={kind: …},{kind: …}'"),
     ],
 )
@@ -157,7 +160,7 @@ def test_a_live_job_is_compared_on_its_history_from_nothing(
     )
     assert [title_of(name) for name in settings[0].plan.source.partitions()] == ["past.csv"]
     assert [one.plan.init_from for one in settings] == [None, None]
-    assert caplog.text.count("history of stages") == caplog.text.count("begin at nothing") == 1
+    assert caplog.text.count("stages.history only") == caplog.text.count("train from scratch") == 1
 
 
 def test_jobs_on_other_streams_are_refused(tmp_path: Path) -> None:
@@ -166,4 +169,4 @@ def test_jobs_on_other_streams_are_refused(tmp_path: Path) -> None:
     other = write_job(tmp_path / "other", source={"format": "synthetic", "records": 3_000})
     result = run("compare", one, other)
     assert result.exit_code == 2
-    assert f"{other}:1: source: is another than in {one}" in result.output
+    assert f"{other}:1: source: differs from {one}" in result.output

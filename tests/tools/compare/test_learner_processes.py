@@ -91,7 +91,7 @@ def test_a_killed_one_ends_the_comparison(tmp_path: Path, processes: LearnerProc
         if min(look.examples for look in looks):
             os.kill(processes.pids[0], signal.SIGKILL)
 
-    with pytest.raises(RunError, match="the process in which 0 learned was killed"):
+    with pytest.raises(RunError, match="the process that was training 0 was killed"):
         run(processes, chosen, keep_all=True, on_look=kill)
     wait_until_gone(processes.pids)
 

@@ -41,9 +41,9 @@ def test_the_space_is_read_from_ranges_and_choices() -> None:
     rate = dimension("dense.optimizer.learning_rate=1e-3..0.1")
     assert (rate.low, rate.high, rate.is_whole, rate.by_ratio) == (0.001, 0.1, False, True)
     assert dimension("model.kind=fm,deepfm").choices == ("fm", "deepfm")
-    with pytest.raises(JobFileError, match="a range runs upwards"):
+    with pytest.raises(JobFileError, match="a range must ascend"):
         dimension("model.dim=32..4")
-    with pytest.raises(JobFileError, match="is of the stream"):
+    with pytest.raises(JobFileError, match="changes the stream"):
         dimension("source.path=a,b")
 
 

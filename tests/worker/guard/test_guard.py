@@ -61,7 +61,7 @@ def test_other_bytes_are_refused(data: bytes) -> None:
 
 def test_what_was_learned_of_other_columns_is_refused() -> None:
     guard, _ = trained(2)
-    with pytest.raises(GuardError, match="other columns"):
+    with pytest.raises(GuardError, match="different columns"):
         restore_guard(Guard(ObservedColumns(("user",)), SETTINGS), encode_guard(guard))
 
 

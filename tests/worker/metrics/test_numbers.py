@@ -101,7 +101,7 @@ def test_another_loss_begins_all_metrics_afresh() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(of_numbers=True))
     metrics.update(np.ones(3, np.float32), np.ones(3, np.float32), np.arange(3))
     other = ProgressiveMetrics(MetricsSpec())
-    assert other.restore(metrics.to_dict()) == ["all metrics (the loss is another)"]
+    assert other.restore(metrics.to_dict()) == ["all metrics (the loss function changed)"]
     assert other.totals().examples == 0
 
 

@@ -173,7 +173,7 @@ def test_a_verdict_is_good_only_where_the_model_beats_the_plain_order() -> None:
     rate = np.mean([clicked for *_, each in shown for clicked in each])
     count(bad, shown, float(rate))
     assert verdict_on(good).good is True
-    assert "Orders pages better than the click" in verdict_on(good).text
+    assert "Ranks slates better than the click" in verdict_on(good).text
     verdict = verdict_on(bad)
     assert verdict.good is False
-    assert verdict.text.startswith("ORDERS PAGES NO BETTER THAN THE CLICK")
+    assert verdict.text.startswith("RANKS SLATES NO BETTER THAN THE CLICK")

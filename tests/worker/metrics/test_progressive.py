@@ -77,7 +77,7 @@ def test_merging_equals_updating_at_once(seed: int, at: int) -> None:
 
 
 def test_metrics_of_different_specs_are_not_merged() -> None:
-    with pytest.raises(MetricsError, match="another spec"):
+    with pytest.raises(MetricsError, match="different spec"):
         ProgressiveMetrics(MetricsSpec(window_s=1)).merge(ProgressiveMetrics())
 
 

@@ -34,14 +34,14 @@ def test_a_restored_state_goes_on_as_the_original(seed: int, exact_limit: int) -
     ("change", "said"),
     [
         ({"version": 7}, "version 7"),
-        ({"spec": None}, "not a state"),
-        ({"invalid": "many"}, "not a state"),
-        ({"total": {}}, "not a state"),
-        ({"total": {"gaps": b"\x03abc"}}, "not a state"),
-        ({"windows": []}, "not a state"),
-        ({"windows": {"late": 0, "event_ts_us": 0, "open": [[0, {}]]}}, "not a state"),
+        ({"spec": None}, "invalid metrics state"),
+        ({"invalid": "many"}, "invalid metrics state"),
+        ({"total": {}}, "invalid metrics state"),
+        ({"total": {"gaps": b"\x03abc"}}, "invalid metrics state"),
+        ({"windows": []}, "invalid metrics state"),
+        ({"windows": {"late": 0, "event_ts_us": 0, "open": [[0, {}]]}}, "invalid metrics state"),
         ({"groups": {"g": {"values": ["a"] * 101, "sums": {}}}}, "more groups"),
-        ({"groups": {"g": {"values": ["a"]}}}, "not a state"),
+        ({"groups": {"g": {"values": ["a"]}}}, "invalid metrics state"),
     ],
 )
 def test_a_state_that_does_not_fit_is_refused(change: dict[str, object], said: str) -> None:
@@ -58,7 +58,7 @@ def test_a_state_that_does_not_fit_is_refused(change: dict[str, object], said: s
 def test_sums_of_more_cells_than_there_are_bins_are_refused() -> None:
     state = ProgressiveMetrics(MetricsSpec(total_bins=4, frozen_s=None)).to_dict()
     state["total"] |= {"gaps": b"\x01\x08", "counts": b"\x01\x01"}
-    with pytest.raises(MetricsError, match="more sums than there is room"):
+    with pytest.raises(MetricsError, match="more sums than these settings allow"):
         ProgressiveMetrics(MetricsSpec(total_bins=4, frozen_s=None)).restore(state)
 
 

@@ -125,5 +125,5 @@ class Emptied:
 
 def test_records_that_are_gone_without_a_word_are_an_error_that_replay_knows() -> None:
     plan = plan_of(Job(source=Emptied()))
-    with pytest.raises(SourceError, match="does not hold these records any more"):
+    with pytest.raises(SourceError, match="no longer holds these records"):
         stream._examples(plan, ManualClock(), {}, Span("p", 20, 30))

@@ -65,7 +65,7 @@ def test_what_an_operator_does_is_in_the_log(tmp_path: Path) -> None:
         r"failover of shard 1: restored from the store at epoch \d+, generation \d+",
         r"prune: \d+ checkpoints and \d+ files deleted, \d+ bytes",
         rf"expire: freed 0 rows of {TABLE}",
-        r"failover of shard 9: failed: there is no shard 9; they are 0 to 2",
+        r"failover of shard 9: failed: there is no shard 9; the job has shards 0 to 2",
         r"resume training: resumed",
     )
     assert len(lines) == len(expected), lines

@@ -192,10 +192,10 @@ def test_what_a_checkpoint_has_learned_is_not_left_out(dry_run: bool, tmp_path: 
     error = run.errors[14]
     assert isinstance(error, SpecError), error
     [(good, bad)] = chosen
-    assert f"checkpoint {bad.epoch} has learned" in str(error)
+    assert f"checkpoint {bad.epoch} has already trained" in str(error)
     partition = next(name for name in BAD if bad.positions[name] > BAD[name][0][0])
-    assert f"of {partition}, where it stands at {bad.positions[partition]:,}" in str(error)
-    assert f"stands before it is {good}:" in str(error)
+    assert f"of {partition}, where the checkpoint is at {bad.positions[partition]:,}" in str(error)
+    assert f"roll back to checkpoint {good}," in str(error)
 
 
 @pytest.mark.parametrize("dry_run", [True, False])
@@ -211,7 +211,7 @@ def test_a_partition_that_is_not_there_cannot_be_left_out(dry_run: bool, tmp_pat
     run = Operated(job, {9: ask})
     run.to_the_end()
     known = "synthetic-0, synthetic-1, synthetic-0#1, synthetic-1#1"
-    with pytest.raises(SpecError, match=rf"no partition 'synthetic-7'.*it has {known}"):
+    with pytest.raises(SpecError, match=rf"no partition 'synthetic-7'.*choose from {known}"):
         raise run.errors[9]
 
 
@@ -226,7 +226,9 @@ def test_what_was_learned_in_an_earlier_pass_is_not_left_out(tmp_path: Path) -> 
 
     run = Operated(job, {18: ask})
     run.to_the_end()
-    with pytest.raises(SpecError, match="700 to 800 of synthetic-0, where it stands at 1,500"):
+    with pytest.raises(
+        SpecError, match="700 to 800 of synthetic-0, where the checkpoint is at 1,500"
+    ):
         raise run.errors[18]
 
 

@@ -267,4 +267,4 @@ def test_progress_says_that_learning_stands_still_until_it_goes_on() -> None:
 
     with LocalRun(plan_of(Job()), clock=clock, serve=False, on_batch=hang) as run:
         assert run.run().stall == ""
-    assert told == ["Nothing has been learned for 30 s, though the stream has more"]
+    assert told == ["Training has stalled for 30 s, although the stream has more records"]

@@ -103,7 +103,7 @@ def test_a_store_that_fails_is_told_of_once_and_tried_again(
         assert store_status(run).state == "failing"
     told = [line for line in said if "the disk is full" in line]
     assert told == [
-        "the disk is full; make room; training goes on, and saving is tried again",
+        "the disk is full; make room; training continues, and saving will be retried",
     ]
 
 

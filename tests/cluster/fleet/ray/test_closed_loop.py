@@ -102,7 +102,7 @@ def test_every_impression_is_learned_once(
         job, cluster.address, wanted=ResumeSpec(), say=said.append, step=said.append
     ) as run:
         run.follow(has_begun, lambda _: has_begun.set(), hold=True)
-        assert f"taking events on {events}" in said
+        assert f"accepting events on {events}" in said
         to_serve, to_events = (guarded.access(service) for service in ("serve", "events"))
         wait_ready(serve, **to_serve)
         with (

@@ -111,7 +111,7 @@ def test_serve_waits_for_a_silent_coordinator_until_it_is_stopped(ray, has_head)
 @pytest.mark.parametrize("standing", [ANSWERING, None])
 def test_train_gives_up_a_silent_coordinator_and_leaves_the_replicas(ray, standing, has_head):
     ray.standings, ray.has_head = [NOT_READY, standing], has_head
-    with pytest.raises(RunError, match="has not answered for 180 s"), ray.running() as run:
+    with pytest.raises(RunError, match="has not responded for 180 s"), ray.running() as run:
         run.follow(ray, print)
     assert not ray.is_ended
     assert "job keeps running" in ray.said[-1]
@@ -119,7 +119,7 @@ def test_train_gives_up_a_silent_coordinator_and_leaves_the_replicas(ray, standi
 
 def test_a_job_without_replicas_is_ended_with_the_command_that_started_it(ray) -> None:
     ray.standings = []
-    with pytest.raises(RunError, match="has not answered"), ray.running() as run:
+    with pytest.raises(RunError, match="has not responded"), ray.running() as run:
         run.follow(ray, print)
     assert ray.is_ended
 

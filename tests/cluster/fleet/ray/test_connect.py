@@ -45,7 +45,7 @@ def test_an_address_where_nobody_listens(scheme: str) -> None:
 def test_an_address_where_nobody_speaks() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         said = refusal(f"127.0.0.1:{silent.getsockname()[1]}", deadline_s=1.0)
-    assert "something else than Ray listens there, or it is stuck: no word in 1 s" in said
+    assert "no response in 1 s; the service at that address is not Ray, or it is stuck" in said
 
 
 @pytest.mark.parametrize(("scheme", "said"), [("", "not the head"), ("ray://", "without ray://")])
@@ -61,7 +61,7 @@ def test_an_address_where_something_else_listens(scheme: str, said: str) -> None
 
 @pytest.mark.parametrize("address", ["nonsense", "host:", ":6379", "host:port"])
 def test_what_is_no_address(address: str) -> None:
-    assert "give auto, HOST:PORT or ray://HOST:PORT" in refusal(address)
+    assert "use auto, HOST:PORT or ray://HOST:PORT" in refusal(address)
 
 
 def test_a_machine_of_no_cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: object) -> None:
@@ -82,5 +82,5 @@ def test_where_ray_goes_in_place_of_loopback(monkeypatch: pytest.MonkeyPatch) ->
         port = elsewhere.getsockname()[1]
         unheard.bind(("127.0.0.2", port))  # ours too, and refuses
         said = refusal(f"127.0.0.1:{port}")
-    assert "Ray goes to 127.0.0.2 for 127.0.0.1" in said
+    assert "Ray connects to 127.0.0.2 instead of 127.0.0.1" in said
     assert "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0" in said

@@ -57,7 +57,7 @@ def test_one_that_gives_no_sign_of_life_for_five_seconds_is_ended_the_next_after
         coordinator.answers = {"worker_delta", "pulse"}
         report(reports)
         coordinator.answers, coordinator.waits, coordinator.ended = set(), [], []
-        with pytest.raises(JobBusyError, match="does not answer"):
+        with pytest.raises(JobBusyError, match="does not respond"):
             report(reports)
         assert sum(seconds for _, seconds in coordinator.waits) == waited_s
         assert coordinator.ended == [coordinator_name("job")]
@@ -90,7 +90,7 @@ def test_a_lookup_that_times_out_at_the_head_does_not_fail_the_worker(
     reports = ActorCoordination("job", ManualClock())
     with monkeypatch.context() as patch:
         patch.setattr(coordination, "find_coordinator", time_out)
-        with pytest.raises(JobBusyError, match="cannot be looked up"):
+        with pytest.raises(JobBusyError, match="cannot look up the coordinator"):
             report(reports)
     report(reports)
     assert coordinator.ended == []

@@ -32,7 +32,7 @@ def test_a_head_that_is_gone_is_told_of_and_ends_the_command() -> None:
     ):
         listener.close()
         assert ended.wait(PATIENCE_S)
-    assert "does not answer" in said[0]
+    assert "does not respond" in said[0]
     assert "run the same command again" in said[-1]
 
 
@@ -44,7 +44,7 @@ def test_the_command_waits_for_the_head_almost_as_long_as_ray(
     ended = threading.Event()
     with head_watched(refusing(), said.append, SystemClock(), end=ended.set, look_s=0.01):
         assert ended.wait(PATIENCE_S)
-    assert "has not answered for 0.75 s" in said[-1]
+    assert "has not responded for 0.75 s" in said[-1]
 
 
 def test_a_head_that_answers_is_not_spoken_of() -> None:

@@ -51,7 +51,7 @@ def test_each_event_is_learned_once_in_history_or_live(cluster: Cluster, tmp_pat
         outcome = run.finish()
     assert glance is not None
     assert glance.failure is None
-    assert "history has been learned; going on with the live stream" in said
+    assert "the history is finished; continuing with the live stream" in said
     assert (outcome.progress.examples, outcome.progress.repeated) == (RECORDS, RECORDS // 3)
     manifest = newest(again)
     assert stage_at(manifest.positions) == "live"

@@ -118,7 +118,7 @@ def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> No
             call("shard-0.0", actor, "refuse", PATIENCE_S)
         assert type(caught.value) is UnknownTableError
         assert (caught.value.table, caught.value.known) == ("b", ["a"])
-        with pytest.raises(ShardUnavailableError, match=r"no answer to hang in 0\.1 s"):
+        with pytest.raises(ShardUnavailableError, match=r"no response to hang in 0\.1 s"):
             call("shard-0.0", actor, "hang", 0.1)
         with pytest.raises(ShardUnavailableError, match=r"shard-0\.0 does not answer"):
             call("shard-0.0", actor, "die", PATIENCE_S)
@@ -339,7 +339,7 @@ def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
     with pytest.raises(InterruptedError), on(cluster, job) as run:
         attach_and_leave(run)
     other = JobText.read(Path(job.file), spread=Spread(), max_examples=7)
-    with pytest.raises(JobRunningError, match="started with other options"), on(cluster, other):
+    with pytest.raises(JobRunningError, match="started with different options"), on(cluster, other):
         pass
     attached = subprocess.Popen(
         [*command, "--cluster", cluster.address],
@@ -359,12 +359,12 @@ def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
     assert stopped.exit_code == 0, stopped.output
     # Whoever follows the job is told what it came to.
     assert attached.returncode == 0, err
-    assert "ended by somebody else" in err
+    assert "was stopped by another command" in err
     assert "progressive AUC" in out
     assert "saved epoch" in stopped.output
     again = CliRunner().invoke(app, ["stop", job.file, "--cluster", cluster.address])
     assert again.exit_code == 1
-    assert "no job small runs on this cluster" in again.output
+    assert "job small is not running on this cluster" in again.output
     with pytest.raises(JobNotRunningError), stopping("small", cluster.address):
         pass
     assert counts(str(tmp_path / "kept"), job)
@@ -380,8 +380,8 @@ def test_a_cluster_that_is_too_small_says_what_is_missing(cluster: Cluster, tmp_
     with pytest.raises(ClusterTooSmallError) as caught, on(cluster, job):
         pass
     said = str(caught.value)
-    assert "wanted: shard 0 and its standby: 4 × 1 CPU each, on machines of their own" in said
-    assert "wanted: workers: 2 × 3 CPU, 1 ssd each" in said
+    assert "needed: shard 0 and its standby: 4 × 1 CPU each, on separate machines" in said
+    assert "needed: workers: 2 × 3 CPU, 1 ssd each" in said
     # The coordinator has its room by then, which Ray may not report yet.
     assert re.search(r"free:   one \(127.0.0.1\) has (3.9|4) CPU", said), said
     assert "cluster.standby_apart" in said
@@ -397,7 +397,7 @@ def test_the_coordinator_gets_its_room_before_the_others_fill_this_machine(
     job = small(tmp_path, Spread(workers=2), cluster=section)
     with pytest.raises(ClusterTooSmallError) as caught, on(cluster, job):
         pass
-    assert "wanted: the coordinator" not in str(caught.value)
+    assert "needed: the coordinator" not in str(caught.value)
 
 
 @pytest.mark.parametrize("memory", [None, *more(["100MiB"])])
@@ -464,7 +464,7 @@ def test_machines_that_cannot_take_part_are_named(
         cluster.remove_node(other_code, allow_graceful=False)
         cluster.remove_node(other_store, allow_graceful=False)
     said = {fault.node.split()[0]: fault.message for fault in caught.value.faults}
-    assert "has other code: trilith" in said["old"]
+    assert "runs different code: trilith" in said["old"]
     assert "finds nothing at dir://kept" in said["lonely"]
 
 

@@ -53,7 +53,7 @@ def test_only_what_may_come_free_is_waited_for() -> None:
 
     assert found(2.0, 2.0) == ""
     assert found(1.0, 3.0) is None
-    assert "others hold" in (found(1.0, 2.0) or "")
+    assert "other jobs hold" in (found(1.0, 2.0) or "")
     assert "autoscaler" in (found(1.0, 3.0, may_grow=True) or "")
 
 

@@ -81,12 +81,12 @@ def test_what_makes_another_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert job.difference(shipped(tmp_path)) is None
     said = job.difference(shipped(tmp_path, spread=Spread(shards=2)))
     assert said is not None
-    assert "other options" in said
+    assert "different options" in said
     monkeypatch.setenv("WHERE", "there")
     assert job.difference(shipped(tmp_path)) == said
     said = job.difference(shipped(tmp_path, train={"batch_size": 7}))
     assert said is not None
-    assert "reads otherwise" in said
+    assert "its job file differs" in said
 
 
 def test_names_say_whose_they_are() -> None:

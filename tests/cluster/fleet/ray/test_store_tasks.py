@@ -138,7 +138,7 @@ def test_a_stopped_task_is_retried_and_failures_end(tmp_path: Path) -> None:
         assert len(pids(log)) == 2
     finally:
         os.kill(pids(log)[0], signal.SIGKILL)
-    with pytest.raises(StoreUnavailableError, match=r"failed 3 times.* does not find the job's"):
+    with pytest.raises(StoreUnavailableError, match=r"failed 3 times.* cannot find the job's"):
         on_ray(tmp_path / "elsewhere")(location, [task])
     with pytest.raises(StoreUnavailableError, match="cancelled"):
         on_ray(tmp_path / "store", is_closed=True)(location, [task])

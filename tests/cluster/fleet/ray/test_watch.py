@@ -74,8 +74,8 @@ def test_a_process_that_never_says_who_it_is_is_replaced(
         watching.close()
         # On a busy machine it is known by then that its process has begun.
         assert said[0] in (
-            "silent has not begun after 0 s; it is started again",
-            "silent hangs, without an answer for 5 s; it is replaced",
+            "silent has not started after 0 s; restarting it",
+            "silent is hung (no response for 5 s); restarting it",
         )
     finally:
         ray.shutdown()
@@ -102,6 +102,6 @@ def test_a_process_that_hung_before_anybody_watched_is_replaced_as_soon_as_anoth
         assert watching.wait_up([member], 200.0) == []
         watching.close()
         assert member.process != str(hung)
-        assert said[0] == "stopped hangs, without an answer for 5 s; it is replaced"
+        assert said[0] == "stopped is hung (no response for 5 s); restarting it"
     finally:
         ray.shutdown()
