@@ -130,7 +130,7 @@ def test_a_job_that_joins_nothing_says_what_is_missing(tmp_path: Path) -> None:
         ({**JOIN, "actions": "examples"}, "share a stream"),
         ({**JOIN, "policy": "drop"}, "needs a first window"),
         ({**JOIN, "first_window": "1s"}, "has no first window"),
-        ({"labels": {"click": {"window": 0}}}, "give it some time"),
+        ({"labels": {"click": {"window": 0}}}, "must be positive"),
         ({**JOIN, "impressions": "../elsewhere"}, "impressions"),
     ],
 )

@@ -123,7 +123,7 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
         ("/v1/events/a", [1], "got `int` - at `$[0]`"),
         ("/v1/events/.service", {"n": 1}, "stream"),
         ("/v1/events/", {"n": 1}, "stream"),
-        ("/v1/events/a?producer=shop", {"n": 1}, "together with sequence"),
+        ("/v1/events/a?producer=shop", {"n": 1}, "and sequence (an integer from 1) together"),
         ("/v1/events/a?producer=shop&sequence=0", {"n": 1}, "sequence"),
         ("/v1/feedback", {"item": "lamp"}, "missing required field `request_id`"),
         ("/v1/feedback", {"request_id": "r"}, "missing required field `item`"),
@@ -189,7 +189,10 @@ def test_the_best_of_all_items_are_those_of_grpc(tmp_path: Path) -> None:
     plan = resolve(load_job(shop_job(tmp_path, serve=serve)))
     with serving(plan) as run, Client(run.addresses, timeout_s=DEADLINE_S) as client:
         web = web_of(run)
-        assert "takes no events" in web.ask("/v1/feedback", {"request_id": "r", "item": 1}).error[2]
+        assert (
+            "does not accept events"
+            in web.ask("/v1/feedback", {"request_id": "r", "item": 1}).error[2]
+        )
         where = {"brand": {"none_of": ["b1"]}, "price": {"at_most": 50}}
         asked = {"context": {"user": "u1"}, "k": 3, "where": where, "exclude": ["i2"]}
 

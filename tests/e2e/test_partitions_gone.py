@@ -66,7 +66,7 @@ def test_what_some_shard_lacks_of_a_file_that_is_gone_is_counted_as_lost(logs: P
     standings = [{first: 30, second: 10}, {first: 12, second: 10}]
     [(_, stream)] = passes(plan_for(logs), [first, second], standings, {})
     found: list[MicroBatch] = []
-    with pytest.raises(SourceError, match=r"1\.csv at record \d+: the file of this name is gone"):
+    with pytest.raises(SourceError, match=r"1\.csv at record \d+: the file is gone"):
         found.extend(stream)
     lost = [one.offset for batch in found for one in batch.rejected if one.reason == LOST]
     assert lost == list(range(12, 30))

@@ -189,7 +189,7 @@ def test_who_logs_in_is_let_in_and_no_secret_is_told(
     registry.authorization = "another"
     told = CliRunner().invoke(app, ["job", "validate", str(job)])
     assert told.exit_code == 3
-    assert "refuses this job (HTTP 401)" in " ".join(told.output.split())
+    assert "denies access (HTTP 401)" in " ".join(told.output.split())
     shown = "".join((welcome.output + told.output).split()) + repr(load_job(job))
     assert SECRET not in shown
     assert basic not in shown
@@ -210,7 +210,7 @@ def test_both_sides_of_tls_are_checked(tmp_path: Path, brokers: MockCluster) -> 
             resolve(load_job(write_job(tmp_path, source=own, label=LABEL)))
 
         with pytest.raises(
-            SourceError, match=r"no TLS .*CERTIFICATE_VERIFY.*registry\.url and tls"
+            SourceError, match=r"TLS with .* failed .*CERTIFICATE_VERIFY.*registry\.url and tls"
         ):
             open_with(ca="stranger.pem", cert="client.pem", key="client.key")
         with pytest.raises(SourceError, match=r"check source\.registry"):

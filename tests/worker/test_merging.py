@@ -119,5 +119,5 @@ def test_settings_are_those_of_the_last() -> None:
 
 def test_metrics_that_are_none_cannot_be_added_up() -> None:
     for metrics in ({}, {"spec": {"window": 3}}, {"spec": {"group_by": ()}}):
-        with pytest.raises(WorkerStateError, match="cannot be added up"):
+        with pytest.raises(WorkerStateError, match="cannot merge the workers' metrics"):
             merge_states([state_of(1), WorkerState(metrics)])

@@ -111,7 +111,7 @@ def test_a_failing_disk_is_logged_once_and_stops_nothing(
     quarantine.add([bad(2)])
     assert (quarantine.records, quarantine.unwritten) == (2, 2)
     assert quarantine.write_errors == 2
-    assert len([r for r in caplog.records if "free disk space" in r.getMessage()]) == 1
+    assert len([r for r in caplog.records if "Free some disk space" in r.getMessage()]) == 1
 
 
 def test_the_number_of_reasons_is_bounded() -> None:

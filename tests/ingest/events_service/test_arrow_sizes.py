@@ -52,8 +52,8 @@ def same_view(rows: int) -> Any:
 @pytest.mark.parametrize(
     ("column", "compression", "message"),
     [
-        (np.zeros(40_000_000), "zstd", "compressed buffers of more than 268,435,456 bytes"),
-        (np.zeros(40_000_000), "lz4", "compressed buffers of more than 268,435,456 bytes"),
+        (np.zeros(40_000_000), "zstd", "the data expands to over 268,435,456 bytes"),
+        (np.zeros(40_000_000), "lz4", "the data expands to over 268,435,456 bytes"),
         (pa.nulls(BILLION), None, "1,000,000,000 records"),
         (runs(BILLION, 1.0), None, "1,000,000,000 records"),
         (runs(10_000, LONG), None, "field 'a' has texts of 10,000,000,000 bytes"),

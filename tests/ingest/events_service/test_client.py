@@ -99,7 +99,7 @@ def test_what_is_given_up_is_told_once_and_the_next_is_sent(tmp_path: Path) -> N
     client = EventsClient(address, settings=settings)
     client.append("clicks", [{"n": 0}, {"n": 1}])
     with pytest.raises(
-        AppendError, match=r"2 records for stream clicks .*no service answers"
+        AppendError, match=r"2 records for stream clicks .*service is unreachable"
     ) as told:
         client.flush(60.0)
     assert told.value.records == 2
@@ -123,7 +123,7 @@ def test_whoever_appends_waits_where_too_many_records_do(tmp_path: Path) -> None
     client = EventsClient(refusing(), settings=settings)
     for n in range(10):
         client.append("clicks", {"n": n})
-    with pytest.raises(AppendError, match=r"no room came free|no service answers"):
+    with pytest.raises(AppendError, match=r"queue stayed full|service is unreachable"):
         client.append("clicks", {"n": 10})
     with suppress(AppendError):
         client.close()
@@ -135,7 +135,7 @@ def test_whoever_appends_waits_where_too_many_records_do(tmp_path: Path) -> None
         ({"when": object()}, "field 'when' holds object"),
         ({"a": {"b": [b"\xff"]}}, "field 'a' holds dict"),
         ({"a": "\ud800"}, "field 'a' holds str"),
-        ({1: 2}, "field 1 holds int: the name of a field must be text"),
+        ({1: 2}, "field 1 holds int: field names must be strings"),
         ({}, "a record has no fields"),
     ],
 )

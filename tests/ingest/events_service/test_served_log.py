@@ -121,7 +121,7 @@ def test_records_that_are_gone_end_the_source_or_are_passed_over(server: EventsS
     source = served(server, follow=False)
     source.recognise([old])
     assert source.partitions() == [old]
-    with pytest.raises(SourceError, match=r"at record 50: .* have been deleted; .*on_lost: skip"):
+    with pytest.raises(SourceError, match=r"at record 50: .* were deleted; .*on_lost: skip"):
         list(source.read(old, 50))
     skipping = served(server, columns=["n"], follow=False, skip_lost=True)
     found = list(skipping.read(old, 50))
@@ -141,7 +141,7 @@ def test_what_a_job_still_needs_stays(server: EventsServer, tmp_path: Path) -> N
 
 def test_no_service_and_no_token_are_errors_that_say_so(tmp_path: Path) -> None:
     nobody = EventsAddress(f"127.0.0.1:{free_port()}")
-    with pytest.raises(SourceError, match="does not answer; see that it runs"):
+    with pytest.raises(SourceError, match="does not respond; check that it is running"):
         ServedLogSource(nobody, "clicks", away_s=0.0)
     with (
         EventsServer(tmp_path, tokens=[TokenSource(TOKEN)]) as server,

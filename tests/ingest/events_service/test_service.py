@@ -113,27 +113,29 @@ def test_a_request_that_is_sent_again_changes_nothing(server: EventsServer, tmp_
 
 TEXT = pa.array([b"\xff"]).view(pa.string())
 WRONG: dict[str, dict[str, Any]] = {
-    "1,000,001 records at once": {"msgpack": b"\xdd" + (1_000_001).to_bytes(4, "big")},
-    "20,000 fields; at most 10,000": {
+    "too many records (1,000,001)": {"msgpack": b"\xdd" + (1_000_001).to_bytes(4, "big")},
+    "too many fields (20,000); the limit is 10,000": {
         "msgpack": msgpack.packb([{str(i): 1 for i in range(20_000)}])
     },
-    "different fields together": {"msgpack": msgpack.packb([{str(i): 1} for i in range(2_000)])},
-    "records: missing; set json_lines, msgpack or arrow": {},
+    "different fields, most of them missing": {
+        "msgpack": msgpack.packb([{str(i): 1} for i in range(2_000)])
+    },
+    "has no records; set json_lines, msgpack or arrow": {},
     "json_lines, line 2: not JSON": {"json_lines": b'{"a": 1}\n{"a": '},
     "json_lines, line 1: not a JSON object": {"json_lines": b"[1]"},
     "json_lines, line 1: not UTF-8 text": {"json_lines": b'{"a": "\xff"}'},
     "the records have no columns": {"json_lines": b"{}"},
-    "msgpack: no array of maps": {"msgpack": b"\xc1"},
+    "msgpack: expected an array of maps": {"msgpack": b"\xc1"},
     r"msgpack: .*\$\[0\]": {"msgpack": msgpack.packb([{1: 2}])},
     "field 'a' holds binary": {"msgpack": msgpack.packb([{"a": b"\xff"}])},
     "field 'b' holds binary": {"msgpack": msgpack.packb([{"b": b"x"}, {"b": 1}])},
-    "arrow: no whole Arrow IPC stream": {"arrow": b"hello"},
-    "arrow: no whole": {"arrow": arrow(numbered(0, 100))[:-300]},
+    "arrow: not a complete Arrow IPC stream": {"arrow": b"hello"},
+    "arrow: not a complete": {"arrow": arrow(numbered(0, 100))[:-300]},
     "arrow: .*UTF8": {"arrow": arrow(pa.record_batch({"a": TEXT}))},
     "two columns are called 'a'": {
         "arrow": arrow(pa.RecordBatch.from_arrays([pa.nulls(1)] * 2, names=["a", "a"]))
     },
-    "'../x' cannot be the name of a stream": {"stream": "../x", "json_lines": b'{"a": 1}'},
+    "invalid stream name '../x'": {"stream": "../x", "json_lines": b'{"a": 1}'},
     "sequence 0 of producer 'one'": {"producer": "one", "json_lines": b'{"a": 1}'},
 }
 
@@ -249,7 +251,7 @@ def test_a_full_disk_is_a_reason_to_retry_later(
     monkeypatch.setattr(os, "fdatasync", full)
     code, details = refusal(server, json_lines=b'{"n": 2}')
     assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert "free some space" in details
+    assert "free some disk space" in details
     monkeypatch.setattr(os, "fdatasync", real)
     send(server, json_lines=b'{"n": 2}')
     assert read(tmp_path / "clicks") == [1, 2]
@@ -259,7 +261,7 @@ def test_a_stream_of_another_process_is_unavailable(server: EventsServer, tmp_pa
     with LogWriter(tmp_path / "clicks", ManualClock()):
         code, details = refusal(server, json_lines=b'{"n": 1}')
         assert code is grpc.StatusCode.UNAVAILABLE
-        assert "one writer at a time" in details
+        assert "is already being written by" in details
 
 
 def test_a_token_is_asked_for_and_travels_under_tls(tmp_path: Path) -> None:
@@ -285,7 +287,7 @@ def test_a_token_is_asked_for_and_travels_under_tls(tmp_path: Path) -> None:
 def test_settings_that_let_strangers_in_are_refused(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="set a token"):
         EventsServer(tmp_path, "0.0.0.0:0")
-    with pytest.raises(SpecError, match="give HOST:PORT"):
+    with pytest.raises(SpecError, match="use the form HOST:PORT"):
         EventsServer(tmp_path, "8600")
 
 

@@ -269,9 +269,9 @@ def expected_quickly(
     ("make", "advice"),
     [
         (lambda: JoinSpec(()), "give 1 to 32"),
-        (lambda: JoinSpec((LABELS[0], LABELS[0])), "another name"),
-        (lambda: JoinSpec((LabelSpec("item", "click", 1),)), "another name"),
-        (lambda: JoinSpec((LabelSpec("click", "click", 0),)), "some time"),
+        (lambda: JoinSpec((LABELS[0], LABELS[0])), "rename the label"),
+        (lambda: JoinSpec((LabelSpec("item", "click", 1),)), "rename the label"),
+        (lambda: JoinSpec((LabelSpec("click", "click", 0),)), "must be positive"),
         (lambda: JoinSpec(LABELS, "drop"), "needs a first window"),
         (lambda: JoinSpec(LABELS, "wait", 5), "has no first window"),
         (lambda: JoinSpec(LABELS, "drop", 40), "shorter than the longest"),

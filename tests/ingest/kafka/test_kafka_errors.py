@@ -189,7 +189,7 @@ def test_messages_deleted_while_a_job_reads_are_told(cluster: MockCluster) -> No
     reader.chunks.close()  # type: ignore[attr-defined]
     produce(cluster.servers, "clicks", numbered(10, 40))
     cluster.delete_before("clicks", 0, 30)
-    with pytest.raises(SourceError, match="20 messages that come next were deleted"):
+    with pytest.raises(SourceError, match="the next 20 messages were deleted"):
         Reader(reader.read, "clicks/0", 10).take_to(40)
 
 
@@ -205,14 +205,18 @@ def test_a_login_that_fails_is_told_with_its_reason(
 ) -> None:
     monkeypatch.setattr("trilith.ingest.kafka.source._ANSWER_S", 1.0)
     login = {"sasl.username": "u", "sasl.password": "p"} if "sasl.mechanism" in settings else {}
-    with pytest.raises(SourceError, match=f"no broker answers at .*{reason}.*check source.servers"):
+    with pytest.raises(
+        SourceError, match=f"no broker responds at .*{reason}.*check source.servers"
+    ):
         KafkaSource(KafkaTopic(cluster.servers, "clicks", {**settings, **login}), KafkaView())
 
 
 def test_a_topic_that_is_refused_is_not_called_missing(cluster: MockCluster) -> None:
     cluster.make_topic("clicks")
     cluster.refuse_topic("clicks", NOT_AUTHORIZED)
-    with pytest.raises(SourceError, match=r"the broker refuses it: .*authorization failed"):
+    with pytest.raises(
+        SourceError, match=r"the broker denies access to the topic: .*authorization failed"
+    ):
         source(cluster, "clicks")
 
 
@@ -236,7 +240,7 @@ def test_a_topic_that_cannot_be_read_is_not_called_quiet(cluster: MockCluster) -
     assert look() is None
     for broker in cluster.brokers:
         cluster.stop(broker)
-    until(lambda: look() == f"no Kafka broker answers at {cluster.servers}")
+    until(lambda: look() == f"no Kafka broker responds at {cluster.servers}")
     for broker in cluster.brokers:
         cluster.start(broker)
     until(lambda: look() is None)

@@ -50,7 +50,7 @@ def test_a_topic_that_is_deleted_and_made_again_is_another_one(
             while True:
                 next(chunks)
 
-        with pytest.raises(SourceError, match="another one of the same name"):
+        with pytest.raises(SourceError, match="recreated with the same name"):
             read_on()
 
 
@@ -87,7 +87,7 @@ def test_a_log_that_was_cut_off_is_waited_for_or_stops_a_job(
                     read_on()
                 return
             read_on()
-        assert "as many that come next take their places, and are passed over" in caplog.text
+        assert "new messages reuse their offsets and are skipped" in caplog.text
         produce(cluster.servers, "clicks", [MESSAGE] * 2)
         while (chunk := next(chunks)).is_quiet:
             read.wait(0.05)

@@ -49,11 +49,11 @@ def test_messages_that_are_gone_stop_a_job_or_are_counted(
     name = f"{forgetful.topic}/0"
     lost, _ = source(forgetful)._bounds(0)
     assert 0 < lost < 400
-    with pytest.raises(SourceError, match=f"{lost:,} messages that come next were deleted"):
+    with pytest.raises(SourceError, match=f"the next {lost:,} messages were deleted"):
         list(source(forgetful).read(name, 0))
     with caplog.at_level(logging.WARNING):
         chunks = list(source(forgetful, skip_lost=True).read(name, 0))
-    assert f"{lost} messages were deleted unread" in caplog.text
+    assert f"{lost} messages that were deleted unread" in caplog.text
     assert sum(chunk.skipped for chunk in chunks) == lost
     assert sum(len(chunk.offsets) for chunk in chunks) == 400 - lost
     assert [chunk.span.begin for chunk in chunks[1:]] == [chunk.span.end for chunk in chunks[:-1]]
@@ -61,7 +61,7 @@ def test_messages_that_are_gone_stop_a_job_or_are_counted(
 
 @pytest.mark.system
 def test_a_topic_that_was_made_anew_is_not_taken_for_the_old_one(forgetful: KafkaTopic) -> None:
-    with pytest.raises(SourceError, match="another one of the same name"):
+    with pytest.raises(SourceError, match="recreated with the same name"):
         list(source(forgetful, skip_lost=True).read(f"{forgetful.topic}/0", 500))
 
 

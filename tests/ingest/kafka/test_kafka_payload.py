@@ -119,7 +119,7 @@ def test_what_is_too_large_for_a_message_is_split_and_one_record_left_out(
     texts[7] *= 20
     producer.append(pa.record_batch({"id": list(range(40)), "text": texts}))
     assert producer.too_large == 1
-    assert "larger than a message may be" in caplog.text
+    assert "exceeds the size limit" in caplog.text
     # The broker may refuse what the client holds for small enough.
     cluster.answer(PRODUCE, [TOO_LARGE])
     producer.append(pa.record_batch({"id": [40, 41, 42], "text": ["", "", ""]}))

@@ -87,7 +87,8 @@ def ids(chunks: Sequence[EventChunk]) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"), [(AWAY, "cannot answer now"), (FORBIDDEN, "refuses"), (None, "nothing for")]
+    ("answer", "told"),
+    [(AWAY, "temporarily unavailable"), (FORBIDDEN, "denies access"), (None, "nothing for")],
 )
 def test_live_messages_wait_for_the_registry_and_none_is_lost(
     cluster: MockCluster,
@@ -110,7 +111,7 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
     assert ids(before) == [0]
     assert before[-1].is_silent
     assert told in str(source.why_unread())
-    assert "Messages wait" in caplog.text
+    assert "Reading is paused" in caplog.text
     registry.answer = None
     registry.is_open.set()
     clock.advance_s(1)
@@ -121,11 +122,11 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
 @pytest.mark.parametrize(
     ("answer", "told"),
     [
-        (AWAY, r"(cannot answer now|does not answer)"),
-        (FORBIDDEN, r"refuses this job .* source\.registry\.username"),
+        (AWAY, r"(temporarily unavailable|does not respond)"),
+        (FORBIDDEN, r"denies access .* source\.registry\.username"),
         ((404, b"<h1>Not found</h1>"), r"answers HTTP 404; check source\.registry\.url"),
-        ((200, b"<h1>Log in</h1>"), r"answers what no registry does"),
-        ((200, {}), r"answers without a schema"),
+        ((200, b"<h1>Log in</h1>"), r"returned a response that is not from a schema registry"),
+        ((200, {}), r"returned no schema text"),
     ],
 )
 def test_a_stream_that_ends_does_so_with_an_error_before_the_message_that_waits(
@@ -144,7 +145,7 @@ def test_a_stream_that_ends_does_so_with_an_error_before_the_message_that_waits(
 
 def test_a_registry_where_nobody_listens_is_an_error_at_the_start(cluster: MockCluster) -> None:
     pytest.importorskip("fastavro")
-    with pytest.raises(SourceError, match=r"does not answer \(.*\); check source\.registry"):
+    with pytest.raises(SourceError, match=r"does not respond \(.*\); check source\.registry"):
         opened(cluster, f"http://{refusing()}", [])
 
 
@@ -195,5 +196,5 @@ def test_a_library_that_is_missing_is_told_with_its_extra(
 ) -> None:
     monkeypatch.setitem(sys.modules, library, None)
     monkeypatch.delitem(sys.modules, "trilith.ingest.kafka.avro", raising=False)
-    with pytest.raises(SourceSpecError, match=r"pip install 'trilith\[registry\]'"):
+    with pytest.raises(SourceSpecError, match=r"install the extra trilith\[registry\]"):
         opened(cluster, f"http://{refusing()}", [], payload=payload)

@@ -160,7 +160,7 @@ def test_a_broker_that_does_not_answer_is_an_error_at_the_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("trilith.ingest.kafka.source._ANSWER_S", 0.5)
-    with pytest.raises(SourceError, match="no broker answers"):
+    with pytest.raises(SourceError, match="no broker responds"):
         source(f"127.0.0.1:{free_port()}", "clicks")
 
 

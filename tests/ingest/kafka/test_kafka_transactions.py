@@ -217,7 +217,7 @@ def test_a_record_that_is_too_large_by_itself_is_left_out_and_told(
     sink = KafkaSink(topic, "joiner")
     large = pa.record_batch({"id": [0, 1, 2], "text": ["", "x" * 2_000_000, ""]})
     sink.append(large, 1)
-    assert "1 records are larger than a message may be" in caplog.text
+    assert "dropped 1 records that exceed the message size limit" in caplog.text
     sink.append(records(3, 5), 2)
     assert ids(cluster.servers) == [0, 2, 3, 4]
 

@@ -107,7 +107,7 @@ def test_a_newer_format_is_told_from_damage(tmp_path: Path) -> None:
     data[4] = 9
     path = segments(tmp_path)[0].path
     path.write_bytes(data)
-    with pytest.raises(NewerSegmentError, match="format 9, and this program reads 1"):
+    with pytest.raises(NewerSegmentError, match="format 9 is newer than format 1"):
         writer(tmp_path)
     assert path.read_bytes() == data
 

@@ -170,7 +170,7 @@ def test_what_cannot_be_stored_is_refused_and_leaves_nothing(tmp_path: Path) -> 
         for reason, records in unstorable.items():
             with pytest.raises(RecordsError, match=reason):
                 log.append(records, "one", 1)
-        with pytest.raises(RecordsError, match="go from 1"):
+        with pytest.raises(RecordsError, match="out of range; use 1 to"):
             log.append(numbered(0), "one", 0)
         assert (log.end, log.last_sequence("one")) == (0, 0)
 
@@ -252,7 +252,7 @@ def test_retention_keeps_what_a_consumer_needs(tmp_path: Path) -> None:
         first = LogReader(tmp_path).first
         assert first > 300
         assert sum(one.path.stat().st_size for one in segments(tmp_path)) <= 4_000 + 2_000
-    with pytest.raises(RecordsGoneError, match=f"begins with record {first}"):
+    with pytest.raises(RecordsGoneError, match=f"starts at record {first}"):
         read(tmp_path, 155)
     assert read(tmp_path, first) == list(range(first, 400))
 

@@ -36,7 +36,7 @@ def test_a_sink_goes_on_where_its_producer_was(tmp_path: Path) -> None:
 def test_no_name_leads_out_of_the_folder(tmp_path: Path, name: str) -> None:
     folder = tmp_path / "streams"
     with LogStreams(folder, ManualClock()) as streams:
-        with pytest.raises(StreamNameError, match="cannot be the name of a stream"):
+        with pytest.raises(StreamNameError, match="invalid stream name"):
             streams.stream(name)
         assert streams.names() == []
     assert list(tmp_path.rglob("*")) == []

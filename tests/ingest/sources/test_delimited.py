@@ -112,7 +112,7 @@ def test_a_file_with_none_of_the_columns_is_an_error_that_names_those_there_are(
 
 
 def test_a_header_that_names_a_column_twice_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(SourceError, match="names a column twice: 1"):
+    with pytest.raises(SourceError, match="has duplicate column names: 1"):
         read(csv_of(tmp_path, b"1,2,1\n3,4,5\n"))
 
 
@@ -176,7 +176,7 @@ def test_an_ambiguous_separator_in_the_data_is_never_taken_for_a_delimiter(tmp_p
         ({"delimiter": "::"}, "set quote to null"),
         ({"quote": "''"}, "one ASCII character"),
         ({"quote": None, "newlines_in_values": True}, "needs a quote"),
-        ({"header": False}, "needs columns"),
+        ({"header": False}, "needs its field names in columns"),
         ({"encoding": "nope"}, "unknown encoding"),
         ({"encoding": "base64"}, "not a text encoding"),
     ],

@@ -87,7 +87,7 @@ def test_a_log_that_was_replaced_is_another_and_said_to_be(day: Path) -> None:
     write(day / "day.csv", 500, 700)
     found = FileSource(find_files(str(day)), DelimitedReader())
     [note] = found.recognise([old])
-    assert "other records than before" in note
+    assert "different records than before" in note
     [new] = found.partitions()
     assert (new != old, title_of(new)) == (True, "day.csv")
     assert values(found, new) == [str(i) for i in range(500, 700)]
@@ -107,7 +107,7 @@ def test_a_copy_is_passed_over_and_said_to_be(day: Path) -> None:
     found = FileSource(find_files(str(day)), DelimitedReader())
     assert [title_of(name) for name in found.partitions()] == ["day.csv"]
     [note] = found.recognise(())
-    assert "holds the same as" in note
+    assert "is a copy of" in note
 
 
 def test_files_of_other_folders_of_a_table_are_no_copies(tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_a_name_of_an_earlier_version_is_the_file_of_that_name(day: Path) -> Non
 def test_a_file_that_is_gone_is_a_named_error(day: Path) -> None:
     [name] = source(day).partitions()
     write(day / "day.csv", 500, 700)
-    with pytest.raises(SourceError, match=r"day.csv at record 7: the file of this name is gone"):
+    with pytest.raises(SourceError, match=r"day.csv at record 7: the file is gone"):
         list(source(day).read(name, 7))
 
 

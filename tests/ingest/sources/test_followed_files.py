@@ -165,7 +165,7 @@ def test_a_store_that_does_not_answer_loses_no_partition(
     names = source.partitions()
     assert len(names) == 1
     assert source.partitions() == names
-    assert "cannot be listed: busy; the files that are known are read on" in caplog.text
+    assert "cannot be listed: busy; continuing to read the known files" in caplog.text
     with pytest.raises(ListingError):
         FollowedFiles(DelimitedReader(), find)
 

@@ -117,7 +117,7 @@ def test_a_truncated_columnar_file_is_an_error(name: str, tmp_path: Path) -> Non
     path = tmp_path / f"x.{name}"
     write(path, 1_000)
     path.write_bytes(path.read_bytes()[:-100])
-    assert ending_in(path, "not a whole file")(opened(path, 100)) == []
+    assert ending_in(path, "damaged or incomplete")(opened(path, 100)) == []
 
 
 def test_a_file_that_is_not_compressed_as_named_is_an_error(tmp_path: Path) -> None:
@@ -247,7 +247,7 @@ def test_members_of_stored_structs_have_dotted_names(name: str, tmp_path: Path) 
 @pytest.mark.parametrize("suffix", ["csv", "jsonl"])
 @pytest.mark.parametrize(
     ("kind", "advice"),
-    [("csv.gz", "ends with .gz"), ("csv.zst", "ends with .zst"), ("parquet", "format: parquet")],
+    [("csv.gz", "add .gz"), ("csv.zst", "add .zst"), ("parquet", "format: parquet")],
 )
 def test_a_file_that_is_known_to_be_no_text_is_called_what_it_is(
     tmp_path: Path, suffix: str, kind: str, advice: str
@@ -270,14 +270,14 @@ def test_a_table_may_name_a_column_twice_if_nobody_reads_it(tmp_path: Path, suff
     reader = ParquetReader if suffix == "parquet" else ArrowReader
     assert flat(read(files(path, reader(select=["a"]))))[0] == [(0, {"a": 1}), (1, {"a": 2})]
     for select in (["a", "b"], None):
-        with pytest.raises(SourceError, match="names a column twice: b"):
+        with pytest.raises(SourceError, match="has duplicate column names: b"):
             read(files(path, reader(select=select)))
 
 
 @pytest.mark.parametrize(
     ("begins", "told"),
     [
-        (b"\x1f\x8b\x08", "give it a name that ends with .gz"),
+        (b"\x1f\x8b\x08", "add .gz to its name"),
         (b"PK\x03\x04", "save its sheet as CSV"),
         (b"PAR1\x15", "set source.format: parquet"),
         (b"Obj\x01", "is an Avro file"),

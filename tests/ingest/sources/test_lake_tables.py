@@ -144,9 +144,9 @@ def test_who_has_read_the_folder_as_plain_files_goes_on(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("log", "told"),
     [
-        ("_delta_log/0.json", "is a Delta table.* pip install 'trilith.delta.'"),
-        ("metadata/v1.metadata.json", "is an Iceberg table.* pip install 'trilith.iceberg.'"),
-        (".hoodie/hoodie.properties", "is a Hudi table.* write what is to be learned to plain"),
+        ("_delta_log/0.json", "is a Delta table.* install the extra trilith.delta."),
+        ("metadata/v1.metadata.json", "is an Iceberg table.* install the extra trilith.iceberg."),
+        (".hoodie/hoodie.properties", "is a Hudi table.* export the training data to plain"),
     ],
 )
 def test_a_table_that_cannot_be_read_is_refused_by_name(
@@ -164,7 +164,7 @@ def test_a_table_that_cannot_be_read_is_refused_by_name(
     for wider in (tmp_path / "lake", table / "data" / "*.parquet", table / "*" / "*.parquet"):
         with pytest.raises(SourceSpecError, match="to that folder"):
             find_files(str(wider))
-    with pytest.raises(SourceSpecError, match="only a job reads it"):
+    with pytest.raises(SourceSpecError, match="read it in a job"):
         find_files(str(table))
 
 

@@ -55,7 +55,7 @@ def test_a_file_that_is_no_part_of_the_log_is_named_once_and_passed_over(
     told = [*source.recognise(()), *(one.getMessage() for one in caplog.records)]
     assert len(told) == 1
     assert f"{place}{name} " in told[0]
-    assert "passed over" in told[0]
+    assert "is skipped" in told[0]
 
 
 def test_checksums_of_other_files_are_told_in_one_line(
@@ -69,7 +69,7 @@ def test_checksums_of_other_files_are_told_in_one_line(
     names = ["alone.md5", "day-0.csv", "day-1.csv", "day-2.csv"]
     assert [file.partition for file in find()] == [file.partition for file in find()] == names
     [told] = [one.getMessage() for one in caplog.records]
-    assert told.startswith("3 checksums of other files, such as ")
+    assert told.startswith("skipping 3 checksum files, such as ")
 
 
 def test_other_files_among_parquet_are_passed_over_and_a_damaged_one_is_an_error(

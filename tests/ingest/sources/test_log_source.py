@@ -34,7 +34,7 @@ def test_small_appends_are_read_together_and_large_ones_in_parts(tmp_path: Path)
     for begin in (1, 29, 31, 99, 100):
         assert numbers(source.read(partition, begin), begin) == list(range(begin, 100))
     assert source.records(partition) == 100
-    with pytest.raises(CutShortError, match="holds only 100 records"):
+    with pytest.raises(CutShortError, match="truncated to 100 records"):
         list(source.read(partition, 101))
 
 
@@ -121,7 +121,7 @@ def test_a_partition_keeps_its_name_and_place_when_the_beginning_of_its_log_is_g
     source.recognise([old])
     assert source.partitions() == [old]
     assert numbers(source.read(old, first), first) == list(range(first, 400))
-    with pytest.raises(SourceError, match=rf"begins with record {first}; .*on_lost: skip"):
+    with pytest.raises(SourceError, match=rf"starts at record {first}; .*on_lost: skip"):
         list(source.read(old, 50))
     skipping = LogSource(tmp_path, ["n"], follow=False, skip_lost=True)
     chunks = list(skipping.read(old, 50))
@@ -147,7 +147,7 @@ def test_a_new_log_under_an_old_name_is_another_partition(tmp_path: Path) -> Non
     source = LogSource(tmp_path / "one")
     source.recognise([old])
     assert source.partitions() != [old]
-    with pytest.raises(SourceError, match="no log of this identity"):
+    with pytest.raises(SourceError, match="no longer holds this log"):
         next(source.read(old, 0))
 
 

@@ -75,7 +75,7 @@ def test_ordering_by_a_column_that_is_not_there_is_an_error(tmp_path: Path) -> N
 
 def test_ordering_by_lists_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "x.jsonl").write_text('{"t": [2]}\n{"t": [1]}\n')
-    with pytest.raises(SourceError, match=r"t holds list.*, which has no order"):
+    with pytest.raises(SourceError, match=r"cannot sort by t of type list"):
         read(files(tmp_path / "x.jsonl", OrderedReader(JsonLinesReader(), "t")))
 
 

@@ -118,11 +118,9 @@ def test_files_that_cannot_be_read_are_told_of_by_name(folder: Path, tmp_path: P
     (tmp_path / "flipped.parquet").write_bytes(whole[:at] + bytes(64) + whole[at + 64 :])
     source = files(tmp_path, RayDataParquetReader())
     for name in ("cut.parquet", "flipped.parquet"):
-        with pytest.raises(
-            SourceError, match=f"{name} is damaged or not a whole file of its format"
-        ):
+        with pytest.raises(SourceError, match=f"{name} is damaged or incomplete"):
             list(source.read(name, 0))
-    with pytest.raises(SourceError, match="holds only 1 records"):
+    with pytest.raises(SourceError, match="truncated to 1 records"):
         list(files(folder, RayDataParquetReader()).read("c.parquet", 2))
     with pytest.raises(SourceError, match="has no column nothing"):
         list(files(folder, RayDataParquetReader(select=["nothing"])).read("c.parquet", 0))

@@ -103,7 +103,7 @@ def test_closing_does_not_wait_for_a_source_that_blocks(caplog: pytest.LogCaptur
 
     with Prefetcher(blocking(), close_s=0.01) as ahead:
         assert reading.wait(60)
-    assert "left behind" in caplog.text
+    assert "abandoning its thread" in caplog.text
     assert not closed.is_set()
     assert list(ahead) == []
     # It ends by itself, and nothing it still reads is given to anybody.

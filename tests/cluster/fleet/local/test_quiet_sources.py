@@ -124,7 +124,7 @@ def test_a_stop_is_heeded_while_the_source_blocks(
         operator.join()
         assert not source.released.is_set()
         assert progress.examples == 1_280
-        assert "left behind" in caplog.text
+        assert "abandoning its thread" in caplog.text
     source.released.set()
     # What was learned is saved, and the rest learned by the next.
     whole = Operated(replace(job, source=_STREAM, store=None)).to_the_end()
