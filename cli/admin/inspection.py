@@ -52,7 +52,7 @@ AtCheckpoint = Annotated[
     ),
 ]
 First = Annotated[str, typer.Argument(metavar="A", help="First checkpoint's epoch or name.")]
-Second = Annotated[str, typer.Argument(metavar="B", help="Another.")]
+Second = Annotated[str, typer.Argument(metavar="B", help="Second checkpoint's epoch or name.")]
 
 
 @inspect_app.command("fid")

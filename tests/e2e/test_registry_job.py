@@ -235,7 +235,10 @@ URL = "http://127.0.0.1:1"
         ),
         ({"registry": {"url": URL, "tls": {}}}, r"registry\.tls: is for a url with https"),
         ({"registry": {"url": URL, "password": SECRET}}, r"only one of username and password"),
-        ({"registry": {"url": URL, "token": f"Bearer {SECRET}"}}, r"registry\.token: has blanks"),
+        (
+            {"registry": {"url": URL, "token": f"Bearer {SECRET}"}},
+            r"registry\.token: contains spaces",
+        ),
         (
             {"registry": {"url": URL, "username": "me", "password": SECRET, "token": SECRET}},
             r"both a username and a token",
