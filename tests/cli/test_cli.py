@@ -267,7 +267,7 @@ def test_a_store_that_cannot_be_gone_on_from_says_why(tmp_path: Path) -> None:
     assert "--reset NAME" in changed.output
     reset = trilith("train", other, "--store", store, "--reset", "default", "--reset", "linear")
     assert reset.exit_code == 0, reset.output
-    assert f"from {store}, but for default, linear: begun afresh" in reset.output
+    assert f"from {store}, and reset default, linear" in reset.output
     for typo in ("nope", "default.99", "linear.1"):
         refused = trilith("train", other, "--store", store, "--reset", typo)
         assert refused.exit_code == 2

@@ -111,7 +111,7 @@ def test_each_event_is_learned_from_one_side(
     assert progress.finished
     assert progress.history is None
     assert stage_at(positions) == "live"
-    assert "history has been learned; going on with the live stream" in said
+    assert "the history is finished; continuing with the live stream" in said
 
 
 class Watched:
@@ -204,7 +204,7 @@ def test_a_history_that_is_not_there_is_told(tmp_path: Path) -> None:
 def test_a_store_learned_without_stages_is_not_learned_again_with_them(tmp_path: Path) -> None:
     job = write(tmp_path, stages=None, store={"url": "kept"})
     learned(job)
-    with pytest.raises(SpecError, match="learned without stages, and the job has them"):
+    with pytest.raises(SpecError, match="trained without stages, but the job has them"):
         learned(write(tmp_path, store={"url": "kept"}))
 
 
@@ -316,4 +316,4 @@ def test_the_example_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.Monkey
         )
         assert result.exit_code == 0, result.output
         assert json.loads((tmp_path / "out.json").read_text())["examples"] == 3_000
-        assert ("begins with checkpoint" in result.output) == ("--init-from" in command)
+        assert ("starting from checkpoint" in result.output) == ("--init-from" in command)

@@ -130,10 +130,10 @@ def test_off_a_cluster_it_says_what_to_do(folder: Path, monkeypatch: pytest.Monk
     import ray
 
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
-    with pytest.raises(SourceError, match="give --cluster, or leave read_with out"):
+    with pytest.raises(SourceError, match="add --cluster, or remove read_with"):
         next(iter(files(folder, RayDataParquetReader()).read("a.parquet", 0)))
     monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
-    with pytest.raises(SourceSpecError, match=r"pip install 'trilith\[data\]'"):
+    with pytest.raises(SourceSpecError, match=r"install trilith\[data\]"):
         RayDataParquetReader()
 
 
