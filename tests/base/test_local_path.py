@@ -11,12 +11,12 @@ from trilith.base.local_path import local_path
 from trilith.ps.store.opening import open_location
 
 NOWHERE = {
-    "~no-such-user/store": "no home folder ~no-such-user; write the whole path",
-    "~no-such-user": "no home folder ~no-such-user",
-    "": "an empty path names nothing",
-    "a\0b": "has a zero byte",
-    "x" * 5_000: "has 5,000 bytes",
-    "caf\udce9/store": "has bytes that are not UTF-8",
+    "~no-such-user/store": "home folder ~no-such-user is unknown on this machine; use an absolute path",
+    "~no-such-user": "home folder ~no-such-user is unknown",
+    "": "the path is empty",
+    "a\0b": "contains a NUL byte",
+    "x" * 5_000: "is 5,000 bytes long",
+    "caf\udce9/store": "is not valid UTF-8",
 }
 
 

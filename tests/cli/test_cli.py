@@ -271,7 +271,7 @@ def test_a_store_that_cannot_be_gone_on_from_says_why(tmp_path: Path) -> None:
     for typo in ("nope", "default.99", "linear.1"):
         refused = trilith("train", other, "--store", store, "--reset", typo)
         assert refused.exit_code == 2
-        assert f"there is no {typo!r} to reset" in refused.output
+        assert f"cannot reset {typo!r}" in refused.output
         assert "default, default.1, default.2, gains, item, linear, quantiles" in refused.output
     assert trilith("train", job, "--store", tmp_path / "new", "--reset", "nope").exit_code == 2
     elsewhere = trilith("train", job, "--store", "nosuch://bucket/store")

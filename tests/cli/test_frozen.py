@@ -111,7 +111,7 @@ def test_a_part_is_read_from_the_store_alone(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [
-        (("--frozen",), 2, "needs a block store"),
+        (("--frozen",), 2, "needs a checkpoint store"),
         (("--frozen", "--store", "{folder}"), 2, "is not a store"),
         (("--frozen", "--from", "3"), 2, "--from is only for training"),
         (("--epoch", "3"), 2, "require --frozen"),

@@ -147,5 +147,5 @@ def test_a_server_whose_authority_is_not_trusted_is_one_line(tmp_path: Path) -> 
     finally:
         server.stop(0)
     assert found.returncode == 1
-    assert "an authority that this client does not trust" in found.stderr
+    assert "this client does not trust the CA" in found.stderr
     assert len(found.stderr.splitlines()) == 1, found.stderr

@@ -152,7 +152,7 @@ def test_a_port_in_use_is_one_line_before_the_store_is_touched(
         code, _, err = start("serve", job, "--plain").end()
     assert code == 1
     assert err.splitlines()[-1] == (
-        f"{job}: {target} cannot be listened on: its port is in use by another process; change "
+        f"{job}: {target} cannot be listened on: the port is in use by another process; change "
         f"{key}, or set its port to 0 to pick a free port"
     )
     assert "GRPC" not in err.upper().replace(str(job).upper(), "")

@@ -252,7 +252,7 @@ def test_another_job_does_not_share_the_ports(start, tmp_path) -> None:
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ([], "needs a block store"),
+        ([], "needs a checkpoint store"),
         (["--frozen"], "--wait is only for training"),
         (["--from", "3"], "cannot be combined with --wait"),
     ],

@@ -119,7 +119,7 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
     ("path", "body", "told"),
     [
         ("/v1/events/a", b'{"n": 1}\n{"n": ', "line 2"),
-        ("/v1/events/a", b"", "no request"),
+        ("/v1/events/a", b"", "the request body is empty"),
         ("/v1/events/a", [1], "got `int` - at `$[0]`"),
         ("/v1/events/.service", {"n": 1}, "stream"),
         ("/v1/events/", {"n": 1}, "stream"),

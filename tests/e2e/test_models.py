@@ -68,7 +68,9 @@ def test_what_cannot_be_served_is_refused_with_what_to_do(tmp_path: Path) -> Non
         alike = source_of(tmp_path, "champion", features=[segment])
         alike = replace(alike, store=str(tmp_path / "store-wider"))
         refused(alike, SpecError, "is already served; rename the other job")
-        refused(ModelSource("", job_text(job="x"), "x.yaml"), NoStoreError, "needs a block store")
+        refused(
+            ModelSource("", job_text(job="x"), "x.yaml"), NoStoreError, "needs a checkpoint store"
+        )
         refused(ModelSource("", "job: [", "x.yaml"), SpecError, "x.yaml")
         # Whoever may add models gets neither the secrets of this process nor has it run code.
         refused(ModelSource("", job_text(job="${HOME}"), "x.yaml"), SpecError, "HOME is not set")

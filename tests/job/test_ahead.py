@@ -168,4 +168,4 @@ def test_a_bad_job_and_a_folder_that_cannot_be_made_end_with_their_codes(start, 
     code, out, _ = start("warm-up", job, "--json").end()
     assert (code, json.loads(out)["error"]) == (2, "JobFileError")
     code, _, said = start("warm-up", "--out", job / "kernels").end()
-    assert (code, "cannot be written" in said) == (1, True)
+    assert (code, "cannot write to" in said) == (1, True)

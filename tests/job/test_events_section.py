@@ -62,11 +62,12 @@ def test_what_cannot_work_is_refused_at_its_key(
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
     plan = planned(tmp_path, {"tls": {"cert": "a.crt", "key": "a.key"}})
     assert plan is not None
-    with pytest.raises(EventsStartError, match=r"a\.crt cannot be read"):
+    with pytest.raises(EventsStartError, match=r"cannot read \S*a\.crt"):
         open_events(plan, SystemClock()).start()
     plan = planned(tmp_path, {"tokens": [{"file": "shop.token"}]})
     assert plan is not None
     with pytest.raises(
-        EventsStartError, match=r"shop\.token cannot be read .*the job's events section"
+        EventsStartError,
+        match=r"cannot read the token file \S*shop\.token .*the job's events section",
     ):
         open_events(plan, SystemClock())

@@ -200,7 +200,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
             "model": {"kind": "fm"},
             "tables": {"default": {"initializer": {"kind": "normal"}}},
         },
-        ["tables.default.initializer", "has scale 0", "give it a scale"],
+        ["tables.default.initializer", "has scale 0", "set a scale"],
     ),
     (
         {"model": {"kind": "fm"}, "features": [{"name": "age", "kind": "numeric"}]},

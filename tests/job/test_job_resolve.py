@@ -286,7 +286,7 @@ def test_relative_paths_start_from_the_job_file(tmp_path: Path) -> None:
 
 def test_a_store_that_no_path_can_name_is_refused_in_a_line() -> None:
     """As of a folder whose name is in Latin-1."""
-    with pytest.raises(SpecError, match="not UTF-8; give the file or folder another name"):
+    with pytest.raises(SpecError, match="not valid UTF-8; rename the file or folder"):
         resolve(parse_job(job_text()), source=NoSource(), store="/models/caf\udce9")
 
 

@@ -97,7 +97,7 @@ def test_a_restored_store_goes_on_like_the_one_it_came_from() -> None:
 @pytest.mark.parametrize(
     ("grads", "error", "says"),
     [
-        ({"x": np.ones(4, np.float32)}, ShapeError, "no dense variable 'x'"),
+        ({"x": np.ones(4, np.float32)}, ShapeError, "unknown dense variable 'x'"),
         ({"b": np.ones(5, np.float32)}, ShapeError, r"\[4\]"),
         ({"b": np.ones(4, np.float64)}, ShapeError, "float64"),
         ({"b": np.array([0, np.nan, 0, 0], np.float32)}, NonFiniteGradientError, "'b'"),

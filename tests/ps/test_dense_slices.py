@@ -114,7 +114,7 @@ def test_a_key_identifies_its_slice_and_no_variable_has_such_a_name() -> None:
     one = Slice("layers[0].weight", SHAPE, 2, 3)
     assert slice_of(one.key) == one
     assert slice_of(one.name) is None
-    with pytest.raises(SpecError, match="named like a slice"):
+    with pytest.raises(SpecError, match="reserved for slices"):
         replace(DenseSpec("w", SHAPE, AdaGrad()), name=one.key)
 
 

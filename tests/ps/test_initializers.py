@@ -145,7 +145,7 @@ def test_zeros_are_zeros() -> None:
     ("settings", "says"),
     [
         ({"kind": "gaussian"}, "one of zeros, uniform, normal"),
-        ({"kind": "uniform", "scale": 0.0}, "give it a scale"),
+        ({"kind": "uniform", "scale": 0.0}, "set a scale"),
         ({"kind": "uniform", "scale": -1.0}, "scale"),
         ({"kind": "normal", "scale": math.nan}, "scale"),
         ({"kind": "normal", "scale": 1.0, "leading_zeros": -1}, "leading_zeros"),

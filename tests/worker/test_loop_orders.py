@@ -224,7 +224,7 @@ def test_a_shard_that_never_takes_what_it_says_it_lacks_is_given_up(
     command.assign({0: "a"})
     with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
         command.wait_for_phase("failed", 0)
-        assert "does not fit" in str(command.reports[0].error)
+        assert "does not start at this shard's position" in str(command.reports[0].error)
 
 
 def test_an_assignment_that_cannot_be_taken_up_fails_and_the_next_may_do() -> None:

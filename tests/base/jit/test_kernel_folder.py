@@ -87,13 +87,13 @@ def test_everybody_can_read_the_folder(folder) -> None:
 
 SPOILT = {
     "kernels.json cannot be read": lambda folder: folder.rename(folder.with_name("gone")),
-    "kernels.json is damaged": lambda folder: (folder / "kernels.json").write_text("[]"),
+    "kernels.json is corrupt": lambda folder: (folder / "kernels.json").write_text("[]"),
     "numba 0.1,": lambda folder: rewrite(folder, "made_with", "numba", "0.1"),
     "Python 2.7,": lambda folder: rewrite(folder, "made_with", "Python", "2.7"),
     "kernels 00,": lambda folder: rewrite(folder, "made_with", "Trilith's kernels", "00"),
     "lacks avx9000": lambda folder: rewrite(folder, "target", "needs", ["avx9000"]),
     "cross_fids is missing": lambda folder: kernel_file(folder).unlink(),
-    "cross_fids is damaged": lambda folder: os.truncate(kernel_file(folder), 1_000),
+    "cross_fids is corrupt": lambda folder: os.truncate(kernel_file(folder), 1_000),
 }
 
 
@@ -136,7 +136,7 @@ def test_code_for_this_processor_is_never_passed_off_as_portable(tmp_path) -> No
     filling = Filling(tmp_path, portable_target())
     kernel_folder.fill(filling)
     imported_anew()
-    with pytest.raises(KernelFolderError, match="did not hand over"):
+    with pytest.raises(KernelFolderError, match="did not export"):
         filling.save()
     assert not filling.files()
 

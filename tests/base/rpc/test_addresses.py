@@ -29,7 +29,7 @@ from trilith.base.rpc.addresses import why_unreached
                 "errors resolving nohost: [field:hostname lookup error:address lookup failed for nohost: Domain name "
                 "not found]"
             ),
-            "no machine is known as nohost",
+            "cannot resolve the host name nohost",
         ),
         (
             (
@@ -37,14 +37,14 @@ from trilith.base.rpc.addresses import why_unreached
                 "(TSI_PROTOCOL_FAILURE): SSL_ERROR_SSL: error:1000007d:SSL routines:OPENSSL_internal:"
                 "CERTIFICATE_VERIFY_FAILED: certificate has expired: OK"
             ),
-            "its certificate has expired",
+            "the server's certificate has expired",
         ),
         (
             (
                 "failed to connect to all addresses; last error: UNAVAILABLE: ipv4:127.0.0.1:8600: connection attempt "
                 "timed out before receiving SETTINGS frame"
             ),
-            "it takes connections and says nothing: its process hangs or is stopped; look at that process",
+            "the server accepts connections but does not respond; check whether its process is hung or stopped",
         ),
         ("the replica has no model yet", None),
     ],

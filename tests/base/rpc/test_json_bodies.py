@@ -103,7 +103,7 @@ def test_objects_are_counted_before_decoding_and_braces_in_strings_are_not(monke
     monkeypatch.setattr(json_bodies, "_COUNTED_AT_ONCE", 7)
     record = {"text": '{{"[[\\', "more": "{" * 20}
     json_bodies.check_containers(json.dumps([record] * 10).encode())
-    with pytest.raises(ValueError, match="13 JSON objects at once; at most 10"):
+    with pytest.raises(ValueError, match="13 JSON objects, but the limit is 10"):
         json_bodies.check_containers(json.dumps({"batch": [record] * 12}).encode()[:-2])
     with pytest.raises(ValueError, match="21 JSON arrays"):
         json_bodies.check_containers(json.dumps([[]] * 20).encode())

@@ -42,5 +42,5 @@ def test_a_name_that_nobody_has_is_refused(monkeypatch: pytest.MonkeyPatch) -> N
 
     # As a name server answers: none is asked.
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    with pytest.raises(PortUnavailableError, match="no machine is"):
+    with pytest.raises(PortUnavailableError, match=r"the host name \S+ does not resolve"):
         HeldPort("no-such-host.invalid", 0)

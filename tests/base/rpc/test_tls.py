@@ -94,16 +94,16 @@ def test_processes_of_one_job_trust_each_other_and_nobody_else(tmp_path: Path) -
 
 
 def test_half_a_certificate_and_absent_files_are_errors(tmp_path: Path) -> None:
-    with pytest.raises(SpecError, match="give both"):
+    with pytest.raises(SpecError, match="provide both"):
         Tls(cert=tmp_path / "cert.pem")
-    with pytest.raises(SpecError, match="give both"):
+    with pytest.raises(SpecError, match="provide both"):
         server_credentials(Tls(ca=tmp_path / "ca.pem"))
     absent = tmp_path / "absent.pem"
     for use in (
         lambda: server_credentials(Tls(absent, absent)),
         lambda: to_own_server(Tls(absent, absent)),
     ):
-        with pytest.raises(SpecError, match=r"absent\.pem cannot be read"):
+        with pytest.raises(SpecError, match=r"cannot read .*absent\.pem"):
             use()
-    with pytest.raises(SpecError, match=r"absent\.pem cannot be read"):
+    with pytest.raises(SpecError, match=r"cannot read .*absent\.pem"):
         open_channel("127.0.0.1:1", Tls(ca=absent))

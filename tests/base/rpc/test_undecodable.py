@@ -20,13 +20,19 @@ REQUEST = packed_request({"user": 1, "country": "SE"}, {"item": [1, 2], "price":
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (b"\x0a\x01\xff", "model: no UTF-8 text"),
-        (b"\x0a\x05ab", "model: 5 bytes long, and 2 are left"),
-        (b"\x3a\x04\x0a\x02\x0a\x09", "packed.context[0].name: 9 bytes long, and 0 are left"),
-        (b"\x3a\x05\x12\x03\x32\x01\x80", "packed.candidates[0].lengths[0]: holds a number that"),
-        (b"\xff", "its first field: the request ends in the middle of it"),
-        (b"\x00", "field 0: a number that no field has"),
-        (b"\x0f", "model: wire type 7, which no field has"),
+        (b"\x0a\x01\xff", "model: invalid UTF-8"),
+        (b"\x0a\x05ab", "model: declares 5 bytes, but only 2 are left"),
+        (
+            b"\x3a\x04\x0a\x02\x0a\x09",
+            "packed.context[0].name: declares 9 bytes, but only 0 are left",
+        ),
+        (
+            b"\x3a\x05\x12\x03\x32\x01\x80",
+            "packed.candidates[0].lengths[0]: contains an unterminated varint",
+        ),
+        (b"\xff", "its first field: the request ends in the middle of this field"),
+        (b"\x00", "field 0: invalid field number"),
+        (b"\x0f", "model: invalid wire type 7"),
     ],
 )
 def test_the_first_wrong_field_is_named(data: bytes, said: str) -> None:
@@ -50,7 +56,7 @@ def test_no_field_of_a_message_that_can_be_decoded_is_blamed() -> None:
             refused += 1
             named += where is not None
         else:
-            assert where is None or "a group" in where, data
+            assert where is None or "groups are not supported" in where, data
     assert named > 0.98 * refused
 
 

@@ -90,7 +90,7 @@ def test_beyond_loopback_it_takes_a_token_and_tls(job: RecordingJob, tmp_path: P
 @pytest.mark.system
 def test_a_wrong_certificate_is_an_error(job: RecordingJob) -> None:
     server = AdminServer(job, AdminSection(tls=Tls(b"no", b"pem")))
-    with pytest.raises(AdminStartError, match="certificate or key cannot be used"):
+    with pytest.raises(AdminStartError, match="certificate or key is unusable"):
         server.start()
     server.stop()
 

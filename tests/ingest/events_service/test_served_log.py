@@ -145,7 +145,7 @@ def test_no_service_and_no_token_are_errors_that_say_so(tmp_path: Path) -> None:
         ServedLogSource(nobody, "clicks", away_s=0.0)
     with (
         EventsServer(tmp_path, tokens=[TokenSource(TOKEN)]) as server,
-        pytest.raises(SourceError, match="a token is needed, and none was sent"),
+        pytest.raises(SourceError, match="a token is required, but none was sent"),
     ):
         served(server)
 

@@ -293,6 +293,6 @@ def test_settings_that_let_strangers_in_are_refused(tmp_path: Path) -> None:
 
 def test_a_port_in_use_is_an_error(server: EventsServer, tmp_path: Path) -> None:
     second = EventsServer(tmp_path, server.address)
-    with pytest.raises(EventsStartError, match="its port is in use"):
+    with pytest.raises(EventsStartError, match="the port is in use"):
         second.start()
     second.stop()

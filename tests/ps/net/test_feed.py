@@ -176,5 +176,5 @@ def test_older_routing_tables_and_other_numbers_of_shards_are_refused(leaders: L
         reader.feed.turn_to(old)
         assert reader.feed.routing_table == new
         leaders.leaders.pop()
-        with pytest.raises(SpecError, match="cannot turn to 1"):
+        with pytest.raises(SpecError, match="cannot switch to 1"):
             reader.feed.turn_to(leaders.tell())

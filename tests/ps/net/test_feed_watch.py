@@ -53,4 +53,4 @@ def test_a_shard_that_nobody_leads_for_long_is_told(monkeypatch: pytest.MonkeyPa
     source = Moved(60)
     watched(source, monkeypatch)
     assert source.faults[0] is None
-    assert "look up who leads" in (source.faults[-1] or "")
+    assert "look up the current leader" in (source.faults[-1] or "")

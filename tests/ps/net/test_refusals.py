@@ -64,7 +64,9 @@ def test_a_call_that_would_be_answered_too_late_is_refused_at_once(
     with served(gate, refused) as ask:
         patient = [ask(bytes([number])) for number in range(3)]
         monkeypatch.setattr(Backlog, "wait_s", 1e6)
-        with pytest.raises(grpc.RpcError, match="ask another one, or send less") as error:
+        with pytest.raises(
+            grpc.RpcError, match="try another server, or reduce the request rate"
+        ) as error:
             ask(b"", timeout=DEADLINE_S).result()
         assert error.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert refused == [grpc.StatusCode.RESOURCE_EXHAUSTED]

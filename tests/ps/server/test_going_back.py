@@ -101,7 +101,7 @@ def test_what_was_not_saved_is_not_left_behind_unseen(world: World) -> None:
     leader = world.servers["a"]
     push(leader, 1, 3)
     before = leader.digest()
-    with pytest.raises(SpecError, match="hold the workers"):
+    with pytest.raises(SpecError, match="pause the workers"):
         roll_back(world, 0)
     assert leader.digest() == before
     assert push(leader, 1, 4)

@@ -124,7 +124,7 @@ def test_the_pieces_of_a_section_are_concatenated() -> None:
 
 def test_an_unfinished_base_leaves_no_file() -> None:
     files, location = folder()
-    with pytest.raises(RuntimeError, match="finished"), BaseWriter(location, 2, AT):
+    with pytest.raises(RuntimeError, match="closed before finish"), BaseWriter(location, 2, AT):
         pass
     with BaseWriter(location, 2, AT) as writer:
         writer.begin_table("b", 1, 0)
@@ -187,7 +187,7 @@ def test_a_file_that_shrinks_while_it_is_read_is_detected() -> None:
     files, location, _ = stored(40)
     reader = BaseReader(location, 2, AT)
     files.files[NAME] = files.files[NAME][:100]
-    with pytest.raises(CorruptFileError, match="middle"):
+    with pytest.raises(CorruptFileError, match="is truncated after"):
         reader.verify()
 
 
@@ -203,7 +203,7 @@ def test_a_misnamed_base_is_detected() -> None:
     files, location, _ = stored()
     for shard, at in ((1, AT), (2, Cursor(9, 2)), (2, Cursor(8, 1))):
         files.files[base_name(shard, at)] = files.files[NAME]
-        with pytest.raises(CorruptFileError, match="is the base of shard 2"):
+        with pytest.raises(CorruptFileError, match="holds the base snapshot of shard 2"):
             BaseReader(location, shard, at)
 
 

@@ -121,9 +121,9 @@ def test_who_replaces_a_file_too_late_gives_up(dialect: Dialect) -> None:
     dialect.condition = "ignore"
     clock = ManualClock()
     dialect.before_put = lambda _: clock.advance_s(SETTLE_S)
-    with pytest.raises(StoreUnavailableError, match="does not heed If-None-Match") as told:
+    with pytest.raises(StoreUnavailableError, match="does not support If-None-Match") as told:
         opened(clock).create("claims/a", b"late")
-    assert "use a store that heeds it" in str(told.value)
+    assert "use a store that supports conditional writes" in str(told.value)
 
 
 @pytest.mark.parametrize("refused", ["x-amz-sdk-checksum", "x-amz-checksum", "x-amz-trailer"])
@@ -160,7 +160,7 @@ def test_writes_that_meet_are_repeated(dialect: Dialect) -> None:
         (400, "AuthorizationHeaderMalformed", "set AWS_DEFAULT_REGION"),
         (403, "SignatureDoesNotMatch", "check the secret key"),
         (501, "NotImplemented", "lacks a part of S3"),
-        (404, "NoSuchBucket", "check that the store can be reached, exists"),
+        (404, "NoSuchBucket", "check that the store exists, is reachable"),
     ],
 )
 def test_an_error_of_the_server_is_named_with_what_to_do(

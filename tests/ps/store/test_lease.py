@@ -56,7 +56,7 @@ def test_a_lease_is_free_once_it_expires(location: Location, clock: ManualClock)
     clock.advance_s(1)
     second = take(location, clock)
     assert second.fencing_token == 2
-    with pytest.raises(FencedError, match="generation 2, this process writes at 1"):
+    with pytest.raises(FencedError, match=r"generation 2; this process \(generation 1\)"):
         first.check()
     with pytest.raises(FencedError):
         first.renew()
@@ -156,7 +156,7 @@ def test_a_full_disk_does_not_hand_the_store_over(small_disk: Path) -> None:
             while filler.write(bytes(4096)):
                 pass
         clock.advance_s(10 * LEASE_S)
-        with pytest.raises(StoreUnavailableError, match="free space on that disk"):
+        with pytest.raises(StoreUnavailableError, match="free up space on that disk"):
             first.renew()
         with pytest.raises(StoreInUseError, match="job a"):
             take(location, clock)

@@ -199,7 +199,7 @@ def test_a_name_that_could_lead_out_is_refused(location: Location, name: str) ->
         lambda: location.delete([name]),
         lambda: location.size(name),
     ):
-        with pytest.raises(StoreError, match="cannot be a file of a store"):
+        with pytest.raises(StoreError, match="is not a valid file name in a store"):
             refused()
     assert names(location) == []
 

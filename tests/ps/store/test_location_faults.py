@@ -34,7 +34,7 @@ def everything(root: Path) -> dict[str, bytes]:
 @pytest.mark.parametrize(
     ("number", "advice"),
     [
-        (errno.ENOSPC, "No space left on device; free space on that disk"),
+        (errno.ENOSPC, "No space left on device; free up space on that disk"),
         (errno.EIO, "check the disk"),
         (errno.EDQUOT, "raise the quota"),
     ],
@@ -78,14 +78,16 @@ def test_a_folder_that_may_not_be_written_says_so(
         raise PermissionError(errno.EACCES, "Permission denied")
 
     monkeypatch.setattr(os, "open", refuse)
-    with pytest.raises(StoreUnavailableError, match="let this user read and write the folder"):
+    with pytest.raises(
+        StoreUnavailableError, match="give this user read and write access to the folder"
+    ):
         store.read("a")
 
 
 def test_a_file_where_the_store_should_be_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "store").write_bytes(b"precious")
     store = open_location(str(tmp_path / "store"))
-    with pytest.raises(StoreUnavailableError, match="put a folder in its place"):
+    with pytest.raises(StoreUnavailableError, match="replace it with a folder"):
         store.write("a", [b"x"])
     assert (tmp_path / "store").read_bytes() == b"precious"
     assert store.list() == []
@@ -246,7 +248,7 @@ def test_a_store_that_cannot_be_opened_says_what_to_do(
     assert message.startswith(
         f"store unreachable://host/store could not be opened: {type(error).__name__}: {error}; "
     )
-    assert "check the URL, that its host can be reached" in message
+    assert "check the URL, the network connection" in message
 
 
 def test_opening_a_store_that_hangs_is_given_up() -> None:
@@ -349,12 +351,15 @@ def test_a_missing_bucket_is_named(s3_bucket: str) -> None:
     store = open_location("s3://no-such-bucket/store")
     for write in (lambda: store.write("a", [b"x"]), lambda: store.create("a", b"x")):
         with pytest.raises(
-            StoreUnavailableError, match="check that the store can be reached, exist"
+            StoreUnavailableError, match="check that the store exists, is reachable"
         ):
             write()
     with pytest.raises(FileMissingError):
         store.read("a")
     assert store.list() == []
-    assert store.why_empty() == "there is no bucket no-such-bucket that these credentials can see"
+    assert (
+        store.why_empty()
+        == "bucket no-such-bucket does not exist or is not visible with these credentials"
+    )
     empty = open_location(f"{s3_bucket}/nothing-there")
-    assert "has nothing there that these credentials can list" in empty.why_empty()
+    assert "has no files at this path that these credentials can list" in empty.why_empty()

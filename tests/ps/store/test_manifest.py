@@ -71,7 +71,7 @@ def test_every_truncation_and_every_extension_is_detected() -> None:
 
 def test_a_truncated_record_is_called_cut_short() -> None:
     data = seal_record(Kind.LEASE, ["a" * 50])
-    with pytest.raises(CorruptFileError, match=f"cut short: 40 of {len(data)} bytes are there"):
+    with pytest.raises(CorruptFileError, match=f"is truncated: it has 40 of {len(data)} bytes"):
         open_record(Kind.LEASE, data[:40], "c")
 
 

@@ -170,7 +170,7 @@ def test_nothing_ever_sealed_restores_to_new_shards() -> None:
         assert [shard.digest() for shard in restored] == [
             Shard(spec).digest() for spec in specs(count)
         ]
-    with pytest.raises(SpecError, match="nothing"):
+    with pytest.raises(SpecError, match="has no saved data"):
         reshard_bases(location, job.commit(), 3, Cursor(9, 9), memory_bytes=PLENTY)
 
 
@@ -241,7 +241,7 @@ def test_a_damaged_file_is_named_and_not_read_again() -> None:
                 restore_shards(location, manifest, specs(count), damaged=damaged)
             assert name in damaged
             files.files[name] = whole
-            with pytest.raises(CorruptFileError, match="before"):
+            with pytest.raises(CorruptFileError, match="already found to be corrupt"):
                 restore_shards(location, manifest, specs(count), damaged=set(damaged))
         restore_shards(location, manifest, specs(count))
         gone = files.files.pop(names[1])

@@ -220,14 +220,14 @@ def test_nothing_is_deleted_if_a_manifest_or_snapshot_is_unreadable(store: Locat
     create_snapshot(Catalog(store), "good", Cursor(2, 1), now_us=0)
     whole = store.read("snapshots/good.snapshot")
     store.write("snapshots/good.snapshot", [whole[:-1]])
-    with pytest.raises(CorruptFileError, match="nothing is deleted"):
+    with pytest.raises(CorruptFileError, match="nothing was deleted"):
         pruned(store, KeepSection(checkpoints=1))
     delete_snapshot(store, "good")
     foreign = seal_record(Kind.MANIFEST, manifest_fields(make_manifest(5)))
     content = bytearray(foreign[:-16])
     content[4] = VERSION + 1
     store.write(manifest_name(Cursor(5, 1)), [content, xxhash.xxh3_128_digest(bytes(content))])
-    with pytest.raises(StoreError, match="nothing is deleted"):
+    with pytest.raises(StoreError, match="nothing was deleted"):
         pruned(store, KeepSection(checkpoints=1))
     assert names(store) == before
 
@@ -364,7 +364,7 @@ def test_a_snapshot_is_made_once(location: Location) -> None:
     with pytest.raises(NoCheckpointError, match="nearest is 3"):
         create_snapshot(catalog, "b", Cursor(9, 1), now_us=5)
     for name in ("", "../a", "a/b", ".a", "x" * 101, "a\n", f"a{UNFINISHED}b"):
-        with pytest.raises(SpecError, match="snapshot's name"):
+        with pytest.raises(SpecError, match="not a valid snapshot name"):
             create_snapshot(catalog, name, Cursor(3, 1), now_us=5)
     with pytest.raises(NoCheckpointError, match="no snapshot 'b'; it has 'a'"):
         delete_snapshot(location, "b")

@@ -99,7 +99,9 @@ def test_nobody_compacts_or_prunes_while_upkeep_is_held(saved: Saved) -> None:
         for thread in threads:
             thread.start()
         with (
-            pytest.raises(StoreUnavailableError, match="under way did not end within"),
+            pytest.raises(
+                StoreUnavailableError, match="compaction or pruning did not finish within"
+            ),
             saved.upkeep.paused(0.05),
         ):
             pass

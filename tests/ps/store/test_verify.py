@@ -188,7 +188,7 @@ def test_a_file_of_another_version_is_a_problem(store: Location) -> None:
     store.write(name, [content, xxhash.xxh3_128_digest(bytes(content))])
     report = verify(store)
     assert len(report.problems) == 1
-    assert str(report.problems[0]).startswith(f"{name}: is of format version 9, this program")
+    assert str(report.problems[0]).startswith(f"{name}: has format version 9, but this release")
 
 
 def test_an_empty_store_has_no_problems(tmp_path: Path) -> None:

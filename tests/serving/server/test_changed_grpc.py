@@ -74,7 +74,7 @@ def expect_answers_and_a_warning(world: World, caplog: pytest.LogCaptureFixture)
             assert len(client.predict(CONTEXT, TWO).probabilities) == 2
     said = [record.getMessage() for record in caplog.records]
     assert len(said) == 1
-    assert said[0].startswith(f"grpcio {grpc.__version__} does not work as")
+    assert said[0].startswith(f"grpcio {grpc.__version__} is not fully compatible")
 
 
 @pytest.mark.parametrize("change", CHANGES)

@@ -34,7 +34,7 @@ PREDICT = "/trilith.serving.v1.Predict/Predict"
 REFLECT = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 # A string that is no UTF-8, a length beyond the end, and no field at all; and what is said of them.
 UNDECODABLE = {
-    b"\x0a\x01\xff": "model: no UTF-8 text",
+    b"\x0a\x01\xff": "model: invalid UTF-8",
     b"\x32\xff\xff\xff\x0f": "candidates[0]: ",
     b"\xff": "its first field: ",
 }
@@ -43,7 +43,7 @@ UNDECODABLE = {
 BUSY = (grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.UNAVAILABLE)
 
 
-@pytest.fixture(params=["private parts", "public way"])
+@pytest.fixture(params=["private parts", "public API"])
 def either_way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers take calls in by gRPC's private parts, or by what they fall back to (see base.rpc.grpc_private)."""
     monkeypatch.setattr(intake, "are_as_known", lambda: request.param == "private parts")
@@ -220,7 +220,7 @@ def test_a_connection_that_floods_a_server_that_is_behind_is_refused_without_a_c
         monkeypatch.setattr(stream_window, "GONE_S", math.inf)  # however long this takes
         monkeypatch.setattr(Backlog, "fullness", 1.1)
         for _ in range(200):
-            with pytest.raises(grpc.RpcError, match="more to do"):
+            with pytest.raises(grpc.RpcError, match="is overloaded"):
                 channel.unary_unary(PREDICT)(b"", timeout=DEADLINE_S)
         monkeypatch.setattr(Backlog, "fullness", 0.6)
         predict_until_answered(channel)

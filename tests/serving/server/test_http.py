@@ -110,7 +110,7 @@ def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -
 @pytest.mark.parametrize(
     ("body", "told"),
     [
-        (b"", "the call has no request"),
+        (b"", "the request body is empty"),
         (b"user=7", "JSON is malformed"),
         (b'{"candidates": [{"item_id": "\xff"}]}', "cannot be decoded"),
         (b'{"candidates": [{"item_id": "\\ud800"}]}', "cannot be decoded"),
@@ -256,7 +256,10 @@ def test_nothing_is_computed_after_the_deadline(both) -> None:
     web, _ = both
     assert web.ask("/v1/predict", USUAL, Timeout_Ms="0").error[:2] == (504, "DEADLINE_EXCEEDED")
     assert web.ask("/v1/predict", USUAL, Timeout_Ms="60000").status == 200
-    assert "whole milliseconds" in web.ask("/v1/predict", USUAL, Timeout_Ms="1s").error[2]
+    assert (
+        "an integer number of milliseconds"
+        in web.ask("/v1/predict", USUAL, Timeout_Ms="1s").error[2]
+    )
 
 
 def test_a_defect_is_an_incident_in_the_log(world, monkeypatch, caplog) -> None:
@@ -273,7 +276,7 @@ def test_a_token_is_asked_for_and_its_calls_count_together_with_those_of_grpc() 
         assert web.ask("/v1/model").error == (
             401,
             "UNAUTHENTICATED",
-            "a token is needed, and none was sent",
+            "a token is required, but none was sent",
         )
         assert web.ask("/v1/predict", USUAL, Authorization="Bearer ÿ").status == 401
         web = Web(http_url(server), token="a-shop-token")  # noqa: S106

@@ -286,7 +286,7 @@ def test_the_metrics_page_counts_calls(world: World) -> None:
 def test_a_port_in_use_is_an_error(server: PredictServer, world: World) -> None:
     second = world.server(ServingConfig(port=server.port))
     with pytest.raises(
-        ServerStartError, match=r"127\.0\.0\.1:\d+ cannot be listened on: its port is in use"
+        ServerStartError, match=r"127\.0\.0\.1:\d+ cannot be listened on: the port is in use"
     ):
         second.start()
     second.stop()

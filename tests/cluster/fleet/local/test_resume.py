@@ -145,5 +145,5 @@ def test_a_store_without_a_whole_checkpoint_is_not_begun_afresh(tmp_path: Path) 
     run_for(job, 3)
     for file in (tmp_path / "store" / "commits").iterdir():
         file.write_bytes(file.read_bytes()[:-1])
-    with pytest.raises(NoCheckpointError, match="read whole"):
+    with pytest.raises(NoCheckpointError, match="fully readable"):
         run_for(job)

@@ -120,7 +120,7 @@ def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> No
         assert (caught.value.table, caught.value.known) == ("b", ["a"])
         with pytest.raises(ShardUnavailableError, match=r"no response to hang in 0\.1 s"):
             call("shard-0.0", actor, "hang", 0.1)
-        with pytest.raises(ShardUnavailableError, match=r"shard-0\.0 does not answer"):
+        with pytest.raises(ShardUnavailableError, match=r"shard-0\.0 is not responding"):
             call("shard-0.0", actor, "die", PATIENCE_S)
         with pytest.raises(ShardUnavailableError, match="has not been started yet"):
             call("shard-0.0", None, "refuse", PATIENCE_S)
