@@ -46,5 +46,5 @@ def shortened(message: str) -> str:
 
 
 def _is_plain_text(text: str) -> bool:
-    """Whether a header has the text as it is."""
+    """Return whether the string needs no percent-encoding in a header."""
     return text.isascii() and text.isprintable() and "%" not in text

@@ -78,8 +78,9 @@ class Kalman(Optimizer):
         )
 
     def evidence(self, state: F32) -> F32:
-        """`redundancy` has variances fall faster than examples alone would make them, for what features say twice. They say
-        part of it twice: the root of that factor gives the shares of true probabilities in docs/guides/ranking.md#exploration.
+        """Return the precision that each row's first weight has gained from examples.
+
+        `redundancy` inflates it. Dividing by the factor's root gives the coverage in docs/guides/ranking.md#exploration.
         """
         first, counted_twice = self.hyper()[[KALMAN_WEIGHT, KALMAN_REDUNDANCY]]
         told = 1 / np.maximum(state[:, 0], _SMALLEST_VARIANCE) - 1 / first

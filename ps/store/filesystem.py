@@ -237,7 +237,7 @@ _ADVICE = {
     "RequestTimeTooSkewed": "correct this machine's clock",
     "SignatureDoesNotMatch": "check the secret key, and that no proxy changes headers",
     "SlowDown": "save checkpoints less often (store.checkpoint_every)",
-    "NotImplemented": "this server lacks a part of S3 that stores need: see docs/guides/checkpoints.md",
+    "NotImplemented": "this server lacks a required S3 feature; see docs/guides/checkpoints.md",
 }
 
 
