@@ -34,7 +34,7 @@ _PATH = re.compile(
     r"`((?:base|ps|model|ingest|worker|serving|job|cluster|tools|cli|proto|scripts|docs)/[\w/.]*)`"
 )
 FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
-_LINK = re.compile(r"\]\((?!http)([^)\s#]*)#?([^)\s]*)\)")
+_LINK = re.compile(r"\]\((?!https?:)([^)\s#]*)#?([^)\s]*)\)")
 _HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
 _PROGRAMS = {
     "trilith": typer.main.get_command(trilith),
