@@ -125,7 +125,7 @@ def test_restoring_another_shape_or_optimizer_changes_nothing() -> None:
 def test_impossible_specs_are_refused() -> None:
     with pytest.raises(SpecError, match="name"):
         DenseSpec("", (1,), Sgd())
-    with pytest.raises(SpecError, match="extent"):
+    with pytest.raises(SpecError, match="every dimension must be at least 1"):
         DenseSpec("w", (2, 0), Sgd())
     with pytest.raises(SpecError, match="scale"):
         DenseSpec("w", (2,), Sgd(), init_scale=-1.0)

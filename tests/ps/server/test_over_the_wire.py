@@ -73,7 +73,7 @@ def test_a_worker_and_a_standby_elsewhere(servers: list[ShardServer]) -> None:
     fids = {"factors": np.arange(20, dtype=np.uint64)}
     assert worker.pull(fids)["factors"].tobytes() == expected.pull(fids)["factors"].tobytes()
     leader.close()
-    with pytest.raises(NotLeadingError, match="ending"):
+    with pytest.raises(NotLeadingError, match="shutting down"):
         worker.positions()
     worker.close()
     standby.lead(1, 2, epoch=3)

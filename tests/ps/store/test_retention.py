@@ -359,7 +359,7 @@ def test_a_snapshot_is_made_once(location: Location) -> None:
     assert create_snapshot(catalog, "a", Cursor(2, 1), now_us=9) == made
     assert catalog.survey().pins == {"a": Cursor(2, 1)}
     assert made.manifest.worker == b"\0worker"
-    with pytest.raises(SpecError, match="of epoch 2; choose another name"):
+    with pytest.raises(SpecError, match="for epoch 2; choose another name"):
         create_snapshot(catalog, "a", Cursor(3, 1), now_us=5)
     with pytest.raises(NoCheckpointError, match="nearest is 3"):
         create_snapshot(catalog, "b", Cursor(9, 1), now_us=5)
@@ -373,6 +373,6 @@ def test_a_snapshot_is_made_once(location: Location) -> None:
 def test_a_snapshot_of_a_checkpoint_with_missing_files_is_refused(location: Location) -> None:
     put(location, history(3))
     location.delete([block_name(1, Cursor(2, 1))])
-    with pytest.raises(NoCheckpointError, match="lacks 1 of its 6 files"):
+    with pytest.raises(NoCheckpointError, match="is missing 1 of its 6 files"):
         create_snapshot(Catalog(location), "a", Cursor(3, 1), now_us=5)
     assert Catalog(location).survey().pins == {}
