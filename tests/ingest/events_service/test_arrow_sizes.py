@@ -56,12 +56,12 @@ def same_view(rows: int) -> Any:
         (np.zeros(40_000_000), "lz4", "the data expands to over 268,435,456 bytes"),
         (pa.nulls(BILLION), None, "1,000,000,000 records"),
         (runs(BILLION, 1.0), None, "1,000,000,000 records"),
-        (runs(10_000, LONG), None, "field 'a' has texts of 10,000,000,000 bytes"),
-        (same_view(10_000), None, "field 'a' has texts of 10,000,000,000 bytes"),
+        (runs(10_000, LONG), None, "field 'a' expand to 10,000,000,000 bytes"),
+        (same_view(10_000), None, "field 'a' expand to 10,000,000,000 bytes"),
         (
             pa.DictionaryArray.from_arrays(np.zeros(10_000, np.int32), [LONG]),
             None,
-            "field 'a' has texts of 10,000,000,000 bytes",
+            "field 'a' expand to 10,000,000,000 bytes",
         ),
     ],
 )

@@ -268,7 +268,7 @@ def expected_quickly(
 @pytest.mark.parametrize(
     ("make", "advice"),
     [
-        (lambda: JoinSpec(()), "give 1 to 32"),
+        (lambda: JoinSpec(()), "define 1 to 32"),
         (lambda: JoinSpec((LABELS[0], LABELS[0])), "rename the label"),
         (lambda: JoinSpec((LabelSpec("item", "click", 1),)), "rename the label"),
         (lambda: JoinSpec((LabelSpec("click", "click", 0),)), "must be positive"),
@@ -276,7 +276,7 @@ def expected_quickly(
         (lambda: JoinSpec(LABELS, "wait", 5), "has no first window"),
         (lambda: JoinSpec(LABELS, "drop", 40), "shorter than the longest"),
         (lambda: JoinSpec((DWELL,), "fake_negatives"), "choose another policy"),
-        (lambda: JoinSpec(LABELS, remember_us=0), "remembered"),
+        (lambda: JoinSpec(LABELS, remember_us=0), "remember must be positive"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(make: object, advice: str) -> None:

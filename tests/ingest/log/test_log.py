@@ -211,7 +211,9 @@ def test_a_full_disk_refuses_an_append_whole_and_the_same_one_succeeds_later(
         log.append(numbered(0), "one", 1)
         monkeypatch.setattr(os, call, full)
         for _ in range(2):
-            with pytest.raises(LogWriteError, match="No space left on device; free some space"):
+            with pytest.raises(
+                LogWriteError, match="No space left on device; free some disk space"
+            ):
                 log.append(numbered(1), "one", 2)
         assert read(tmp_path) == [0]
         is_full = False

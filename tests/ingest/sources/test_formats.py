@@ -71,7 +71,7 @@ def test_reading_from_an_offset_is_the_tail_of_reading_everything(
 def test_a_position_beyond_the_end_is_an_error(name: str, tmp_path: Path) -> None:
     path = tmp_path / f"x.{name}"
     write(path, 10)
-    with pytest.raises(SourceError, match="only 10 records"):
+    with pytest.raises(SourceError, match="truncated to 10 records"):
         read(opened(path, 4), 11)
 
 
@@ -87,7 +87,7 @@ def test_an_empty_file_has_no_records(name: str, tmp_path: Path) -> None:
     for data in (b"", compressed(path, b"")):
         path.write_bytes(data)
         assert read(opened(path, 4)) == []
-        with pytest.raises(SourceError, match="only 0 records"):
+        with pytest.raises(SourceError, match="truncated to 0 records"):
             read(opened(path, 4), 1)
 
 

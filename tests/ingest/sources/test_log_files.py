@@ -115,7 +115,7 @@ def test_a_column_that_a_file_calls_otherwise_is_told_with_its_likely_name(
     (tmp_path / "day-2.csv").write_text(f"at,{other},shop_user,clicked\n2,b,s,0\n")
     source = log_of(tmp_path, LOG["csv"][0])
     assert [row["user"] for row in rows(source)] == ["a", None]
-    note = f"day-2.csv has no column user; it has {other}."
+    note = f"day-2.csv has no column user; it has {other},"
     assert [note in one.getMessage() for one in caplog.records] == [True]
     heads = [next(source.preview(name)) for name in source.partitions()]
     assert [note in (note_of(head) or "") for head in heads] == [False, True]
@@ -128,7 +128,7 @@ def test_a_parquet_column_in_capitals_is_told(
         table = pa.table({"at": [day], name: ["a"], "clicked": [0]})
         pq.write_table(table, tmp_path / f"day-{day}.parquet")
     assert len(rows(log_of(tmp_path, ParquetReader(select=WANTED)))) == 2
-    assert "day-1.parquet has no column user; it has USER." in caplog.text
+    assert "day-1.parquet has no column user; it has USER," in caplog.text
 
 
 def test_a_column_that_came_later_is_nothing_to_tell(

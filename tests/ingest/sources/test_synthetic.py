@@ -176,7 +176,7 @@ def test_impossible_streams_are_refused(spec: dict[str, float]) -> None:
 
 def test_positions_and_partitions_that_do_not_exist_are_errors() -> None:
     source = SyntheticClicks(ClickStreamSpec(records=10))
-    with pytest.raises(SourceError, match="only 10 records"):
+    with pytest.raises(SourceError, match="truncated to 10 records"):
         list(source.read("synthetic-0", 11))
     with pytest.raises(SourceError, match="no such partition"):
         list(source.read("synthetic-1", 0))
