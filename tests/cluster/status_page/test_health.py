@@ -35,7 +35,7 @@ def test_the_worst_comes_first() -> None:
     found = problems_of(job)
     assert [one.level for one in found] == ["bad", "bad", "warning", "warning"]
     assert found[0].text.startswith("The guard is holding back model updates: category is missing")
-    assert "epoch 6,810" in found[0].advice
+    assert "model version 6,810" in found[0].advice
 
 
 def stale(job: JobSnapshot) -> JobSnapshot:
