@@ -1,7 +1,7 @@
-"""A channel between the processes of one replica: values and open files, each message whole or not at all.
+"""A channel that atomically passes values and file descriptors between the processes of one replica.
 
-A value travels as a file in memory that the receiver maps, so arrays are copied once, however many processes get them.
-Both ends are processes of ours, and nobody else can reach them.
+A value is sent as an in-memory file that the receiver maps, so arrays are copied once for any number of
+receivers. Both ends belong to Trilith processes, and no other process can reach them.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ import numpy as np
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# The most open files that Linux passes with one message, without that of the value.
+# Linux's limit on file descriptors per message, minus the one that carries the value.
 MOST_FILES = 252
 _ALIGNED_BYTES = 64
-# Of Linux: the numbers of a process, its user and its group.
+# Linux's struct ucred: process, user and group ID.
 _CREDENTIALS = "3i"
 
 
 class Parcel:
-    """A value in memory, to be sent to any number of processes."""
+    """A value serialized to an in-memory file, which can be sent to any number of processes."""
 
     def __init__(self, value: object) -> None:
         buffers: list[pickle.PickleBuffer] = []
@@ -43,13 +43,13 @@ class Parcel:
                 file.write(part)
 
     def __del__(self) -> None:
-        """Close the file; who has got it keeps the memory."""
+        """Close the file. Receivers keep their mappings."""
         with suppress(AttributeError):
             os.close(self.file)
 
 
 def _opened(file: int) -> Any:
-    """The value of a parcel. Its arrays can be written, which nobody else sees."""
+    """Deserialize a parcel. Its arrays are copy-on-write."""
     whole = memoryview(mmap.mmap(file, 0, access=mmap.ACCESS_COPY))
     count = int.from_bytes(whole[:8], "little")
     sizes = np.frombuffer(whole, dtype=np.int64, count=count, offset=8)
@@ -66,7 +66,7 @@ def _aligned(at: int) -> int:
 
 
 def maker_of(end: socket.socket) -> int:
-    """The number of the process that made the pair of sockets of this one, or that listened for it."""
+    """Return the ID of the process that created this socket pair or listened for this connection."""
     size = struct.calcsize(_CREDENTIALS)
     pid: int = struct.unpack(
         _CREDENTIALS, end.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)
@@ -75,27 +75,27 @@ def maker_of(end: socket.socket) -> int:
 
 
 class ProcessChannel:
-    """One end of a channel. Any thread may send; one at a time may receive."""
+    """One end of an inter-process channel. Any thread may send, but only one at a time may receive."""
 
     def __init__(self, end: socket.socket) -> None:
-        """end: of a pair of sockets that keep messages apart; it is closed with the channel."""
+        """Take ownership of one end of a SOCK_SEQPACKET socket pair."""
         self._end = end
 
     @classmethod
     def pair(cls) -> tuple[Self, socket.socket]:
-        """A channel, and the end of it that another process is to get."""
+        """Return a new channel, and the socket to hand to the other process."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         return cls(ours), theirs
 
     @property
     def maker(self) -> int:
-        """The number of the process that made the channel, whoever has its ends."""
+        """The ID of the process that created the channel, regardless of which processes now hold its ends."""
         return maker_of(self._end)
 
     def send(self, value: object, files: Sequence[int] = (), *, wait: bool = True) -> bool:
-        """Send a value or Parcel, and open files; False if the other end reads too slowly, unless told to wait.
+        """Send a value or Parcel with file descriptors. Without `wait`, return False instead of blocking.
 
-        Raises OSError once the other process has gone.
+        Raises OSError if the other process has exited.
         """
         parcel = value if isinstance(value, Parcel) else Parcel(value)
         flags = socket.MSG_NOSIGNAL | (0 if wait else socket.MSG_DONTWAIT)
@@ -108,7 +108,7 @@ class ProcessChannel:
         return True
 
     def receive(self) -> tuple[Any, list[int]]:
-        """The next message; its files are the caller's to close. Raises EOFError once the other process has gone."""
+        """Receive a (value, file descriptors) pair, which the caller must close. Raises EOFError at the end."""
         try:
             said, files, _, _ = socket.recv_fds(
                 self._end, 1, MOST_FILES + 1, socket.MSG_CMSG_CLOEXEC
@@ -124,11 +124,11 @@ class ProcessChannel:
             os.close(parcel)
 
     def leave(self) -> None:
-        """Close this process's copy of the end; a process that it was forked from keeps its own."""
+        """Close this process's copy of the socket, without affecting the process that it was forked from."""
         self._end.close()
 
     def end(self) -> None:
-        """End the channel for all; both sides stop receiving."""
+        """Shut the channel down for all processes, so that both sides stop receiving."""
         with suppress(OSError):
             self._end.shutdown(socket.SHUT_RDWR)
         self._end.close()

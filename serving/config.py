@@ -1,4 +1,4 @@
-"""The section of a job file about servers of predictions: serve. It changes nothing of what is learned."""
+"""The `serve` section of a job file, which configures inference servers and does not affect training."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -16,28 +16,28 @@ _PORTS = range(65_536)
 
 @section
 class ImpressionSettings:
-    """What was shown, with its features as the model used them, goes to a stream of the events service, or with
-    `join.kafka` to a topic.
+    """Logs the items shown, with their features as the model saw them, to a stream of the events service (or
+    to a Kafka topic with `join.kafka`).
     """
 
     schema_name = "ImpressionsSection"
 
-    stream: Text = key("The stream that gets it.", "impressions", default="impressions")
+    stream: Text = key("Stream to log impressions to.", "impressions", default="impressions")
     sample: float = key(
-        "Share of the requests, by a hash of their ids: all servers choose the same.",
+        "Fraction of requests to log, sampled by request ID so that all servers agree.",
         0.1,
         gt=0,
         le=1,
         default=1.0,
     )
     item: Text | None = key(
-        "Column that identifies a candidate, by which actions name it. null: its place in the "
-        "request, from 0 on.",
+        "Column that identifies a candidate, so that actions can refer to it. If null, the candidate's "
+        "zero-based position in the request is used.",
         "item_id",
         default=None,
     )
     top: int | None = key(
-        "How many of the best candidates users get to see. null: all of a request.",
+        "Number of top candidates per request that users see. If null, all are logged as shown.",
         10,
         ge=1,
         le=1_000_000,
@@ -47,22 +47,22 @@ class ImpressionSettings:
 
 @section
 class RecommendSettings:
-    """Servers find the best of all items that the model has learned from."""
+    """Enables top-k retrieval: servers recommend items from all those that the model was trained on."""
 
     schema_name = "RecommendSection"
 
-    item: Text = key("The categorical feature whose ids are the items.", "article")
+    item: Text = key("Categorical feature whose IDs are the items to recommend.", "article")
     shortlist: int | None = key(
-        "How many items the whole model orders, of the best by what factorises; at least twice as many as are asked for. null: "
-        "500; with `statistics`, whose pairs do not factorise, 2,000.",
+        "Number of items retrieved by dot product and then ranked by the full model. At least twice "
+        "the requested number is used. If null, it is 500, or 2,000 with `statistics`.",
         1_000,
         ge=1,
         le=1_000_000,
         default=None,
     )
     exact_up_to: int | None = key(
-        "Items up to which all are scored for the shortlist. Beyond, an approximate search finds it, with the extra `search`. "
-        "null: always all.",
+        "Largest number of items for which retrieval is exact. Above it, approximate nearest-neighbor "
+        "search is used, which needs the `search` extra. If null, retrieval is always exact.",
         500_000,
         ge=1,
         le=1_000_000_000,
@@ -72,49 +72,51 @@ class RecommendSettings:
 
 @section
 class ServingConfig:
-    """How `trilith serve` answers Predict calls, and how often replicas get what was learned."""
+    """Settings for the inference servers of `trilith serve`, including how often they get model updates."""
 
     schema_name = "ServeSection"
-    # Of one server; job has them from `listen`, `http` and `metrics`. Port 0: any free one; None: there is no such server.
+    # One server's addresses, from `listen`, `http` and `metrics`. Port 0 is any free port; None disables it.
     host: str = "127.0.0.1"
     port: int = 0
     http_host: str = "127.0.0.1"
     http_port: int | None = None
     metrics_host: str = "127.0.0.1"
     metrics_port: int | None = None
-    # How many calls compute at once: more than one pays only if large requests spend their time outside the interpreter.
+    # Requests that compute concurrently. More than one helps only if large requests mostly release the GIL.
     parallel_predictions: int = 1
-    # Makes a base.rpc.http_calls.HttpService that answers on the port of HTTP as well, of this configuration.
+    # Builds, from this configuration, another base.rpc.http_calls.HttpService for the same HTTP port.
     beside_http: Callable[[Any], Any] | None = None
-    # Whether other processes may listen there too.
+    # Whether other processes may listen on the same ports.
     shares_port: bool = False
-    # What several processes begin with (base.rpc.tracing).
+    # The tracing settings for child processes (base.rpc.tracing).
     tracing: TracingSection | None = None
 
     replicas: int = key(
-        "Servers, each with all weights and a port of its own. With `parts`: of each part.",
+        "Number of inference servers, each with a full copy of the weights and its own port. With "
+        "`parts`, the number of servers per part.",
         2,
         ge=1,
         le=64,
         default=1,
     )
     parts: int = key(
-        "Parts that the rows are divided into, for models larger than a machine. Each server holds one, and "
-        "reads other rows from those that hold them. Clients ask any server.",
+        "Number of parts to split the embeddings into, for models too large for one machine. Each "
+        "server holds one part and reads the rest from its peers. Clients can call any server.",
         4,
         ge=1,
         le=64,
         default=1,
     )
     listen: Address = key(
-        "HOST:PORT of the first replica; the others take the ports after it. Port 0: any free "
-        "ones. 0.0.0.0 lets other machines in, which needs `tokens`, `tls.client_ca` or `anonymous`.",
+        "gRPC address (HOST:PORT) of the first replica. Other replicas use the next ports, and port 0 "
+        "picks free ones. The host 0.0.0.0 requires `tokens`, `tls.client_ca` or `anonymous`.",
         "0.0.0.0:8500",
         default="127.0.0.1:8500",
     )
     http: Address | None = key(
-        "HOST:PORT for the same in HTTP and JSON, for feedback, and for /healthz and /readyz; further replicas take the ports "
-        "after it. Limits, tokens and TLS are those of `listen`. null: gRPC alone.",
+        "Address (HOST:PORT) of the HTTP/JSON API, including feedback, /healthz and /readyz. Further "
+        "replicas use the following ports. Limits, tokens and TLS are shared with gRPC. If null, only "
+        "gRPC is served.",
         "0.0.0.0:8080",
         default=None,
     )
@@ -125,92 +127,94 @@ class ServingConfig:
         default=IDLE_S,
     )
     sync_interval_s: Annotated[Duration, at_most("30d")] = key(
-        "Wall time between two epochs: how often replicas get what was learned. With more than 16 shards, it is at "
-        "least shards / 64 seconds.",
+        "How often replicas receive a new model version, in wall-clock time. With more than 16 shards, "
+        "the interval is at least shards / 64 seconds.",
         "50ms",
         name="sync_interval",
         default=0.25,
     )
-    threads: int = key("Calls that a replica runs at once.", 8, ge=1, le=1_024, default=4)
+    threads: int = key("Number of request threads per replica.", 8, ge=1, le=1_024, default=4)
     processes: int = key(
-        "Processes that answer at each replica, on its port. They share one copy of the rows. threads "
-        "and limits are those of each. Linux only.",
+        "Number of serving processes per replica. They share its port and one copy of the embeddings. "
+        "`threads` and the limits apply to each process. Linux only.",
         4,
         ge=1,
         le=256,
         default=1,
     )
     max_candidates: int = key(
-        "Candidates of a request. One with more is refused.",
+        "Maximum number of candidates per request. Larger requests are rejected.",
         2_000,
         ge=1,
         le=1_000_000,
         default=10_000,
     )
     max_ids: int = key(
-        "Ids that the features of a request may have over all its candidates. A list in the "
-        "context counts once for each candidate, and so does a cross with it. A request with more is refused; "
-        "a million take about 0.1 s and 35 MB.",
+        "Maximum number of feature IDs per request, over all candidates. A list in the context, or a "
+        "cross with it, counts once per candidate. Larger requests are rejected. A million IDs take "
+        "about 0.1 s and 35 MB.",
         1_000_000,
         ge=1,
         le=1_000_000_000,
         default=4_000_000,
     )
     max_message_bytes: int = key(
-        "Bytes of a request. A larger one is refused.",
+        "Maximum request size in bytes. Larger requests are rejected.",
         16_777_216,
         ge=1,
         lt=1 << 31,
         default=4 << 20,
     )
     max_concurrent_requests: int = key(
-        "Calls that may run or wait at a replica. Those beyond are refused at once.",
+        "Maximum number of running and queued requests per replica. More are rejected at once.",
         200,
         ge=1,
         le=1_000_000,
         default=1_000,
     )
     notice_s: Annotated[Duration, at_most("1h")] = key(
-        "How long a server goes on answering after SIGTERM, while it says that it is not ready: callers turn to others meanwhile.",
+        "How long a server keeps serving after SIGTERM while reporting that it is not ready, so that "
+        "clients can move to other servers.",
         "5s",
         name="notice",
         default=0.5,
     )
     grace_s: Annotated[Duration, at_most("1h")] = key(
-        "How long a stop waits for calls under way.", "10s", name="grace", default=5.0
+        "How long shutdown waits for requests in flight.", "10s", name="grace", default=5.0
     )
     metrics: Address | None = key(
-        "HOST:PORT for Prometheus to scrape; further replicas take the ports after it. null: "
-        "no metrics.",
+        "Address (HOST:PORT) of the Prometheus metrics endpoint. Further replicas use the following "
+        "ports. If null, no metrics are served.",
         "127.0.0.1:9100",
         default=None,
     )
     tls: ServiceTls = tls_key()
     tokens: ServiceTokens = tokens_key()
     anonymous: bool = key(
-        "Answer other machines without a token or a certificate, as behind a proxy that checks callers.",
+        "Whether to accept requests from other machines without a token or client certificate, for "
+        "example behind an authenticating proxy.",
         True,
         default=False,
     )
     uncertainty: bool = key(
-        "Whether replicas keep how much is known of each id, so that requests can explore by Thompson "
-        "sampling or confidence bounds. Takes about 30 bytes an id.",
+        "Whether replicas keep an uncertainty estimate for each ID, which Thompson sampling and UCB "
+        "exploration need. This takes about 30 bytes per ID.",
         True,
         default=False,
     )
     impressions: ImpressionSettings | None = key(
-        "Write what was shown to a stream; needs the section events. null: it is not written.",
+        "Logs the items shown to a stream. Requires the `events` section. If null, none are logged.",
         {"item": "item_id"},
         default=None,
     )
     recommend: RecommendSettings | None = key(
-        "Answer Recommend as well. null: requests bring their candidates.",
+        "Enables top-k retrieval (the Recommend API). If null, requests must supply candidates.",
         {"item": "article"},
         default=None,
     )
     modules: tuple[Text, ...] = key(
-        "PyTorch modules and encoders of texts that models of other jobs may run on these servers, beside this job's own. They are "
-        "looked for beside this file.",
+        "PyTorch modules and text encoders that other jobs' models may run on these servers, in "
+        "addition to this job's own. They are looked up next to this job file.",
         ["next_ranker:Ranker"],
         default=(),
     )
@@ -237,20 +241,21 @@ class ServingConfig:
             raise ConfigError("http_idle_timeout is 0; set it above 0, or leave it out")
         if not self.host:
             raise ConfigError(
-                "host is empty; use 127.0.0.1, or 0.0.0.0 to be reached from other machines"
+                "host is empty; use 127.0.0.1, or 0.0.0.0 to accept connections from other machines"
             )
         identifies = self.tokens or (self.tls is not None and self.tls.ca is not None)
         hosts = (self.host, *([] if self.http_port is None else [self.http_host]))
         reached = next((host for host in hosts if not is_loopback(host)), None)
         if not identifies and not self.anonymous and reached is not None:
             raise ConfigError(
-                f"on {reached} other machines reach this server, and anybody there may ask it: add tokens, or "
-                "client_ca to tls; or set anonymous, if something else checks callers; or listen on 127.0.0.1"
+                f"listening on {reached} would let other machines call this server without "
+                "authentication; add tokens or tls.client_ca, set anonymous if a proxy authenticates "
+                "clients, or listen on 127.0.0.1"
             )
 
     @property
     def ports(self) -> dict[str, tuple[str, int]]:
-        """Where one server listens: host and port, by the key that says so."""
+        """The (host, port) of each of one server's listeners, by job-file key."""
         found = {
             "listen": (self.host, self.port),
             "http": (self.http_host, self.http_port),
@@ -260,7 +265,7 @@ class ServingConfig:
 
     @property
     def on_any_ports(self) -> Self:
-        """The same servers, on any free ports."""
+        """A copy of these settings that uses any free ports."""
         http_port, metrics_port = (one and 0 for one in (self.http_port, self.metrics_port))
         return replace(
             self, port=0, http_port=http_port, metrics_port=metrics_port, shares_port=False

@@ -1,4 +1,4 @@
-"""Errors of serving. Each carries its facts, and its message says what to do."""
+"""Exceptions raised by serving and its client."""
 
 from __future__ import annotations
 
@@ -6,29 +6,29 @@ from trilith.base.errors import PortableError
 
 
 class ServingError(PortableError):
-    """Base class of all errors of serving. code: the name of the gRPC status of a request that fails by it."""
+    """The base class of serving errors. `code` is the gRPC status name for a request that fails with it."""
 
     code = "INTERNAL"
 
 
 class ConfigError(ServingError):
-    """A setting is impossible; the message says what to change."""
+    """A serving setting is invalid."""
 
 
 class ServerStartError(ServingError):
-    """The server could not use its address or its certificate, and does not listen."""
+    """The server could not start listening, for example because its address or certificate is unusable."""
 
 
 class BadRequestError(ServingError):
-    """A request cannot be answered; the message says what is allowed."""
+    """A request is invalid."""
 
     code = "INVALID_ARGUMENT"
 
 
 class FeatureValueError(BadRequestError):
-    """A feature of a request is unknown, missing or has a wrong value.
+    """A feature in a request is unknown, missing or has an invalid value.
 
-    candidate: its index in the request; None for the context, or for the feature as a whole.
+    candidate: The candidate's index, or None if the error concerns the context or the whole feature.
     """
 
     def __init__(self, feature: str, reason: str, candidate: int | None = None) -> None:
@@ -40,29 +40,29 @@ class FeatureValueError(BadRequestError):
 
 
 class NotReadyError(ServingError):
-    """The replica does not have the whole model yet; wait, or ask another replica."""
+    """The replica has not loaded the whole model yet. Wait, or try another replica."""
 
     code = "UNAVAILABLE"
 
 
 class PartAwayError(NotReadyError):
-    """No server that holds a part of the model answers; start one, or ask another replica."""
+    """No server that holds a required part of the model is reachable. Start one, or try another replica."""
 
 
 class PartBusyError(ServingError):
-    """Servers that hold a part of the model have as much to do as they can; send less, or start more of them."""
+    """The servers that hold a part of the model are overloaded. Reduce the load, or start more of them."""
 
     code = "RESOURCE_EXHAUSTED"
 
 
 class ExplainBusyError(ServingError):
-    """Too many explanations wait for their turn; ask for fewer at a time."""
+    """Too many Explain requests are queued. Send fewer at a time."""
 
     code = "RESOURCE_EXHAUSTED"
 
 
 class WrongModelError(ServingError):
-    """A request asks for a model that this server does not serve."""
+    """A request names a model that this server does not serve."""
 
     code = "NOT_FOUND"
 
@@ -73,24 +73,26 @@ class WrongModelError(ServingError):
 
 
 class TooLateError(ServingError):
-    """The caller is gone, or its deadline passed before the answer was ready."""
+    """The client disconnected, or its deadline passed before the response was ready."""
 
     code = "DEADLINE_EXCEEDED"
 
     def __init__(self) -> None:
-        super().__init__("no time was left for the answer")
+        super().__init__(
+            "the deadline passed or the client disconnected before the response was ready"
+        )
 
 
 class IncidentError(ServingError):
-    """The server failed in a way that nobody has foreseen; what it was stays in its log, under this id."""
+    """An unexpected server error. The details are in the server's log under the incident ID."""
 
     def __init__(self, incident: str) -> None:
         self.incident = incident
-        super().__init__(f"the server failed; its log has the details under {incident}")
+        super().__init__(f"internal server error; see incident {incident} in the server's log")
 
 
 class PredictError(ServingError):
-    """A call of the client failed. target: the server that was asked last. status: the name of the gRPC status."""
+    """A client request failed. `target` is the last server tried, and `status` the gRPC status name."""
 
     status = "UNKNOWN"
 
@@ -100,34 +102,34 @@ class PredictError(ServingError):
 
 
 class RequestRefusedError(PredictError):
-    """The server refused the request; correct what the message names before sending it again."""
+    """The server rejected the request as invalid. Fix it before sending it again."""
 
     status = "INVALID_ARGUMENT"
 
 
 class TooLargeError(PredictError):
-    """The request exceeds the size that servers take; split it."""
+    """The request exceeds the server's size limit. Split it into smaller requests."""
 
 
 class BusyError(PredictError):
-    """All servers that were asked have as much to do as they can; send less, or start more of them."""
+    """All servers that were tried are overloaded. Reduce the load, or start more servers."""
 
     status = "RESOURCE_EXHAUSTED"
 
 
 class NoReplicaError(PredictError):
-    """No server that is ready could be reached; check that one runs, then try again."""
+    """No ready server could be reached. Check that one is running, then try again."""
 
     status = "UNAVAILABLE"
 
 
 class PredictTimeoutError(PredictError):
-    """No answer within the deadline; allow more time, or send fewer candidates at once."""
+    """No response arrived within the deadline. Raise the timeout, or send fewer candidates per request."""
 
     status = "DEADLINE_EXCEEDED"
 
 
 class ServerFaultError(PredictError):
-    """The server failed; its log has the details under the id in the message."""
+    """The server had an internal error. Its log has the details under the incident ID in the message."""
 
     status = "INTERNAL"

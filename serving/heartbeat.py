@@ -1,4 +1,4 @@
-"""Heartbeat of a replica and the desired state it receives in reply: states, not events."""
+"""A replica's heartbeat and the desired state sent in reply. Both carry full states, not events."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaCounts:
-    """What a replica has counted since it started. staleness_by_shard_s: see Replica.staleness_by_shard."""
+    """A replica's counters since it started. For staleness_by_shard_s, see Replica.staleness_by_shard."""
 
     requests: RequestCounts = field(default_factory=RequestCounts)
     blocks_applied: int = 0
@@ -29,9 +29,10 @@ class ReplicaCounts:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaHeartbeat:
-    """State of a replica. shards: how many it follows. part: of the rows, which it holds and hands out at rows_address;
-    None: it holds all, and nobody asks. models: how it stands with the models that it is to serve. http_url: where it answers
-    HTTP; empty: it does not.
+    """The state that a replica reports to the coordinator.
+
+    shards: The number of shards it follows. part: The part of the rows that it serves to peers at
+        rows_address, or None if it holds all. models: Its models' status. http_url: Empty without HTTP.
     """
 
     replica: int
@@ -49,9 +50,10 @@ class ReplicaHeartbeat:
 
 @dataclass(frozen=True, slots=True)
 class DesiredReplicaState:
-    """What a replica is to do. publishing False: apply no block from now on. stop: end. rows_at: by the number of a part,
-    host:port of the replicas that hand out its rows. models: to answer with; None: with those it has been told of.
-    checkpoint: serve that meanwhile, whatever was applied since; None: what there is.
+    """The state that the coordinator wants a replica to be in.
+
+    publishing: If False, apply no further blocks, and serve `checkpoint` if one is given. stop: Shut down.
+    rows_at: The host:port addresses of each part's replicas. models: The models to serve (None: unchanged).
     """
 
     routing_table: RoutingTable
@@ -63,7 +65,7 @@ class DesiredReplicaState:
 
 
 def rows_at(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:
-    """See DesiredReplicaState."""
+    """Return the addresses of the replicas that serve each part, by part number."""
     found: dict[int, list[str]] = {}
     for one in heartbeats:
         if one.part is not None and one.rows_address:
@@ -72,9 +74,9 @@ def rows_at(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:
 
 
 class Coordination(Protocol):
-    """The coordinator as replicas see it.
+    """The coordinator's interface for replicas.
 
-    Raises JobBusyError while it cannot be reached: the replica keeps the last desired state.
+    Raises JobBusyError while it is unreachable, in which case the replica keeps its last desired state.
     """
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:

@@ -1,6 +1,7 @@
-"""Receipts: a client tells a server which of its responses it used, so that only those become impressions (ADR 0073).
+"""Receipts, by which a client reports the responses it used, so only those become impressions (ADR 0073).
 
-A server cannot know this by itself: its response may arrive after the client's deadline, or after another server's.
+A server cannot know this by itself: its response may arrive after the client's deadline, or after another
+server's.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Generic, TypeVar
 
 _Held = TypeVar("_Held")
 
-# The gRPC metadata key under which a call announces its receipt.
+# The gRPC metadata key under which a request announces its receipt.
 RECEIPT_KEY = "trilith-receipt"
 LONGEST_RECEIPT = 64
 # A client sends a receipt within milliseconds, unless it has died or cannot reach this process.

@@ -1,4 +1,4 @@
-"""The process of one replica: answers clients, follows the leaders, obeys the coordinator."""
+"""The replica process, which serves clients, follows the shard leaders and obeys the coordinator."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 BEAT_S = 0.5
-# How long stop() waits beyond the notice and the server's grace.
+# How long stop() waits beyond the notice period and the server's grace period.
 _STOP_S = 15.0
 _ANY_ADDRESS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # compared with, not bound
 
@@ -51,10 +51,9 @@ _ANY_ADDRESS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # compared with, not bou
 class ReplicaProcess:
     """One serving replica: its server, its weights, and the replication that keeps them current.
 
-    Sends a heartbeat every beat_s and receives the desired state in reply. While the coordinator
-    cannot be reached, the last desired state holds; while no leader can be reached, the replica
-    serves the weights it has. Its health is SERVING from when the model is complete until the
-    desired state says stop.
+    It sends a heartbeat every beat_s and gets the desired state in reply. If the coordinator is unreachable,
+    it keeps the last desired state. If no leader is reachable, it serves the weights it has. It reports
+    SERVING from when the model is complete until it is told to stop.
     """
 
     def __init__(
@@ -82,16 +81,14 @@ class ReplicaProcess:
         name: str | None = None,
         checkpoints: Location | None = None,
     ) -> None:
-        """number: the replica's number. name: what requests call the model; None: as the shards do. shards: how many the job
-        file asks for. specs: gives the specifications for any number of shards. connect: opens a connection to a leader.
+        """Create replica `number` for a job with `shards` shards.
 
-        store: bases are read from here first; None: from the leaders only. node, node_ip: where
-        this process runs, as others see it. beat_s: the time between heartbeats. notice_s: how long
-        a ready replica still answers after it has said NOT_SERVING; None: as the settings say. any_port: listen on any free
-        port where another process has that of the settings; else that is an error. impressions: see
-        PredictServer. part: whose rows it holds; the rest it reads from other replicas of the job. None: all. access:
-        needed with a part: see PartExchange. checkpoints: where what is served comes from while publishing is
-        held; None: the replica then stays as it is.
+        specs: Returns the shard specs for any shard count. connect: Opens a connection to a leader.
+        store: Tried before the leaders for base snapshots. node, node_ip: This machine, as others see it.
+        checkpoints: The source of the model served while updates are held; if None, it stays unchanged.
+        notice_s: How long to keep serving after NOT_SERVING. any_port: Use a free port if ours is taken.
+        part: The part of the rows to hold (default: all). It requires `access`; see PartExchange.
+        name: The model's name in requests. impressions: See PredictServer.
         """
         first = specs(shards)
         buckets = None if part is None else part.buckets
@@ -118,7 +115,9 @@ class ReplicaProcess:
         self._exchange: PartExchange | None = None
         if part is not None:
             if access is None:
-                raise ValueError("replicas that hold parts need something to show each other")
+                raise ValueError(
+                    "a replica that holds one part of the model needs `access` credentials for its peers"
+                )
             self._exchange = PartExchange(self.replica, part, access, config, clock, node_ip)
         weights = None if self._exchange is None else self._exchange.weights
         self._predictor = Predictor(
@@ -140,11 +139,11 @@ class ReplicaProcess:
             self.replica, specs, connect, stored, kept, self.nudge, served_selection(first, buckets)
         )
         self.server: AnyServer | None = None
-        # None: the server has one model, as several processes do.
+        # None if the server has only one model, as with several serving processes.
         self._models: ModelSet | None = None
         self._is_listening = self._is_withdrawn = False
         self._opening = threading.Lock()
-        # Why it will never listen.
+        # The reason why the server failed to start, if it did.
         self._fault: str | None = None
         self.is_behind = False
         self._is_reached = True
@@ -156,54 +155,54 @@ class ReplicaProcess:
 
     @property
     def address(self) -> str:
-        """host:port under which any client can reach the server; empty before it listens."""
+        """The host:port at which clients can reach the server, or "" before it listens."""
         if self.server is None or not self._is_listening:
             return ""
         return joined(self._reached_as(self._config.host), self.server.port)
 
     @property
     def http_url(self) -> str:
-        """The same for HTTP; empty where it has none."""
+        """The URL at which clients can reach the HTTP API, or "" if there is none."""
         if self.server is None:
             return ""
         return http_url(self.server, self._reached_as(self._config.http_host))
 
     @property
     def awaits_live(self) -> bool:
-        """See ModelSet."""
+        """Whether another job's live model is still loading; see ModelSet."""
         return self._models is not None and self._models.awaits_live
 
     @property
     def is_answering(self) -> bool:
-        """Whether users may depend on it."""
+        """Whether the replica is listening, ready and not withdrawn."""
         return self._is_listening and self.replica.ready and not self._is_withdrawn
 
     @property
     def stop_s(self) -> float:
-        """How long stop() takes at most."""
+        """The longest time that stop() can take."""
         return self._notice_s + self._config.grace_s + _STOP_S
 
     def start(self) -> None:
-        """Start to listen, to send heartbeats and to follow. Raises serving.errors.ServerStartError."""
+        """Start listening, sending heartbeats and following the leaders. Raises ServerStartError."""
         start = start_near if self._any_port else start_server
         server = start(self._predictor, self._clock, self._config, self._impressions)
         self._is_listening = True
         self._begin(server)
 
     def start_unheard(self) -> None:
-        """As start(), but take no connection until listen(): others on its port get them all meanwhile."""
+        """Start like start(), but leave the shared port's connections to others until listen()."""
         self._begin(server_of(self._predictor, self._clock, self._config, self._impressions))
 
     def start_when_ready(self) -> None:
-        """As start_unheard(), and listen once it can answer. Where it never can, its heartbeats say why."""
+        """Start now and listen once the replica is ready. Any failure is reported in heartbeats."""
         self.start_unheard()
         thread = threading.Thread(target=self._listen_ready, name="replica-open", daemon=True)
         self.replica.when_ready(thread.start)
 
     def listen(self) -> None:
-        """After start_unheard(), once it has weights; again, or once withdrawn: it listens as before.
+        """Start listening after start_unheard(), once weights are loaded. No-op if listening or withdrawn.
 
-        Raises serving.errors.ServerStartError, and as Predictor.predict does.
+        Raises ServerStartError, or the errors of Predictor.predict().
         """
         if isinstance(self.server, PredictServer):
             self.server.get_ready()
@@ -214,12 +213,12 @@ class ReplicaProcess:
         self.nudge()
 
     def stay_behind(self) -> None:
-        """Its run has ended: report to nobody any more, and answer with the weights it has until stop()."""
+        """Detach from a finished run: stop heartbeats and updates, but keep serving until stop()."""
         self.is_behind = True
         self.replication.stop()
 
     def withdraw(self) -> None:
-        """Say NOT_SERVING from now on, and go on answering."""
+        """Report NOT_SERVING to health checks, but keep serving."""
         with self._opening:
             self._is_withdrawn = True
         if self._exchange is not None:
@@ -228,11 +227,11 @@ class ReplicaProcess:
             self.server.withdraw()
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait until the replica has ended, as desired or by stop(); False if the time ran out first."""
+        """Wait until the replica has shut down. Return False on timeout."""
         return self._ended.wait(timeout_s)
 
     def stop(self) -> bool:
-        """End in order. Returns whether it ended in time. Any thread may call this, more than once."""
+        """Shut down gracefully, and return whether that finished in time. Thread-safe and idempotent."""
         with self._changed:
             self._stopping = True
             self._changed.notify_all()
@@ -241,7 +240,7 @@ class ReplicaProcess:
         return self._ended.wait(self.stop_s)
 
     def hello(self) -> ReplicaHeartbeat:
-        # That the coordinator does not answer is over once it reads this.
+        # Omit heartbeat failures, since they are over once the coordinator reads this.
         fault = self._fault or self.replication.fault
         exchange = self._exchange
         return ReplicaHeartbeat(
@@ -281,10 +280,12 @@ class ReplicaProcess:
         try:
             self.listen()
         except Exception as error:
-            logger.exception("replica %d cannot answer, and does not listen", self._number)
-            self._fault = f"it cannot answer: {error}"
+            logger.exception(
+                "replica %d failed to start serving and is not listening", self._number
+            )
+            self._fault = f"the replica cannot serve: {error}"
             if server is not None:
-                server.stop(0)  # it may have some of its ports
+                server.stop(0)  # it may have bound some of its ports
 
     def _run(self) -> None:
         while not self._stopping:
@@ -302,7 +303,7 @@ class ReplicaProcess:
         models = self._models
         if models is not None and desired.models is not None:
             models.turn_to(desired.models)
-        # After a start, nobody is answered by the job's own model where another one was promoted.
+        # After a restart, do not serve the job's own model while the promoted live model is loading.
         if self.replica.ready or not self.awaits_live:
             self.replication.turn_to(
                 desired.routing_table,
@@ -313,15 +314,17 @@ class ReplicaProcess:
             self._exchange.turn_to(desired.rows_at, publishing=desired.publishing)
 
     def _beat(self) -> DesiredReplicaState | None:
-        """Send a heartbeat. Returns the desired state; None if the coordinator cannot be reached."""
+        """Send a heartbeat and return the desired state, or None if the coordinator is unreachable."""
         try:
             desired = self._coordination.replica_heartbeat(self.hello())
         except JobBusyError as error:
             if self._is_reached:
-                logger.warning("keeping the last desired state: %s", error)
+                logger.warning(
+                    "cannot reach the coordinator; keeping the last desired state: %s", error
+                )
             self._is_reached = False
         except Exception:
-            # Whatever is wrong with the coordinator, users are still served.
+            # Keep serving, whatever is wrong with the coordinator.
             logger.exception("the heartbeat to the coordinator failed; will retry")
             self._is_reached = False
         else:
@@ -330,11 +333,11 @@ class ReplicaProcess:
         return None
 
     def _end(self) -> None:
-        """End in order:
+        """Shut down gracefully:
 
-        1. health says NOT_SERVING, and clients turn to other replicas; calls are still answered
-        2. calls under way are finished, within the grace; new calls are refused
-        3. replication stops
+        1. report NOT_SERVING so that clients move to other replicas, while still serving
+        2. reject new requests, and finish those in flight within the grace period
+        3. stop replication
         """
         self.withdraw()  # 1
         if self.server is not None:
@@ -349,7 +352,7 @@ class ReplicaProcess:
         self._ended.set()
 
     def nudge(self) -> None:
-        """Report now, as the answer will be another one; from any thread."""
+        """Send a heartbeat now to fetch the new desired state. Thread-safe."""
         with self._changed:
             self._due = True
             self._changed.notify_all()

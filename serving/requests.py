@@ -1,4 +1,4 @@
-"""Request messages, which the client builds from Python values."""
+"""Build request messages from Python values, for the client."""
 
 from __future__ import annotations
 
@@ -25,24 +25,26 @@ FeatureValue = Scalar | Sequence[Scalar] | np.ndarray[Any, Any] | None
 FeatureColumn = Sequence[FeatureValue] | np.ndarray[Any, Any]
 
 _INT64 = range(-(1 << 63), 1 << 63)
-_EXACT = range(-(1 << 53), (1 << 53) + 1)  # the whole numbers that every float64 near them is
+_EXACT = range(-(1 << 53), (1 << 53) + 1)  # the integers that a float64 represents exactly
 _SEVERAL = frozenset({type(None), list, tuple, np.ndarray})
 
-# The fields for what nearly all values are.
+# The message fields for the most common Python types.
 _FIELDS: dict[type, str] = {str: "string", int: "int", float: "number", bool: "bool"}
-# The field of a message that holds one value of a type, and the field that holds several.
+# Maps each single-value field to its repeated counterpart.
 _PLURALS = {"string": "strings", "int": "ints", "number": "numbers", "bool": "bools"}
 
 
 def named_request(
     context: Mapping[str, FeatureValue], candidates: Sequence[Mapping[str, FeatureValue]]
 ) -> pb.PredictRequest:
-    """A request by name; None leaves a feature out.
+    """Build a row-wise request with one feature mapping per candidate. None omits a feature.
 
-    Raises FeatureValueError for a value that no request can carry.
+    Raises FeatureValueError for a value that cannot be sent.
     """
     if isinstance(candidates, Mapping):
-        raise BadRequestError("candidates are several mappings; put a single one into a list")
+        raise BadRequestError(
+            "candidates must be a list of mappings; wrap a single candidate in a list"
+        )
     return pb.PredictRequest(
         context=_values(context, None),
         candidates=[pb.Candidate(features=_values(c, i)) for i, c in enumerate(candidates)],
@@ -52,11 +54,10 @@ def named_request(
 def packed_request(
     context: Mapping[str, FeatureValue], candidates: Mapping[str, FeatureColumn]
 ) -> pb.PredictRequest:
-    """A packed request: one value for each feature of the context, n for each of the candidates.
+    """Build a columnar request, with one value per context feature and n values per candidate feature.
 
-    A column is an array or a sequence. Its items are scalars, or, where candidates have none or
-    several values, None or sequences. Raises FeatureValueError for a value that no request can
-    carry.
+    A column is an array or a sequence of scalars, None or nested sequences (for several values).
+    Raises FeatureValueError for a value that cannot be sent.
     """
     return pb.PredictRequest(
         packed=pb.PackedFeatures(
@@ -69,7 +70,7 @@ def packed_request(
 
 
 def scalar_column(column: pb.Column, values: list[Any]) -> bool:
-    """Fill a column with values that are all texts, all booleans, or all numbers that it holds exactly; False: they are not."""
+    """Fill a column if the values are all strings, all booleans or all exact numbers; else return False."""
     types = set(map(type, values))
     try:
         if len(types) == 1 and (field := _FIELDS.get(type(values[0]))) is not None:
@@ -92,17 +93,17 @@ def _values(features: Mapping[str, FeatureValue], candidate: int | None) -> dict
 
 
 def _is_absent(value: FeatureValue) -> bool:
-    """Whether a feature has no value: None, or an empty sequence."""
+    """Return whether a feature value is None or an empty sequence."""
     return value is None or (isinstance(value, list | tuple | np.ndarray) and len(value) == 0)
 
 
 def _value(name: str, value: Any, candidate: int | None) -> pb.Value:
-    """One feature of one example."""
+    """Convert one example's feature value to a message."""
     field = _FIELDS.get(type(value))
     if field is not None:
         try:
             return pb.Value(**{field: value})
-        except ValueError:  # an integer that is too large, or a text that is no UTF-8: see below
+        except ValueError:  # an oversized integer or invalid UTF-8, handled below
             pass
     with _naming(name, candidate):
         if isinstance(value, list | tuple | np.ndarray):
@@ -115,7 +116,7 @@ def _value(name: str, value: Any, candidate: int | None) -> pb.Value:
 
 
 def _column(name: str, values: FeatureColumn) -> pb.Column:
-    """One feature of all examples."""
+    """Convert one feature's values for all examples to a packed column."""
     lengths: list[int] = []
     flat = _items(values)
     if not _SEVERAL.isdisjoint(map(type, flat)):
@@ -132,7 +133,7 @@ def _column(name: str, values: FeatureColumn) -> pb.Column:
 
 
 def _items(values: Any) -> list[Any]:
-    """A sequence as Python values."""
+    """Convert a sequence or array to a list of Python values."""
     if not isinstance(values, np.ndarray):
         return list(values)
     if values.dtype.kind == "M":  # nanoseconds would become numbers
@@ -142,7 +143,7 @@ def _items(values: Any) -> list[Any]:
 
 
 def _listed(value: Any) -> Sequence[Any]:
-    """The values of one example: none for None, one for a scalar."""
+    """Return one example's values as a sequence, which is empty for None."""
     if value is None:
         return ()
     return _items(value) if isinstance(value, list | tuple | np.ndarray) else (value,)
@@ -150,22 +151,22 @@ def _listed(value: Any) -> Sequence[Any]:
 
 @contextmanager
 def _naming(feature: str, candidate: int | None) -> Iterator[None]:
-    """Say whose value it was that no request can carry."""
+    """Re-raise conversion errors as FeatureValueError, naming the feature and candidate."""
     try:
         yield
     except (TypeError, UnicodeError) as error:
         raise FeatureValueError(
             feature,
-            f"{error}; give UTF-8 text, a number, a bool, a date, or a list of such",
+            f"{error}; use a UTF-8 string, a number, a bool, a date, or a list of these",
             candidate,
         ) from error
 
 
 def _plain(values: list[Any]) -> tuple[str, list[Any]]:
-    """The type in which a message carries values, and the values in it.
+    """Return the message type for some values, and the values converted to it.
 
-    Values of several types, and of types that no message has, are sent as their canonical texts, which
-    mean the same to the server. Raises TypeError and UnicodeError.
+    Mixed and unsupported types are sent as canonical strings, which mean the same to the server.
+    Raises TypeError or UnicodeError.
     """
     types = set(map(type, values))
     if types <= {str}:

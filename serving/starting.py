@@ -1,4 +1,4 @@
-"""Starts the server that a configuration asks for: in this process, or in several others."""
+"""Start a Predict server in this process or in several child processes, as configured."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def server_of(
     config: ServingConfig,
     impressions: ImpressionSink | None = None,
 ) -> AnyServer:
-    """A server that does not listen yet."""
+    """Create a single-process or multi-process server without starting it."""
     kind = PredictServer if config.processes == 1 else AnsweringProcesses
     return kind(predictor, clock, config, impressions)
 
@@ -38,7 +38,7 @@ def start_server(
     config: ServingConfig,
     impressions: ImpressionSink | None = None,
 ) -> AnyServer:
-    """A started server on the address of its settings. Raises ServerStartError."""
+    """Create and start a server on its configured address. Raises ServerStartError."""
     server = server_of(predictor, clock, config, impressions)
     try:
         server.start()
@@ -49,7 +49,7 @@ def start_server(
 
 
 def http_url(server: AnyServer, host: str | None = None) -> str:
-    """Where a started server answers HTTP; "": it does not. host: in place of that of its settings."""
+    """Return a started server's HTTP URL, or "" if it has none. `host` overrides the configured host."""
     config = server.config
     if server.http_port is None:
         return ""
@@ -63,11 +63,11 @@ def start_near(
     config: ServingConfig,
     impressions: ImpressionSink | None = None,
 ) -> AnyServer:
-    """As start_server, on any free port where another process has that of the settings."""
+    """Start a server like start_server(), falling back to free ports if the configured ones are taken."""
     try:
         return start_server(predictor, clock, config, impressions)
     except ServerStartError as error:
         if not any(port for _, port in config.ports.values()):
             raise
-        logger.warning("%s; taking any free port instead", error)
+        logger.warning("%s; using a free port instead", error)
         return start_server(predictor, clock, config.on_any_ports, impressions)

@@ -29,7 +29,7 @@ __all__ = ["PredictClient", "RetrySettings"]
 
 
 class PredictClient(ServiceClient):
-    """Asks Predict servers; see ServiceClient."""
+    """A gRPC client for Predict servers, with failover, retries and optional hedging (see ServiceClient)."""
 
     def __init__(
         self,
@@ -45,16 +45,15 @@ class PredictClient(ServiceClient):
         rng: random.Random | None = None,
         receipts: bool = True,
     ) -> None:
-        """targets: host:port, one or more, in a string with commas between them; or a function that returns the present ones
-        (cluster.admin.client.from_admin), which is called every refresh_s, and at once if
-        every server has failed. timeout_s: for a call with all its retries.
+        """Create a client. Raises ConfigError without targets, or SpecError for an unusable file.
 
-        hedge_after_s: if a server has not answered after this, another one is asked as well, and
-        the first answer counts; None: never. token: itself, or a file with it. tls: None: plain
-        text. rng: draws the waits. Raises ConfigError without targets, SpecError for a file that cannot be used.
-
-        receipts: tell servers which responses were used, so that the others yield no impressions. Turn it off
-        behind a proxy that spreads the calls of one connection over several servers.
+        targets: One or more host:port addresses (a list or comma-separated), or a function that returns them
+            (cluster.admin.client.from_admin). It is called every refresh_s, and when all servers fail.
+        timeout_s: The deadline for a request, including retries. rng: The source of backoff jitter.
+        hedge_after_s: Also send the request to a second server after this delay; the first response wins.
+        token: A token, or a file that contains it. tls: TLS settings, or None for plaintext.
+        receipts: Tell servers which responses were used, so that the others log no impressions. Disable this
+            behind a proxy that spreads one connection over several servers.
         """
         said = OwnToken(token)
         super().__init__(
@@ -80,12 +79,11 @@ class PredictClient(ServiceClient):
         explore: Explore | None = None,
         timeout_s: float | None = None,
     ) -> Prediction:
-        """The probability of each candidate. Features are given by name; None leaves one out.
+        """Score each candidate. Features are given by name, and a value of None omits the feature.
 
-        explore: has the server choose what is shown (the answer's `slate`); None: it only predicts.
-        Raises FeatureValueError for a value that no request can carry; RequestRefusedError,
-        TooLargeError, NoReplicaError, BusyError, PredictTimeoutError, ServerFaultError; PredictError for
-        any other failure.
+        explore: A policy by which the server also chooses the items to show (the response's `slate`).
+        Raises FeatureValueError for a value that cannot be sent, or a PredictError: RequestRefusedError,
+        TooLargeError, NoReplicaError, BusyError, PredictTimeoutError or ServerFaultError.
         """
         request = named_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
@@ -105,7 +103,7 @@ class PredictClient(ServiceClient):
         explore: Explore | None = None,
         timeout_s: float | None = None,
     ) -> Prediction:
-        """As predict, from columns: candidates maps each feature to its n values."""
+        """Score candidates like predict(), but given as a mapping from each feature to its n values."""
         request = packed_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
         if explore is not None:
@@ -126,10 +124,10 @@ class PredictClient(ServiceClient):
         request_id: str = "",
         timeout_s: float | None = None,
     ) -> Recommendation:
-        """The k best of all items that the servers know. Raises as predict does.
+        """Return the top-k items among all that the model knows. Raises the same errors as predict().
 
-        where: by attribute, a value, a list of them, Not(values) or Between(at_least, at_most). exclude: items to leave out.
-        include_had: also those in a history of the context.
+        where: Filters by attribute: a value, a list of values, Not(values) or Between(at_least, at_most).
+        exclude: Items to omit. include_had: Also return items from the user's history.
         """
         request = recommend_request(context, k, where or {}, exclude)
         request.model, request.request_id, request.include_had = model, request_id, include_had
@@ -141,7 +139,7 @@ class PredictClient(ServiceClient):
     def send(
         self, request: pb.PredictRequest, *, timeout_s: float | None = None
     ) -> pb.PredictResponse:
-        """The answer to a request that was made before (serving.requests). Raises as predict does."""
+        """Send a prebuilt request (serving.requests) and return the raw response. Raises like predict()."""
         answer: pb.PredictResponse = self._call("Predict", request, timeout_s)
         return answer
 
@@ -155,10 +153,10 @@ class PredictClient(ServiceClient):
         event_ts_us: int | None = None,
         timeout_s: float | None = None,
     ) -> ExplainedPrediction:
-        """What each feature adds to the logit of one candidate. Raises as predict does.
+        """Return each feature's contribution to one candidate's logit. Raises the same errors as predict().
 
-        beside: the other candidates of its slate, for a model whose statistics compare them. label: which one, of a model
-        of several; "": the first.
+        beside: The other candidates of the slate, if the model's statistics compare them.
+        label: The label to explain in a multi-task model. The default is the first.
         """
         request = named_request(context, [candidate, *beside])
         request.label = label
@@ -167,7 +165,7 @@ class PredictClient(ServiceClient):
         return explained_of(self._call("Explain", request, timeout_s))
 
     def get_model(self, model: str = "", *, timeout_s: float | None = None) -> pb.GetModelResponse:
-        """What one of the servers serves. Raises as predict does, except FeatureValueError."""
+        """Return a description of the model that one of the servers serves. Raises PredictError."""
         answer: pb.GetModelResponse = self._call(
             "GetModel", pb.GetModelRequest(model=model), timeout_s
         )

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.tokens import OwnToken
 
-# The pause between two batches. It limits the calls to a server, and delays an impression by at most this much.
+# The pause between batches. It limits the request rate, and delays an impression by at most this much.
 _PAUSE_S = 0.05
 _CALL_S = 1.0
 # A server that was paused for this long still learns which of the requests in its queue were abandoned.
@@ -26,9 +26,10 @@ _MOST_WAITING, _BATCH = 100_000, 5_000
 
 
 class ReceiptSender:
-    """The receipts for one server. Thread-safe.
+    """A thread-safe background sender of the receipts for one server.
 
-    Calls stop announcing receipts while the server is known to write no impressions, so that it pays nothing.
+    Requests stop announcing receipts while the server is known to log no impressions, so they cost it
+    nothing.
     """
 
     def __init__(self, channel: grpc.Channel, token: OwnToken, clock: Clock) -> None:
@@ -44,7 +45,7 @@ class ReceiptSender:
         self._thread: threading.Thread | None = None
 
     def new_receipt(self) -> str | None:
-        """Return the receipt for a call to announce, or None if the server needs none."""
+        """Return the receipt for a request to announce, or None if the server needs none."""
         if self._has_request_ids and self._takes_receipts:
             return f"{self._prefix}{next(self._numbers):x}"
         return None

@@ -1,4 +1,4 @@
-"""The roster: the servers that a client may ask, which may change while it runs."""
+"""The roster, which is the changing list of servers that a client can send requests to."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ logger = logging.getLogger(__name__)
 
 
 class Roster:
-    """Gives out servers in turn, the good ones first. Thread-safe.
+    """A thread-safe round-robin list of servers that prefers healthy ones.
 
-    targets: host:port, one or more, in a string with commas between them; or a function that returns them, which the roster's own thread
-    calls every refresh_s and on refresh(). connect: makes the Upstream of a target. Raises
-    ConfigError for an empty list of targets.
+    targets: One or more host:port addresses (a list or comma-separated), or a function that returns them,
+        which a background thread calls every refresh_s and on refresh().
+    connect: Creates a target's Upstream. Raises ConfigError if the list of targets is empty.
     """
 
     def __init__(
@@ -48,11 +48,11 @@ class Roster:
         listed = targets.split(",") if isinstance(targets, str) else targets
         fixed = tuple(target.strip() for target in listed if target.strip())
         if not fixed:
-            raise ConfigError("no targets; give the host:port of at least one server")
+            raise ConfigError("no servers were given; specify the host:port of at least one server")
         self._install(fixed)
 
     def in_turn(self) -> Iterator[Upstream]:
-        """Every server once: the good ones first, each call from another start, then the others."""
+        """Yield every server once, healthy ones first, rotating the starting point on each call."""
         servers, turn = self._servers, next(self._turn)
         good = [server for server in servers if server.is_good()]
         yield from _rotated(good, turn)
@@ -64,22 +64,22 @@ class Roster:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether there may be others than these, since nobody told lately."""
+        """Whether the list may be stale because the last refresh failed."""
         return self.fault is not None and len(self._servers) > 0
 
     def refresh(self, timeout_s: float) -> None:
-        """Ask for the targets now, and wait for the answer up to timeout_s."""
+        """Refresh the list of targets now, waiting up to timeout_s."""
         if self._source is None:
             return
         with self._changed:
-            # An answer that is already under way may be outdated.
+            # A refresh that is already in flight may be outdated.
             wanted = self._asked + 1
             self._asked = wanted
             self._changed.notify_all()
             self._changed.wait_for(lambda: self._answered >= wanted or self._closed, timeout_s)
 
     def close(self) -> None:
-        """Close all connections; calls under way fail."""
+        """Close all connections. Requests in flight fail."""
         with self._changed:
             self._closed = True
             servers, self._servers = self._servers, ()
@@ -111,7 +111,7 @@ class Roster:
             self.fault = f"{type(error).__name__}: {error}"
             return
         self.fault = None
-        # An empty list more likely means a job that restarts than one that is no longer served.
+        # An empty list probably means that the job is restarting, so keep the known servers.
         if targets:
             self._install(targets)
 

@@ -1,4 +1,4 @@
-"""A client of one service: asks any number of its servers, with retries and hedging."""
+"""A client for a gRPC service with several servers, with retries and hedging."""
 
 from __future__ import annotations
 
@@ -29,16 +29,15 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.serving.client.upstream import Upstream
 
-# A server that is not connected may take up this much of a call while there are others: a machine
-# that is gone does not answer at all.
+# The longest wait for an unconnected server if there are others. A dead machine never responds at all.
 _CONNECT_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class RetrySettings:
-    """How often all servers are tried, and the wait between two rounds.
+    """The number of rounds in which all servers are tried, and the backoff between rounds.
 
-    The wait is drawn uniformly from 0 to a bound that starts at first_s and doubles up to max_s.
+    The delay is uniform from 0 to a bound that starts at first_s and doubles up to max_s.
     """
 
     rounds: int = 8
@@ -50,15 +49,15 @@ class RetrySettings:
             raise ConfigError(f"rounds is {self.rounds}; it must be at least 1")
 
     def bound_s(self, rounds: int) -> float:
-        """The longest wait after this many rounds, 1 or more."""
+        """Return the maximum delay after `rounds` (at least 1) rounds."""
         return float(min(self.max_s, self.first_s * 2 ** min(rounds - 1, 20)))
 
 
 class RetryBudget:
-    """How many calls may ask again, though servers had too much to do: a tenth of those answered, and some at first.
+    """A budget for retries against overloaded servers: an initial allowance plus 10 % of successes.
 
-    Otherwise each refused call comes back several times within its deadline, and servers that fell behind for a moment never
-    catch up. For any thread; where two count at once, one may be lost.
+    Without it, each rejected request would return several times, and servers that fell behind would never
+    recover. It is usable from any thread, although concurrent updates may be lost.
     """
 
     MOST = 100.0
@@ -68,11 +67,11 @@ class RetryBudget:
         self._left = self.MOST
 
     def answered(self) -> None:
-        """A call was answered."""
+        """Credit the budget for a successful request."""
         self._left = min(self._left + self.SHARE, self.MOST)
 
     def take(self) -> bool:
-        """Whether one more may ask again."""
+        """Spend one retry, or return False if the budget is exhausted."""
         if self._left < 1.0:
             return False
         self._left -= 1.0
@@ -81,7 +80,7 @@ class RetryBudget:
 
 @dataclass(frozen=True, slots=True)
 class BegunCall:
-    """A call under way. call: gRPC's future of the answer of `server`; None: no server is known. others: to ask next."""
+    """A request in flight. call: Its gRPC future, or None if no server is known. others: The fallbacks."""
 
     method: str
     request: object
@@ -92,11 +91,10 @@ class BegunCall:
 
 
 class ServiceClient:
-    """Asks servers in turn, and passes over those that cannot answer.
+    """A thread-safe client that sends requests to servers round-robin and skips unhealthy ones.
 
-    The health of every server is watched, so a server that is down or not serving costs a call
-    nothing. If a server is lost in the middle of a call, another one is asked. Thread-safe. Close
-    it, or use it as a context manager.
+    It watches every server's health, so a server that is down does not delay requests. If a server fails
+    during a request, another is tried. Call close(), or use the client as a context manager.
     """
 
     def __init__(
@@ -111,7 +109,7 @@ class ServiceClient:
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """targets, and the others: see PredictClient. connect: makes the Upstream of a target."""
+        """Create a client. `connect` creates a target's Upstream; see PredictClient for other arguments."""
         self._timeout_s = timeout_s
         self._retry = retry or RetrySettings()
         self._hedge_after_s = hedge_after_s
@@ -128,17 +126,17 @@ class ServiceClient:
         self.close()
 
     def close(self) -> None:
-        """Close all connections; calls under way fail."""
+        """Close all connections. Requests in flight fail."""
         self._closed.set()
         self._roster.close()
 
     def _call(self, method: str, request: object, timeout_s: float | None) -> Any:
-        """Ask servers in turn until one answers, refuses the request, or the time is over."""
+        """Try servers in turn until one responds or rejects the request, or the deadline passes."""
         deadline_s = self._clock.monotonic_s() + (timeout_s or self._timeout_s)
         return self._ask_in_turn(method, request, deadline_s)
 
     def _begin(self, method: str, request: object) -> BegunCall:
-        """Ask the server whose turn it is, and do not wait: _finish() gives the answer."""
+        """Send a request to the next server without waiting. _finish() returns the response."""
         deadline_s = self._clock.monotonic_s() + self._timeout_s
         servers = self._roster.in_turn()
         for server in servers:
@@ -148,7 +146,7 @@ class ServiceClient:
         return BegunCall(method, request, deadline_s)
 
     def _finish(self, begun: BegunCall) -> Any:
-        """The answer to a call that was begun, from another server if need be. Raises as _call does."""
+        """Return the response to a begun request, failing over if needed. Raises like _call()."""
         if begun.call is not None:
             try:
                 answer = self._race(begun, self._hedge_after_s or self._timeout_s)
@@ -178,7 +176,7 @@ class ServiceClient:
                     self._budget.answered()
                     return answer
             rounds += 1
-            # Other servers may have come since the list of them was last to be had.
+            # New servers may have appeared since the list was last refreshed successfully.
             is_outdated = self._roster.is_outdated
             if not is_any_busy:
                 self._roster.refresh(self._left_s(deadline_s))
@@ -197,7 +195,7 @@ class ServiceClient:
         request: object,
         deadline_s: float,
     ) -> Any:
-        """The answer of a server, or of a second one if the first takes too long."""
+        """Send a request to one server, with hedging if it is enabled, and return the response."""
         left_s = self._patience_s(server, deadline_s)
         if self._hedge_after_s is None:
             return self._accepted(server.ask(method, request, left_s), server)
@@ -207,14 +205,14 @@ class ServiceClient:
         )
 
     def _patience_s(self, server: Upstream, deadline_s: float) -> float:
-        """How long a server may take."""
+        """Return the timeout for one attempt on a server."""
         left_s = self._left_s(deadline_s)
         if not server.is_connected and len(self._roster) > 1:
             left_s = min(left_s, max(left_s / 2, 0.01), _CONNECT_S)
         return left_s
 
     def _race(self, begun: BegunCall, hedge_after_s: float) -> Any:
-        """The answer of a server that was asked, or of a second one if that takes too long."""
+        """Wait for a begun request, hedging to a second server if it takes too long."""
         assert begun.server is not None  # noqa: S101  # there is a call
         asked, winner = {begun.call: begun.server}, None
         try:
@@ -258,10 +256,10 @@ class ServiceClient:
             except NoReplicaError as error:
                 failure = error
         target = asked[begun.call].target
-        raise failure or PredictTimeoutError("no answer within the deadline", target)
+        raise failure or PredictTimeoutError("no response within the deadline", target)
 
     def _accepted(self, answer: Any, server: Upstream) -> Any:
-        """The answer, if it can be used. Raises NoReplicaError: another server is to be asked."""
+        """Return the response if it is usable, or raise NoReplicaError to try another server."""
         del server
         return answer
 

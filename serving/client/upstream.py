@@ -1,4 +1,4 @@
-"""Upstream: one server as the client sees it, with its channel, its health and its calls."""
+"""The client's connection to one server: its gRPC channel, health watch and requests."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class Service(NamedTuple):
-    """What is asked of a server. max_answer_bytes: as much as gRPC takes in by default."""
+    """A gRPC service to call. max_answer_bytes defaults to gRPC's own response size limit."""
 
     descriptor: ServiceDescriptor
     stub: Callable[[grpc.Channel], Any]
@@ -45,21 +45,21 @@ class Service(NamedTuple):
 PREDICT = Service(pb.DESCRIPTOR.services_by_name["Predict"], pb_grpc.PredictStub)
 
 _OPTIONS: tuple[tuple[str, Any], ...] = (
-    # A server that is back is found within half a second.
+    # Reconnect to a recovered server within half a second.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # In spite of its name: how long an attempt to connect may take.
+    # Despite its name, this is the timeout of a connection attempt.
     ("grpc.min_reconnect_backoff_ms", 2_000),
-    # A machine that vanishes is noticed: data sent to it must be acknowledged within a second, and
-    # an idle connection is pinged every two. gRPC waits for the answer to a ping for the ping
-    # timeout, a minute by default, whatever the keepalive timeout is.
+    # Detect dead machines: sent data must be acknowledged within a second, and idle connections are pinged
+    # every two. gRPC waits for a ping reply for the ping timeout (a minute by default), regardless of the
+    # keepalive timeout.
     ("grpc.keepalive_time_ms", 2_000),
     ("grpc.keepalive_timeout_ms", 1_000),
     ("grpc.http2.ping_timeout_ms", 1_000),
     ("grpc.http2.max_pings_without_data", 0),
-    # gRPC would send what was refused again at once, to the same server, which has too much to do.
+    # gRPC would immediately resend a rejected request to the same overloaded server.
     ("grpc.enable_retries", 0),
-    # Replicas are processes of ours: no proxy of the environment leads to them.
+    # Connect to replicas directly, ignoring proxy environment variables.
     ("grpc.enable_http_proxy", 0),
 )
 
@@ -69,8 +69,8 @@ _ERRORS: dict[grpc.StatusCode, type[PredictError]] = {
     grpc.StatusCode.UNAUTHENTICATED: RequestRefusedError,
     grpc.StatusCode.RESOURCE_EXHAUSTED: BusyError,
     grpc.StatusCode.UNAVAILABLE: NoReplicaError,
-    grpc.StatusCode.FAILED_PRECONDITION: NoReplicaError,  # it has other rows than it is asked for
-    # The client never cancels: this is a server that stops, and whose grace is over.
+    grpc.StatusCode.FAILED_PRECONDITION: NoReplicaError,  # it holds a different part
+    # The client never cancels, so this means that a stopping server's grace period has ended.
     grpc.StatusCode.CANCELLED: NoReplicaError,
     grpc.StatusCode.DEADLINE_EXCEEDED: PredictTimeoutError,
     grpc.StatusCode.INTERNAL: ServerFaultError,
@@ -78,31 +78,31 @@ _ERRORS: dict[grpc.StatusCode, type[PredictError]] = {
 # How gRPC reports a connection that broke in the middle of a call, apart from UNAVAILABLE.
 _BROKEN = ("RST_STREAM", "Stream removed", "Socket closed", "Connection reset")
 
-# How gRPC reports a stream that a server refuses while it is behind (base.rpc.stream_window): REFUSED_STREAM of HTTP/2.
+# How gRPC reports HTTP/2's REFUSED_STREAM, which an overloaded server sends (base.rpc.stream_window).
 _REFUSED_STREAM = "RST_STREAM with error code 7"
 
-# How gRPC says, at either end, that it is the message which RESOURCE_EXHAUSTED is about.
+# How gRPC indicates, at either end, that RESOURCE_EXHAUSTED is about the message size.
 _TOO_LARGE = "larger than max"
 
-# Errors of one server: another may answer.
+# Errors specific to one server, after which another server may succeed.
 ASK_ANOTHER = (NoReplicaError, PredictTimeoutError, BusyError)
 
 # The methods whose responses become impressions.
 _SHOWING = ("Predict", "Recommend")
 
-# A server that did not answer is passed over this long, even if its health says SERVING.
+# A server that did not respond is avoided this long, even if it reports SERVING.
 _BENCHED_S = 1.0
-# One that has too much to do, which a moment changes.
+# An overloaded server is avoided only briefly, since its load changes quickly.
 _BUSY_S = 0.05
-# Between two health watches. gRPC itself waits for a server that is down.
+# The pause before restarting a health watch. gRPC itself waits for a server that is down.
 _WATCH_AGAIN_S = 0.05
 
 
 class Upstream:
-    """One server. Thread-safe.
+    """A thread-safe connection to one server.
 
-    A thread watches its health by the standard gRPC service, so that a server which is lost, or
-    says NOT_SERVING, is known to be so before a call, and known to be back.
+    A background thread uses the standard gRPC health service, so the client knows before a request whether
+    the server is down, NOT_SERVING or back up.
     """
 
     def __init__(
@@ -141,18 +141,18 @@ class Upstream:
 
     @property
     def is_connected(self) -> bool:
-        """Whether the server was connected and SERVING when last heard of."""
+        """Whether the server was connected and SERVING at the last health update."""
         return self._is_serving
 
     def is_good(self) -> bool:
-        """Whether a call would probably be answered; True if the server was never tried."""
+        """Return whether a request would probably succeed. An untried server counts as good."""
         if self._has_failed:
             return False
         until_s = self._benched_until_s
         return until_s is None or self._clock.monotonic_s() >= until_s
 
     def ask(self, method: str, request: object, timeout_s: float) -> Any:
-        """Call, and return the answer. Raises a PredictError; NoReplicaError: ask another server."""
+        """Send a request and return the response. Raises PredictError; on NoReplicaError, try elsewhere."""
         self._begin()
         receipt, metadata = self._announce(method)
         response = None
@@ -171,9 +171,9 @@ class Upstream:
         raise failure
 
     def ask_soon(self, method: str, request: object, timeout_s: float) -> Any:
-        """Start a call. Returns gRPC's future of the answer; error_of() converts its errors.
+        """Start a request and return its gRPC future, whose errors error_of() converts.
 
-        Pass the future to settle() in the end. Raises NoReplicaError if the call cannot be started.
+        Always pass the future to settle(). Raises NoReplicaError if the request cannot be started.
         """
         self._begin()
         receipt, metadata = self._announce(method)
@@ -185,7 +185,7 @@ class Upstream:
         return call
 
     def settle(self, call: Any, *, used: bool) -> None:
-        """End a call of ask_soon(): cancel it if it still runs, and tell the server whether its response was used."""
+        """Finish a call from ask_soon(): cancel it if needed, and report whether its response was used."""
         call.cancel()
         if call in self._unsettled:
             self._send_receipt(self._unsettled.pop(call), call.result() if used else None)
@@ -200,7 +200,7 @@ class Upstream:
         return receipt, metadata if receipt is None else (*metadata, (RECEIPT_KEY, receipt))
 
     def _send_receipt(self, receipt: str | None, used: Any) -> None:
-        """Queue a call's receipt. used: its response; None: the caller gets none from this call."""
+        """Queue a call's receipt. `used` is its response, or None if the caller did not get one."""
         if self._receipts is None:
             return
         if isinstance(used, pb.PredictResponse):
@@ -211,7 +211,7 @@ class Upstream:
             self._receipts.send(receipt, used=used is not None)
 
     def error_of(self, error: grpc.RpcError) -> PredictError:
-        """The PredictError for a gRPC error. Benches a server that did not answer."""
+        """Convert a gRPC error to a PredictError, and temporarily avoid a server that did not respond."""
         # Every error of a call is also a grpc.Call, which the type does not say.
         call: Any = error
         code: grpc.StatusCode = call.code()
@@ -232,18 +232,21 @@ class Upstream:
             self.bench()
         reason = f"{code.name}: {details}"
         if why := why_unreached(details):
-            reason = f"no server answers ({why}); see that it runs, and listens there, with TLS if this client uses it"
+            reason = (
+                f"cannot reach the server ({why}); check that it is running at this address, and uses "
+                "TLS if this client does"
+            )
         failure = kind(reason, self.target)
         failure.status = code.name
         return failure
 
     def bench(self) -> None:
-        """Prefer other servers: for a moment, or, if its health is not known, until it is."""
+        """Prefer other servers briefly, or until this one reports healthy if its health is unknown."""
         self._has_failed |= not self._is_serving
         self._benched_until_s = self._clock.monotonic_s() + _BENCHED_S
 
     def retire(self) -> None:
-        """Close the connection once the calls under way have ended."""
+        """Close the connection once the requests in flight have finished."""
         with self._lock:
             self._retired = True
             is_idle = self._closed = self._under_way == 0
@@ -262,7 +265,7 @@ class Upstream:
     def _begin(self) -> None:
         with self._lock:
             if self._closed:
-                raise NoReplicaError("is no longer one of the servers", self.target)
+                raise NoReplicaError("the server was removed from the list", self.target)
             self._under_way += 1
 
     def _end(self) -> None:
@@ -275,7 +278,7 @@ class Upstream:
             threading.Thread(target=self.close, name=f"close {self.target}", daemon=True).start()
 
     def _watch(self) -> None:
-        """Follow the health of the server until it is closed."""
+        """Track the server's health until the connection is closed."""
         stub: Any = health_pb2_grpc.HealthStub(self._channel)
         wanted = health_pb2.HealthCheckRequest(service=self._service)
         while not self._closing.is_set():

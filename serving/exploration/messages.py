@@ -1,4 +1,4 @@
-"""What a request says about exploring, as a message and as an object."""
+"""Convert exploration settings between protobuf messages and Python objects."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Thompso
 
 
 def explore_message(explore: Explore) -> pb.Explore:
-    """For a request."""
+    """Convert exploration settings to a request message."""
     message = pb.Explore(places=explore.places)
     match explore.policy:
         case Thompson(scale):
@@ -21,7 +21,7 @@ def explore_message(explore: Explore) -> pb.Explore:
 
 
 def explore_of(message: pb.Explore) -> Explore:
-    """What a request asks for. Raises BadRequestError."""
+    """Parse a request's exploration settings. Raises BadRequestError if they are invalid."""
     places = message.places or 1
     try:
         match message.WhichOneof("policy"):

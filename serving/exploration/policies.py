@@ -1,7 +1,7 @@
-"""Policies that choose what is shown: Thompson sampling, upper confidence bounds, epsilon-greedy.
+"""Exploration policies that choose a slate: Thompson sampling, upper confidence bounds and epsilon-greedy.
 
-A slate is filled place by place, each with a choice of its own among the candidates that are left. So the probability of
-every choice, given those above it, is known exactly, and whoever evaluates another policy later multiplies them.
+A slate is filled one position at a time from the remaining candidates. Each choice therefore has a known
+conditional propensity, and off-policy evaluation can multiply them.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from trilith.serving.kernels.normal import log_below
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, Bool
 
-# Of what deviations may be multiplied by.
+# The largest allowed multiplier of standard deviations.
 _MOST = 100.0
-# Candidates that nothing tells apart are drawn from in any order.
+# A floor on deviations, so that indistinguishable candidates are ordered at random.
 _LEAST_DEVIATION = 1e-3
-# A draw is hardly ever so many deviations from its mean.
+# A sample is almost never this many standard deviations from its mean.
 _FAR = 5.0
-# Parts of the range of scores that may win a place. Propensities are exact to a thousandth or so.
+# Integration steps over the range of winning scores. Propensities are accurate to about 0.001.
 _PARTS = 128
 
 
 @dataclass(frozen=True, slots=True)
 class Thompson:
-    """Each place gets the candidate whose score, drawn from what is known of it, is the best (Thompson 1933; Chapelle and
-    Li 2011). What all candidates share says nothing about their order, and is not drawn.
+    """Thompson sampling: each position gets the candidate with the best score sampled from its posterior.
 
-    scale: what standard deviations are multiplied by: below 1, less is tried that looks bad (there, section 3).
+    Uncertainty shared by all candidates does not affect their order and is not sampled. `scale` multiplies
+    the standard deviations, so values below 1 explore less (Thompson 1933; Chapelle and Li 2011, section 3).
     """
 
     scale: float = 1.0
@@ -41,15 +41,13 @@ class Thompson:
 
     def __post_init__(self) -> None:
         if not 0 < self.scale <= _MOST:
-            raise ConfigError(
-                f"thompson: scale is {self.scale}; set it above 0, to {_MOST:g} at most"
-            )
+            raise ConfigError(f"thompson: scale is {self.scale}; it must be in (0, {_MOST:g}]")
 
 
 @dataclass(frozen=True, slots=True)
 class Ucb:
-    """Each place gets the best candidate if all were so many standard deviations better than predicted. Nothing is left to
-    chance, so that such a log says nothing of other policies.
+    """Upper confidence bound: ranks candidates by their prediction plus `deviations` standard deviations. It
+    is deterministic, so its logs cannot be used for off-policy evaluation.
     """
 
     deviations: float = 1.0
@@ -58,46 +56,46 @@ class Ucb:
     def __post_init__(self) -> None:
         if not 0 < self.deviations <= _MOST:
             raise ConfigError(
-                f"ucb: deviations is {self.deviations}; set it above 0, to {_MOST:g} at most; epsilon_greedy with an epsilon of "
-                "0 always shows the best prediction"
+                f"ucb: deviations is {self.deviations}; it must be in (0, {_MOST:g}]. To always show "
+                "the best prediction, use epsilon_greedy with epsilon 0"
             )
 
 
 @dataclass(frozen=True, slots=True)
 class EpsilonGreedy:
-    """Each place gets the best candidate, or with probability `epsilon` any."""
+    """Epsilon-greedy: each position gets a random candidate with probability `epsilon`, else the best."""
 
     epsilon: float = 0.1
     needs_deviations: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         if not 0 <= self.epsilon <= 1:
-            raise ConfigError(f"epsilon_greedy: epsilon is {self.epsilon}; set it from 0 to 1")
+            raise ConfigError(f"epsilon_greedy: epsilon is {self.epsilon}; it must be in [0, 1]")
 
 
-# needs_deviations: whether it goes by how sure the model is.
+# A policy's needs_deviations is True if it uses the model's uncertainty.
 Policy = Thompson | Ucb | EpsilonGreedy
 
 
 @dataclass(frozen=True, slots=True)
 class Explore:
-    """How to choose what is shown. places: how many candidates, each at most once. Raises ConfigError."""
+    """An exploration policy and the number of distinct candidates to show. Raises ConfigError if invalid."""
 
     policy: Policy
     places: int = 1
 
     def __post_init__(self) -> None:
         if self.places < 1:
-            raise ConfigError(f"places is {self.places}; at least one candidate is shown")
+            raise ConfigError(f"places is {self.places}; it must be at least 1")
 
 
 @dataclass(frozen=True, slots=True)
 class Slate:
-    """What k places show, the first one first.
+    """The k candidates chosen to be shown, in display order. All arrays have length k.
 
-    candidates: int64[k], their places in the request, each once. scores: float64[k], the probabilities by which they were
-    chosen. propensities: float64[k], how probable each choice was, given those above. greedy: bool[k], whether the best
-    prediction among those left was chosen; greedy_scores: float64[k], that prediction. They are empty in a client.
+    candidates: Their distinct indices in the request. scores: The probabilities by which they were chosen.
+    propensities: The probability of each choice, given those above it. greedy, greedy_scores: Whether the
+        best remaining prediction was chosen, and that prediction. These two are empty in a client.
     """
 
     candidates: I64
@@ -108,9 +106,9 @@ class Slate:
 
 
 def choose(explore: Explore, logits: F64, deviations: F64, request_id: str) -> Slate:
-    """A slate of the candidates with these log-odds, float64[n], and standard deviations of what they do not share.
+    """Choose a slate from candidates with these log odds and unshared standard deviations (float64[n]).
 
-    The same arguments give the same slate.
+    The same arguments always give the same slate.
     """
     n = len(logits)
     places = min(explore.places, n)
@@ -149,13 +147,13 @@ def choose(explore: Explore, logits: F64, deviations: F64, request_id: str) -> S
 
 
 class _Wins:
-    """How probable it is that each candidate's draw is the best of those that are left."""
+    """Computes the probability that a candidate's sample is the best among the remaining candidates."""
 
     def __init__(self, means: F64, deviations: F64, places: int) -> None:
         worst, best = means - _FAR * deviations, means + _FAR * deviations
-        # Whoever is left for the last place, one of them is above this.
+        # Even at the last position, some remaining candidate is above this score.
         low, high = np.partition(worst, -places)[-places], float(best.max())
-        # Those that never reach it win nothing, and stand in nobody's way.
+        # Candidates that never reach it cannot win or affect the others.
         able = best >= low
         self._rows = np.cumsum(able) - 1
         self._log_below = np.empty((int(able.sum()), _PARTS + 1))
@@ -164,11 +162,11 @@ class _Wins:
         self._all = self._log_below.sum(axis=0)
 
     def take(self, candidate: int) -> float:
-        """The probability for this candidate, which is not left any more."""
+        """Return this candidate's win probability, and remove it from the remaining candidates."""
         own = self._log_below[self._rows[candidate]]
         self._all = self._all - own
         others = np.exp(self._all)
-        # In each part: that the own draw is there, times that all others are below it.
+        # Integrate P(this sample is in the step) * P(all other samples are below it).
         return float(np.dot(np.diff(np.exp(own)), others[1:] + others[:-1]) / 2)
 
 

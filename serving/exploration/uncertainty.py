@@ -1,4 +1,4 @@
-"""How sure a model is of a prediction: the posterior of its log-odds, from what examples have said of each weight."""
+"""The uncertainty of a prediction: the posterior of its log odds, based on each weight's evidence."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Uncertainty(NamedTuple):
-    """Standard deviations of n log-odds, float64[n]: whole, and without what all n examples share."""
+    """The standard deviations of n log odds (float64[n]): in total, and without the part all examples share."""
 
     deviations: F64
     own: F64
@@ -33,11 +33,11 @@ def uncertainty(
     stores: Mapping[str, StoreFactory],
     source: WeightSource,
 ) -> Uncertainty | None:
-    """The uncertainty of the examples that `inputs` has; None where a replica with these stores keeps no evidence.
+    """Return the uncertainty of the examples in `inputs`, or None if the replica keeps no evidence.
 
-    Weights are taken as independent, each with the variance 1 / (1 / prior + evidence) (Chapelle and Li 2011, algorithm 3), and
-    with kalman times the gain of its feature, by which it learns faster. What vectors and layers add, which many examples
-    teach at once, is taken as known.
+    Only the linear weights are covered, since many examples train the embeddings and layers. The weights are
+    treated as independent, each with variance 1 / (1 / prior + evidence) (Chapelle and Li 2011, algorithm 3),
+    multiplied by the feature's gain under the Kalman optimizer.
     """
     tables = {table: evidence_of(table) for table in inputs.lookups}
     if any(name not in stores for name in tables.values()):
@@ -48,7 +48,7 @@ def uncertainty(
     gains = _gains(inputs.dense, len(fields))
     whole, own = np.zeros(n), np.zeros(n)
     for field, gain in zip(fields, gains.tolist(), strict=True):
-        if field.is_attended:  # its weights are no part of the logit
+        if field.is_attended:  # its weights are not part of the logit
             continue
         name = tables[field.table]
         prior = _prior_variance(stores[name], len(fields))
@@ -65,7 +65,7 @@ def uncertainty(
 
 
 def _gains(dense: Mapping[str, F32], fields: int) -> F64:
-    """The gain of each feature, float64[fields]: see ps.optimizers.Kalman."""
+    """Return the Kalman gain of each feature as float64[fields]; see ps.optimizers.Kalman."""
     known = dense.get(GAINS)
     return np.ones(fields) if known is None else 1 + known[1:, 0].astype(np.float64)
 
@@ -76,7 +76,7 @@ def _prior_variance(made: StoreFactory, fields: int) -> float:
 
 
 def _pooled(variances: F64, offsets: I64, *, is_mean: bool) -> F64:
-    """The variance of the sum, or the mean, of the values of each example: float64[n]."""
+    """Return the variance of the sum or mean of each example's values, as float64[n]."""
     sums = np.concatenate([[0.0], np.cumsum(variances)])
     found: F64 = sums[offsets[1:]] - sums[offsets[:-1]]
     if is_mean:
@@ -85,7 +85,7 @@ def _pooled(variances: F64, offsets: I64, *, is_mean: bool) -> F64:
 
 
 def _is_shared(places: I64, offsets: I64 | None, n: int) -> bool:
-    """Whether all examples have the same rows of a field."""
+    """Return whether all examples have the same rows for a field."""
     if offsets is None:
         return bool((places == places[0]).all())
     length = len(places) // n

@@ -1,7 +1,7 @@
-"""A fork server forked from this process at its very start, so that both have the interpreter and its libraries in common.
+"""Fork the fork server at process start, so that it shares the interpreter and libraries with its parent.
 
-Started anew, it takes some 60 MB more. But only a process in which nothing runs yet can fork one: threads, and gRPC, do not
-survive a fork.
+A freshly started one takes about 60 MB more. Forking is only safe before anything else runs, because threads
+and gRPC do not survive a fork.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from trilith.serving.multiprocess.fork_server import serve
 if TYPE_CHECKING:
     import socket
 
-# The only thread beside the first one that may be there. Its library (pyarrow's allocator) sees to forks itself.
+# The only extra thread allowed. It belongs to pyarrow's allocator, which handles forks itself.
 _HARMLESS = "jemalloc_bg_thd"
 
 _ready: list[tuple[ForkedProcess, ProcessChannel]] = []
 
 
 class ForkedProcess:
-    """A child that was not started by subprocess, with as much of its Popen as ForkClient needs. For any thread."""
+    """A thread-safe handle on a forked child, with the subset of Popen that ForkClient needs."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -34,8 +34,8 @@ class ForkedProcess:
         self._has_ended = False
 
     def poll(self) -> int | None:
-        """None while it runs."""
-        if self._waiting.acquire(blocking=False):  # else somebody waits: it runs
+        """Return None while the process is running, and 0 once it has exited."""
+        if self._waiting.acquire(blocking=False):  # otherwise a thread is waiting, so it still runs
             try:
                 self._look(os.WNOHANG)
             finally:
@@ -43,7 +43,7 @@ class ForkedProcess:
         return 0 if self._has_ended else None
 
     def wait(self) -> int:
-        """Return once it has ended."""
+        """Block until the process has exited."""
         with self._waiting:
             self._look(0)
         return 0
@@ -58,16 +58,16 @@ class ForkedProcess:
 
 
 def fork_early() -> bool:
-    """Fork a fork server for the next ForkClient of this process; whether it was safe to.
+    """Fork a fork server for this process's next ForkClient, and return whether that was safe.
 
-    For the first thing that a command does, where it will have answering processes. If it was not safe, the ForkClient
-    starts one.
+    Call this first in a command that will serve from several processes. If it returns False, the ForkClient
+    starts a fresh fork server instead.
     """
     if not _is_alone():
         return False
     channel, theirs = ProcessChannel.pair()
     gc.collect()
-    gc.freeze()  # a collection writes to each object that it looks at, and so would copy all of them
+    gc.freeze()  # garbage collection writes to every object, which would copy their pages
     pid = os.fork()
     if pid == 0:
         _serve(theirs)
@@ -77,22 +77,22 @@ def fork_early() -> bool:
 
 
 def take_forked() -> tuple[ForkedProcess, ProcessChannel] | None:
-    """What fork_early() has forked, and the channel to it; once."""
+    """Return the fork server from fork_early() and its channel, or None if already taken."""
     return _ready.pop() if _ready else None
 
 
 def _is_alone() -> bool:
-    """Whether nothing runs in this process but the caller."""
+    """Return whether the caller is the only thread in this process."""
     return [thread for thread, name in thread_names().items() if name != _HARMLESS] == [os.getpid()]
 
 
 def _serve(end: socket.socket) -> NoReturn:
-    """Be the fork server, with nothing of the parent's but its memory and standard error."""
+    """Run the fork server, keeping only the parent's memory and standard error."""
     try:
         os.setsid()
         nothing = os.open(os.devnull, os.O_RDWR)
         os.dup2(nothing, 0)
-        os.dup2(nothing, 1)  # who reads the parent's must see its end
+        os.dup2(nothing, 1)  # readers of the parent's stdout must see EOF
         os.closerange(3, end.fileno())
         os.closerange(end.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
         serve(ProcessChannel(end))

@@ -1,4 +1,4 @@
-"""Has answering processes forked by serving.multiprocess.fork_server, which it starts, and starts again when it has died."""
+"""The client of serving.multiprocess.fork_server, which starts that process and restarts it if it dies."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A fork takes milliseconds. A process that has not answered by then hangs.
+# A fork takes milliseconds, so a fork server that has not replied by then is hung.
 _HUNG_S = 5.0
 
 
 class ForkClient:
-    """Starts answering processes, by a process of its own that is started again when it has died. Thread-safe."""
+    """Starts request-serving processes through a fork server, which it restarts if it dies. Thread-safe."""
 
     def __init__(self, spec: AnsweringSpec) -> None:
         self._spec = spec
@@ -39,14 +39,14 @@ class ForkClient:
 
     @property
     def pid(self) -> int | None:
-        """Of the process that forks the others; None: another one is about to be started."""
+        """The fork server's process ID, or None while it is not running."""
         process = self._process
         return None if process is None or process.poll() is not None else process.pid
 
     def fork(self, end: socket.socket) -> int:
-        """Start a process that answers. end: of a channel to it. Returns its number.
+        """Fork a request-serving process that uses the channel socket `end`, and return its process ID.
 
-        Raises ServerStartError, with what the operator can do.
+        Raises ServerStartError on failure.
         """
         with self._asking:
             channel = self._channel or self._begin()
@@ -59,16 +59,16 @@ class ForkClient:
             except (OSError, EOFError) as error:
                 self._forget()
                 raise ServerStartError(
-                    "the process that starts answering processes has died, or did not answer"
+                    "cannot start a serving process: the fork server died or did not respond"
                 ) from error
             finally:
                 hangs.cancel()
             return pid
 
     def stop(self) -> None:
-        """End the process, if there is one. Nothing is forked any more."""
+        """Stop the fork server, if it is running. No more processes can be forked afterward."""
         self._stopped = True
-        self._kill()  # whoever waits for it gives up
+        self._kill()  # unblocks any thread that waits for a reply
         with self._asking:
             self._forget()
 
@@ -84,14 +84,15 @@ class ForkClient:
             channel.send(self._spec)
             answer = channel.receive()[0]
         except (OSError, EOFError) as error:
-            answer = Failed(f"their process ended at once ({error})")
+            answer = Failed(f"the fork server exited immediately ({error})")
         except Exception as error:  # noqa: BLE001  # whatever pickle raises for what it cannot take
             answer = Failed(f"{type(error).__name__}: {error}")
         if isinstance(answer, Failed):
             self._forget()
             raise ServerStartError(
-                f"answering processes cannot begin: {answer.reason}. Functions of your own that features call must be in "
-                "a module, not in the script that is run; serve.processes: 1 takes them as they are"
+                f"cannot start the serving processes: {answer.reason}. Custom feature functions must be "
+                "defined in an importable module, not in the main script; otherwise set "
+                "serve.processes: 1"
             )
         threading.Thread(
             target=self._replace, args=(self._process,), name="fork-server", daemon=True
@@ -99,17 +100,17 @@ class ForkClient:
         return channel
 
     def _replace(self, process: _Process) -> None:
-        """Have another process there as soon as this one has died: whoever needs it next would wait for seconds."""
+        """Restart the fork server as soon as it dies, so that the next fork need not wait for seconds."""
         process.wait()
         with self._asking:
             if self._stopped or self._process is not process:
                 return
-            logger.warning("the process that starts answering processes has died; starting another")
+            logger.warning("the fork server for serving processes died; starting a replacement")
             self._forget()
             try:
                 self._begin()
             except ServerStartError as error:
-                logger.warning("%s; the next start tries again", error)
+                logger.warning("%s; will retry when the next serving process is needed", error)
 
     def _forget(self) -> None:
         if self._channel is not None:

@@ -1,4 +1,4 @@
-"""The metrics of several answering processes, added up for Prometheus as if they were one server."""
+"""Prometheus metrics of several serving processes, summed as if they came from one server."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ _Key = tuple[str, tuple[tuple[str, str], ...]]
 
 
 class MergedMetrics:
-    """A collector: counts of this process and of all others, those that have ended among them. Thread-safe.
+    """A thread-safe collector that sums the counters of this process and its children, live or exited.
 
-    Gauges are those of this process, which has the model.
+    Gauges come from this process, which holds the model.
     """
 
     def __init__(self, own: CollectorRegistry) -> None:
@@ -35,18 +35,18 @@ class MergedMetrics:
         self.registry.register(self)
 
     def count(self, process: int, metrics: Sequence[Metric]) -> None:
-        """Take all that a process has counted, in place of what it said before."""
+        """Replace the stored metrics of a child process with its latest totals."""
         counted = _counts(metrics)
         with self._adding:
             self._running[process] = counted
 
     def end(self, process: int) -> None:
-        """Keep what a process has counted; its number may be used again."""
+        """Retain the totals of an exited process, so that its number can be reused."""
         with self._adding:
             self._ended.update(self._running.pop(process, Counter()))
 
     def requests(self) -> RequestCounts:
-        """Calls to Predict so far, by all processes."""
+        """Return the Predict request counts of all processes so far."""
         with self._adding:
             counted = [dict(one) for one in (*self._running.values(), self._ended)]
         return request_counts(

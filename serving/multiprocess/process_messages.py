@@ -1,4 +1,4 @@
-"""What the processes of one replica say to each other."""
+"""The messages that the processes of one replica exchange."""
 
 from __future__ import annotations
 
@@ -14,78 +14,78 @@ if TYPE_CHECKING:
     from trilith.serving.multiprocess.shared_model import SharedShard
 
 
-# From the process that applies blocks.
+# Sent by the parent process, which applies blocks.
 
 
 @dataclass(frozen=True, slots=True)
 class Memories:
-    """The message has the files of these memories of rows, by their numbers. A ServedSet will name them."""
+    """Announces the attached shared-memory files by their numbers, which a later ServedSet refers to."""
 
     numbers: Sequence[int]
 
 
 @dataclass(frozen=True, slots=True)
 class ServedSet:
-    """Serve these shards from now on."""
+    """Tells a serving process to serve these shards from now on."""
 
     shards: Sequence[SharedShard]
 
 
 @dataclass(frozen=True, slots=True)
 class Withdraw:
-    """Say NOT_SERVING, and go on answering."""
+    """Tells a serving process to report NOT_SERVING but keep serving."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Finish the calls under way within grace_s, and end."""
+    """Tells a serving process to finish its requests within grace_s and exit."""
 
     grace_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """What became of the last Shown. error: None: it was written."""
+    """The result of writing the last batch of impressions. `error` is None on success."""
 
     error: str | None
 
 
-# From those that answer.
+# Sent by the serving processes.
 
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """The process waits for a model, and listens once it has one."""
+    """Reports that the process has started, and will listen once it has a model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """Calls are answered."""
+    """Reports that the process is serving requests."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The process cannot listen, or cannot begin at all."""
+    """Reports that the process cannot start or cannot listen."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """All that the process has counted so far."""
+    """The process's cumulative metrics."""
 
     metrics: Sequence[Metric]
 
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """Impressions to write. A Written says when they are."""
+    """Impressions for the parent process to write. It replies with Written."""
 
     records: pa.RecordBatch
 
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """The process ends now. finished: whether all calls were answered."""
+    """Reports that the process is exiting. `finished` is True if it completed all requests."""
 
     finished: bool

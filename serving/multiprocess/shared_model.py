@@ -1,4 +1,4 @@
-"""The model as one process shares it with others: rows that all of them map, the rest in one message a block."""
+"""Share a model between processes: rows through shared memory, and the rest in one message per block."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SharedRows:
-    """The rows of one table of one shard. memory: the number of the RowMemory that has them."""
+    """The shared rows of one table of one shard. `memory` is the number of their RowMemory."""
 
     table: ServingTable
     memory: int
@@ -27,7 +27,7 @@ class SharedRows:
 
 @dataclass(frozen=True, slots=True)
 class SharedShard:
-    """One shard as of its last whole block: see ReplicaShard."""
+    """One shard as of its last complete block, in shareable form; see ReplicaShard."""
 
     rows: Mapping[str, SharedRows]
     dense: Mapping[str, F32]
@@ -35,9 +35,9 @@ class SharedShard:
 
 
 def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
-    """What to tell other processes of a whole set, and the file of each memory in it, by its number.
+    """Describe a complete shard set for other processes, and return its file descriptors by memory number.
 
-    The files belong to the set. Its tables must be in shared memory, else TypeError is raised.
+    The set keeps ownership of the descriptors. Raises TypeError if a table is not in shared memory.
     """
     told: list[SharedShard] = []
     files: dict[int, int] = {}
@@ -45,7 +45,7 @@ def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
         rows: dict[str, SharedRows] = {}
         for name, store in shard.tables.readers.items():
             if not isinstance(store, TableStore) or store.memory.fd is None:
-                raise TypeError(f"table {name} is not in memory that other processes can map")
+                raise TypeError(f"table {name} is not in shared memory")
             rows[name] = SharedRows(store.table, store.memory.number)
             files[store.memory.number] = store.memory.fd
         told.append(SharedShard(rows, shard.dense, shard.version))
@@ -53,13 +53,13 @@ def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
 
 
 class AttachedRows:
-    """The rows that another process writes, mapped here for as long as the newest set names them."""
+    """Mappings of the rows that another process writes, kept while the newest shard set uses them."""
 
     def __init__(self) -> None:
         self._readers: dict[int, RowReader] = {}
 
     def shard_set(self, told: list[SharedShard], files: Mapping[int, int]) -> ShardSet:
-        """A set to serve, of what shared() said. files: of memories that were in no set before."""
+        """Build a shard set from the output of shared(). `files` must include all new memory segments."""
         readers: dict[int, RowReader] = {}
         shards: list[ReplicaShard] = []
         stores: dict[str, TableStores] = {}

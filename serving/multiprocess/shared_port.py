@@ -1,7 +1,7 @@
-"""A port on which several processes of a replica listen, and how those that lost their parent learn of its successor.
+"""A port shared by one replica's processes, and the way orphaned processes detect their successor.
 
-Linux spreads connections over all sockets that listen on a port with SO_REUSEPORT. To nobody but the processes of one
-replica is that of use: another replica on the same port would get calls that were meant for this one.
+Linux spreads connections over all SO_REUSEPORT listeners on a port. The port must therefore be exclusive to
+one replica, or another replica would receive its requests.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from trilith.base.rpc.addresses import joined
 from trilith.base.rpc.listening import PortUnavailableError, take_over, why_unavailable
 from trilith.serving.server.port_claims import claim_first
 
-# Processes that may look for a successor before any of them is counted.
+# The number of processes that can probe for a successor, since their connections are never accepted.
 _BACKLOG = 1_024
 
 
 class SharedPort:
-    """Keeps a port for the processes of one replica, as long as this process lives.
+    """Reserves a port for the processes of one replica for the lifetime of this process.
 
-    It holds a name of this machine that only one process can have. Whoever finds somebody listening under it knows that the
-    processes of that one answer on the port.
+    It holds an exclusive abstract socket name. A listener on that name signals that the replica's processes
+    are serving the port.
     """
 
     def __init__(self, host: str, port: int) -> None:
-        """port: 0: any free one. Raises PortUnavailableError."""
+        """Reserve the port (0 picks a free one). Raises PortUnavailableError."""
         self._sockets: list[socket.socket] = []
         self._claims = ExitStack()
         take_over(host, port)
@@ -51,24 +51,24 @@ class SharedPort:
         except (OSError, PortUnavailableError) as error:
             self.release()
             raise PortUnavailableError(
-                f"{joined(host, self.port)} cannot be listened on: another replica answers there"
+                f"{joined(host, self.port)} cannot be listened on: another replica is serving there"
             ) from error
 
     def announce(self) -> None:
-        """Say that the processes of this replica answer: those of one before it may go."""
+        """Signal that this replica is serving, so that its predecessor's orphaned processes can exit."""
         self._name.listen(_BACKLOG)
 
     def release(self) -> None:
-        """Let others have the port. May be called again."""
+        """Release the port. Safe to call again."""
         self._claims.close()
         while self._sockets:
             self._sockets.pop().close()
 
 
 def is_answered(host: str, port: int, *, not_by: int = 0) -> bool:
-    """Whether a replica has announced that its processes answer on a port.
+    """Return whether a replica has announced that it is serving a port.
 
-    not_by: the number of a process that is dying. It still has its name for a moment after its channels have ended.
+    not_by: The ID of a dying process to ignore. It keeps its name briefly after its channels close.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as asking:
         asking.setblocking(False)
@@ -79,5 +79,5 @@ def is_answered(host: str, port: int, *, not_by: int = 0) -> bool:
 
 
 def _name_of(host: str, port: int) -> bytes:
-    """A name without a file: it goes with the process that has it."""
+    """Return an abstract socket name, which disappears with the process that holds it."""
     return f"\0trilith-replica/{joined(host, port)}".encode()

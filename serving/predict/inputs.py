@@ -1,7 +1,7 @@
-"""Inputs of a model: the columns that a request may carry, and their values as Arrow columns.
+"""The input columns that a request may carry, and the conversion of their values to Arrow columns.
 
-A column takes values of every type, since what the features need decides what a value means
-(model.values): "12", 12 and 12.0 are one id, and "1.5" is a number.
+A column accepts values of any type, because the feature decides what they mean (model.values): "12", 12 and
+12.0 are the same ID, and "1.5" is a number.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ _ARROW: dict[str, pa.DataType] = {
 
 @dataclass(frozen=True, slots=True)
 class InputField:
-    """One column of a request.
+    """One input column of a request.
 
-    kind: how the model uses it. multi_valued: whether an example may have several values. required: the
-    model has no default for a missing value. features: that read it under another name, and computed columns. size: how many
-    numbers an example has, of a vector; None: it is none.
+    kind: How the model uses it. multi_valued: It may have several values per example. required: It has no
+        default. features: The differently named features and computed columns that read it. size: Its length,
+        if it is a vector.
     """
 
     name: str
@@ -51,9 +51,9 @@ class InputField:
 
 
 def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
-    """The columns that features read, by name. Crosses and clocks read none, and so add none.
+    """Return the request columns that the features read, by name.
 
-    Of a computed column, those that it is computed from take its place.
+    A computed column is replaced by its inputs. Crosses and time features add no columns.
     """
     of = {one.name: one.of for one in spec.computed}
     sizes = {one.name: one.size for one in spec.dense if one.has_many}
@@ -77,13 +77,13 @@ def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
 
 
 def column_of(sent: str, values: Sequence[object] | np.ndarray[Any, Any]) -> Column:
-    """A column of one value for each example, of one of TYPES; None is a missing value."""
+    """Build a column with one value per example, of one of TYPES. None is a missing value."""
     column: Column = pa.array(values, _ARROW[sent])
     return column
 
 
 def list_column(name: str, values: Column, lengths: I64) -> Column:
-    """A column of lists: lengths, int64[n], how many of the values each example has, in order.
+    """Build a list column from flat values and each example's list length (int64[n]).
 
     Raises FeatureValueError if the lengths do not add up.
     """

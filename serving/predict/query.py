@@ -1,4 +1,4 @@
-"""Query: a checked request, as Arrow columns of the context and of the candidates."""
+"""Validate a request and convert it to a query: Arrow columns for the context and the candidates."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.predict.inputs import InputField
 
-# A column that no feature reads: it only carries the number of candidates.
+# A dummy column that only carries the number of candidates.
 _COUNT = "\0"
 
-# Of a request, known or not: each takes some microseconds, in which nobody else is answered.
+# The limit on a request's columns, known or not. Each takes a few microseconds, while other requests wait.
 MOST_COLUMNS = 10_000
 
 # The fields of Value that hold several values, and the type of each.
@@ -32,12 +32,11 @@ _PLURALS = {"strings": "string", "ints": "int", "numbers": "number", "bools": "b
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """What to predict.
+    """A validated prediction request. Its two record batches contain every column that the features read.
 
-    candidates: one row each. context: one row, shared by all candidates. Together they have every
-    column that the features read. event_ts_us: the time of the prediction, microseconds since the
-    Unix epoch. max_ids: how many fids may come of all candidates together; None: any number. made_up: nobody asks
-    it, and values that features refuse do as well.
+    candidates: One row per candidate. context: One shared row. event_ts_us: The time of the prediction.
+    max_ids: A limit on the total number of feature IDs.
+    made_up: True for a synthetic warm-up query, whose invalid values are not rejected.
     """
 
     candidates: pa.RecordBatch
@@ -53,9 +52,9 @@ class Query:
 
 @dataclass(frozen=True, slots=True)
 class QueryRules:
-    """What a request may carry: the fields by name, at most this many candidates, and the ids of Query.max_ids. also:
-    columns that a request need not have: statistics, and what other models of the server read; a query has them too, since
-    whoever learns from impressions needs them.
+    """The allowed fields and size limits of a request.
+
+    also: Optional columns, namely statistics and other served models' inputs, which are kept for impressions.
     """
 
     fields: Mapping[str, InputField]
@@ -65,10 +64,10 @@ class QueryRules:
 
 
 def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Query:
-    """The query of a request in either form, by name or packed. now_us: its time if it gives none.
+    """Convert a row-wise or packed request to a Query. `now_us` is the default event time.
 
-    Raises BadRequestError; FeatureValueError, which is one, if a single feature is wrong. What the values
-    mean, and whether they can be used, the features decide (Predictor.predict).
+    Raises BadRequestError, or its subclass FeatureValueError for a single bad feature. The values themselves
+    are validated later, by the features (Predictor.predict).
     """
     packed = request.HasField("packed")
     if packed and (request.candidates or request.context):
@@ -80,7 +79,9 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
         context, candidates, size = reader.named(request.context, request.candidates)
     twice = next((name for name in candidates if name in context), None)
     if twice is not None:
-        raise FeatureValueError(twice, "is in the context and in the candidates; send it in one")
+        raise FeatureValueError(
+            twice, "appears in both the context and the candidates; send it in only one"
+        )
     for name in rules.fields:
         if name not in context and name not in candidates:
             context[name] = pa.nulls(1)
@@ -89,23 +90,24 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
 
 
 def checked_size(size: int, max_candidates: int) -> int:
-    """How many candidates a request has. Raises BadRequestError for none, and for too many."""
+    """Return the candidate count `size`. Raises BadRequestError if it is zero or too large."""
     if size == 0:
-        raise BadRequestError("there are no candidates; send at least one")
+        raise BadRequestError("the request has no candidates; send at least one")
     if size > max_candidates:
         raise BadRequestError(
-            f"there are {size} candidates; this server takes {max_candidates} at once, "
-            "send the rest in further requests. If the model has statistics of slates, that changes the predictions: "
-            "raise serve.max_candidates instead"
+            f"the request has {size} candidates, but this server accepts at most {max_candidates}; "
+            "split the request. If the model uses slate statistics, splitting changes the predictions, "
+            "so raise serve.max_candidates instead"
         )
     return size
 
 
 def check_columns(count: int) -> None:
-    """Raise BadRequestError for more features than a request may have."""
+    """Raise BadRequestError if a request has too many features."""
     if count > MOST_COLUMNS:
         raise BadRequestError(
-            f"there are {count:,} features; send those of the model, and never more than {MOST_COLUMNS:,}"
+            f"the request has {count:,} features, but the limit is {MOST_COLUMNS:,}; send only the "
+            "model's features"
         )
 
 
@@ -122,7 +124,7 @@ def _event_time(request: pb.PredictRequest, now_us: int) -> int:
 
 
 class _Reader:
-    """Reads one request."""
+    """A parser for one request."""
 
     def __init__(self, rules: QueryRules, *, ignore_unknown: bool) -> None:
         self._fields = rules.fields
@@ -133,7 +135,7 @@ class _Reader:
     def named(
         self, context: Mapping[str, pb.Value], candidates: Sequence[pb.Candidate]
     ) -> tuple[dict[str, Column], dict[str, Column], int]:
-        """The form by name: columns of the context and of the candidates, and how many candidates."""
+        """Parse a row-wise request into (context columns, candidate columns, candidate count)."""
         check_columns(len(context))
         size = checked_size(len(candidates), self._max_candidates)
         shared = self._gather([context], shared=True)
@@ -141,7 +143,7 @@ class _Reader:
         return shared, each, size
 
     def packed(self, packed: pb.PackedFeatures) -> tuple[dict[str, Column], dict[str, Column], int]:
-        """The packed form; returns the same."""
+        """Parse a packed request into (context columns, candidate columns, candidate count)."""
         check_columns(len(packed.context) + len(packed.candidates))
         sizes = {column.name: _examples(column) for column in packed.candidates}
         size = checked_size(next(iter(sizes.values()), 0), self._max_candidates)
@@ -152,25 +154,30 @@ class _Reader:
         for column in packed.context:
             if _examples(column) != 1:
                 raise FeatureValueError(
-                    column.name, f"has {_examples(column)} examples; the context is a single one"
+                    column.name,
+                    f"has {_examples(column)} examples, but a context column must have exactly one",
                 )
         return self._columns(packed.context), self._columns(packed.candidates), size
 
     def _knows(self, name: str, candidate: int | None) -> bool:
-        """Whether the model has a column. Raises FeatureValueError for another that is not ignored."""
+        """Return whether a column is known. Raises FeatureValueError unless unknown ones are ignored."""
         if name in self._fields or name in self._also:
             return True
         if self._ignore_unknown:
             return False
         known = ", ".join(sorted(self._fields))
         read = [column for column, field in self._fields.items() if name in field.features]
-        instead = f"; it is made of {' and '.join(read)}: send that instead" if read else ""
-        raise FeatureValueError(name, f"is not one of this model's: {known}{instead}", candidate)
+        instead = (
+            f"; it is computed from {' and '.join(read)}, so send that instead" if read else ""
+        )
+        raise FeatureValueError(
+            name, f"is not an input of this model, which accepts {known}{instead}", candidate
+        )
 
     def _gather(
         self, examples: Iterable[Mapping[str, pb.Value]], *, size: int = 1, shared: bool = False
     ) -> dict[str, Column]:
-        """Columns from maps by name, one map an example."""
+        """Convert one name-to-value map per example into columns."""
         found: dict[str, _Gathered] = {}
         for i, example in enumerate(examples):
             for name, value in example.items():
@@ -182,7 +189,7 @@ class _Reader:
                 arm = value.WhichOneof("kind")
                 if arm is None:
                     raise FeatureValueError(
-                        name, "has no value; leave a missing feature out", None if shared else i
+                        name, "has no value; omit a feature if it is missing", None if shared else i
                     )
                 gathered.put(i, arm, getattr(value, arm))
         return {name: gathered.column() for name, gathered in found.items()}
@@ -191,7 +198,7 @@ class _Reader:
         out: dict[str, Column] = {}
         for column in columns:
             if column.name in out:
-                raise FeatureValueError(column.name, "has two columns; send one")
+                raise FeatureValueError(column.name, "appears in two columns; send it only once")
             if self._knows(column.name, None):
                 out[column.name] = _unpacked(column)
         return out
@@ -205,12 +212,12 @@ class _Gathered:
         self._values: list[Any] = [None] * size
 
     def put(self, example: int, arm: str, value: Any) -> None:
-        """Add the value of one example; arm: the field of Value that holds it."""
+        """Store one example's value. `arm` is the oneof field of Value that holds it."""
         self._arms.add(arm)
         self._values[example] = value
 
     def column(self) -> Column:
-        """The column, in the type of its values; values of several types become texts."""
+        """Return the values as a typed column. Mixed types become strings."""
         if self._arms.isdisjoint(_PLURALS):
             if len(self._arms) == 1:
                 return column_of(next(iter(self._arms)), self._values)
@@ -228,7 +235,7 @@ class _Gathered:
 
 
 def _listed(value: Any) -> Sequence[Any]:
-    """What one example has, as several values."""
+    """Return one example's value as a sequence."""
     if value is None:
         return ()
     several: Sequence[Any] | None = getattr(value, "values", None)
@@ -236,12 +243,10 @@ def _listed(value: Any) -> Sequence[Any]:
 
 
 def _values(column: pb.Column) -> tuple[str, Sequence[Any]]:
-    """The type and the values of a packed column."""
+    """Return the type and the values of a packed column."""
     arm = column.WhichOneof("values")
     if arm is None:
-        raise FeatureValueError(
-            column.name, "its column has no values; leave the column out instead"
-        )
+        raise FeatureValueError(column.name, "the column has no values; omit the column instead")
     return _PLURALS[arm], getattr(column, arm).values
 
 

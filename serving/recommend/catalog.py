@@ -1,7 +1,7 @@
-"""The catalog: factors and attributes of all items, laid out to be searched.
+"""The item catalog, which stores the embeddings and attributes of all items in a layout for fast search.
 
-One thread writes while others search, without a lock. A search may meet an item that is half written; it only makes a shortlist,
-of which the replica is asked everything again.
+One thread writes while others search without a lock. A search may see a half-written item, but it only
+produces a shortlist, which is then rechecked against the replica.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Items(NamedTuple):
-    """Items by their place, in whole tiles. is_there: a place may be free. tiles: see serving.kernels.search."""
+    """Item arrays by position, in whole tiles (serving.kernels.search). `is_there` is False if free."""
 
     fids: U64
     is_there: Bool
@@ -32,11 +32,11 @@ class Items(NamedTuple):
     attributes: Mapping[str, F64]
 
     def factors(self, places: I64) -> F32:
-        """float32[n, 1 + dim]."""
+        """Return the bias and embedding of the items at `places`, as float32[n, 1 + dim]."""
         return self.tiles[places // TILE, :, places % TILE]
 
     def best(self, taste: F32, k: int, allowed: Bool) -> I64:
-        """The places of the k best of those allowed, best first: exactly."""
+        """Return the positions of the exact top k allowed items, best first."""
         scores, places = np.full(k, -np.inf, np.float32), np.full(k, -1)
         sums = np.empty(TILE, np.float32)
         best_products(self.tiles.reshape(-1), taste, allowed, sums, scores, places)
@@ -44,13 +44,13 @@ class Items(NamedTuple):
         return places[places >= 0]
 
     def first(self, tiles: int) -> Items:
-        """Views of so many tiles."""
+        """Return views of the first `tiles` tiles."""
         own = slice(tiles * TILE)
         attributes = {name: values[own] for name, values in self.attributes.items()}
         return Items(self.fids[own], self.is_there[own], self.tiles[:tiles], attributes)
 
     def grown(self, tiles: int) -> Items:
-        """The same with room for so many tiles, which takes no memory before it is used."""
+        """Return a copy with capacity for `tiles` tiles. The spare capacity uses no memory until written."""
         found = _no_items(tiles, self.tiles.shape[1], self.attributes)
         old, new = ((*one[:3], *one.attributes.values()) for one in (self, found))
         for before, after in zip(old, new, strict=True):
@@ -69,11 +69,11 @@ def _no_items(tiles: int, width: int, attributes: Collection[str]) -> Items:
 
 
 class Catalog:
-    """items: all places that were ever used, for any thread. An item keeps its place until it is removed."""
+    """The catalog of recommendable items. Any thread may read `items`, where each keeps its position."""
 
     def __init__(self, dim: int, attributes: Collection[str]) -> None:
         self.items = self._room = _no_items(0, 1 + dim, attributes)
-        # By fid, the bits of 1 + its place.
+        # Maps each fid to the bits of its position + 1.
         self._places = TableStore(TableSpec("places", 1, Sgd(), Initializer(), ()), seed=0)
         self._used = 0
         self._free: list[int] = []
@@ -82,11 +82,11 @@ class Catalog:
         return len(self._places)
 
     def places(self, fids: U64) -> I64:
-        """Where items are; -1: nowhere."""
+        """Return the positions of the given items, or -1 for unknown ones."""
         return self._places.read(fids)[0].reshape(-1).view(np.uint32).astype(np.int64) - 1
 
     def put(self, fids: U64, found: ItemFactors) -> I64:
-        """Add or change items, each once; their places."""
+        """Insert or update distinct items, and return their positions."""
         places = self.places(fids)
         new = places < 0
         if count := int(new.sum()):
@@ -102,7 +102,7 @@ class Catalog:
         return places
 
     def remove(self, fids: U64) -> None:
-        """Remove items, each once; one that is not there is no error."""
+        """Remove distinct items, ignoring those that are not in the catalog."""
         places = self.places(fids)
         places = places[places >= 0]
         self.items.is_there[places] = False
@@ -110,11 +110,11 @@ class Catalog:
         self._free += places.tolist()
 
     def rehearse_changes(self) -> None:
-        """Have the kernel compiled by which changes are found, on a table that is small."""
+        """Compile the change-detection kernel by running it on a small table."""
         RowChanges(self._places, 0).since_last()
 
     def _take(self, count: int) -> I64:
-        """Free places, those that were used before first."""
+        """Allocate `count` positions, reusing freed ones first."""
         again = self._free[-count:]
         del self._free[-count:]
         begin, self._used = self._used, self._used + count - len(again)

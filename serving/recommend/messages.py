@@ -1,4 +1,4 @@
-"""What Recommend is asked and answers, in Python and on the wire."""
+"""The Python types and protobuf conversions for Recommend requests and responses."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Between:
-    """A filter for numbers, bounds included; None: there is none on that side."""
+    """A filter for numbers within inclusive bounds. None leaves that side unbounded."""
 
     at_least: float | None = None
     at_most: float | None = None
@@ -32,19 +32,19 @@ class Between:
 
 @dataclass(frozen=True, slots=True)
 class Not:
-    """A filter for all but a value, or several."""
+    """A filter that excludes one value or several."""
 
     values: FeatureValue
 
 
 if TYPE_CHECKING:
-    # By attribute, what items must have: a value, one of several, none of some, or a number within bounds.
+    # Filters by attribute: a value, a list of allowed values, Not(...) or Between(...).
     Where = Mapping[str, FeatureValue | Between | Not]
 
 
 @dataclass(frozen=True, slots=True)
 class Recommendation(Prediction):
-    """A prediction of the best items. items: their ids as texts, best first, as the probabilities are. among: how many the server knows."""
+    """The top items as ID strings, best first, with their predictions. `among` is the catalog size."""
 
     items: tuple[str, ...] = ()
     among: int = 0
@@ -53,9 +53,9 @@ class Recommendation(Prediction):
 def recommend_request(
     context: Mapping[str, FeatureValue], k: int, where: Where, exclude: FeatureValue
 ) -> pb.RecommendRequest:
-    """Raises BadRequestError for what no request can carry."""
+    """Build a Recommend request. Raises BadRequestError for values that cannot be sent."""
     if not 1 <= k < 1 << 32:
-        raise BadRequestError(f"k is {k}; ask for one item or more, and no more than a page shows")
+        raise BadRequestError(f"k is {k}; it must be at least 1 and fit in 32 bits")
     request = pb.RecommendRequest(
         context=named_request(context, []).context, k=k, exclude=texts_of("exclude", exclude)
     )
@@ -72,7 +72,7 @@ def recommend_request(
 def set_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
     """Set the bounds of a filter. Raises FeatureValueError for a bound that is not a number.
 
-    Bounds travel as doubles. A 64-bit integer is rounded outward, and the integers that this admits are excluded one by one.
+    Bounds are doubles, so a 64-bit integer is rounded outward and the extra integers are excluded explicitly.
     """
     for side, given, outward in (("at_least", at_least, -1), ("at_most", at_most, 1)):
         if given is None:
@@ -82,7 +82,7 @@ def set_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
         except OverflowError:
             bound = math.inf if given > 0 else -math.inf
         except (TypeError, ValueError):
-            why = f"its bound {given!r} is not a number; give an integer or a float"
+            why = f"the bound {given!r} is not a number; use an integer or a float"
             raise FeatureValueError(message.feature, why) from None
         if (
             isinstance(given, int | np.integer | Decimal)
@@ -96,13 +96,13 @@ def set_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
 
 
 def texts_of(name: str, values: Any) -> list[str]:
-    """A value, several or none, as a filter has them. Raises FeatureValueError."""
+    """Convert None, a value or several values to filter strings. Raises FeatureValueError."""
     if not isinstance(values, list | tuple | set | frozenset | range | np.ndarray):
         values = () if values is None else (values,)
     try:
         return [(text_of(value) or "").encode().decode() for value in values]
     except (TypeError, UnicodeError) as error:
-        raise FeatureValueError(name, f"{error}; give texts or numbers") from error
+        raise FeatureValueError(name, f"{error}; use strings or numbers") from error
 
 
 def recommendation_of(response: pb.RecommendResponse) -> Recommendation:

@@ -1,4 +1,4 @@
-"""Changeover to another number of shards, made beside the set that is served."""
+"""Switch a replica to a new shard count by loading the new shards while the old ones keep serving."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Between two tries: the leaders of a new set start one after the other.
+# The retry interval. The leaders of a new shard set start one after another.
 _RETRY_S = 0.2
 
 
 class Changeover:
-    """Loads another set of shards in its own thread, and tries again until that succeeds.
+    """A background thread that loads a new set of shards, retrying until it succeeds.
 
-    feed: of the new set. load: reads the set from the feed. take_over: called with the loaded set;
-    if it raises, both steps are repeated.
+    feed: The new set's block feed. load: Reads the set from the feed. take_over: Called with the loaded set.
+        If it raises, both steps are repeated.
     """
 
     def __init__(
@@ -42,14 +42,14 @@ class Changeover:
 
     @property
     def fault(self) -> str | None:
-        """Why the last try failed; None: no try has failed yet."""
+        """The error of the last failed attempt, or None if no attempt has failed."""
         return self._fault
 
     def start(self) -> None:
         self._thread.start()
 
     def cancel(self) -> None:
-        """Give up, without waiting. The new set does not take over, unless that has begun already."""
+        """Cancel without waiting. The new set does not take over unless the switch has already begun."""
         self._cancelled.set()
         self.feed.close(timeout_s=0.0)
 
@@ -69,8 +69,6 @@ class Changeover:
         is_first, self._fault = self._fault is None, f"{type(error).__name__}: {error}"
         shards = self.feed.routing_table.shards
         if not isinstance(error, PsError):
-            logger.error(
-                "cannot change over to %d shard(s) yet; will retry", shards, exc_info=error
-            )
+            logger.error("cannot switch to %d shard(s) yet; will retry", shards, exc_info=error)
         elif is_first:
-            logger.warning("cannot change over to %d shard(s) yet; will retry: %s", shards, error)
+            logger.warning("cannot switch to %d shard(s) yet; will retry: %s", shards, error)

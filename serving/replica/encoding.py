@@ -1,8 +1,8 @@
-"""Encodings of serving weights: fewer bytes a row than in training, decoded as rows are read.
+"""Quantized encodings of serving weights, which save memory and are decoded on each read.
 
-float16 and int8 round to the nearest number they have. q2.13 (McMahan et al. 2013, 4.1) has steps of 2^-13 and rounds
-up or down at random, so that what it adds to a sum of weights is 0 on the average. The draw is a hash of fid, column and
-event time: the same block gives the same row on every replica.
+float16 and int8 round to nearest. q2.13 (McMahan et al. 2013, 4.1) has steps of 2^-13 and rounds
+stochastically, so sums of weights are unbiased. Its randomness is a hash of fid, column and event time, so a
+block gives the same row on every replica.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
 
 class Encoding(Enum):
-    """How the weights of a table are kept for serving: ps.table.spec.ServedAs."""
+    """The storage format of a table's weights in serving; see ps.table.spec.ServedAs."""
 
     FLOAT32 = "float32"
     FLOAT16 = "float16"
@@ -35,11 +35,11 @@ class Encoding(Enum):
 
     @property
     def code(self) -> int:
-        """The number by which kernels know it."""
+        """The number that identifies this encoding in kernels."""
         return _CODES[self]
 
     def words(self, width: int) -> int:
-        """Words of 32 bits that so many weights take."""
+        """Return the number of 32-bit words that `width` encoded weights occupy."""
         if self is Encoding.FLOAT32:
             return width
         if self is Encoding.INT8:
@@ -47,9 +47,9 @@ class Encoding(Enum):
         return -(-width // 2)
 
     def encode(self, weights: F32, fids: U64, last_seen_s: U32) -> U32:
-        """weights float32[n, width] of fids, as uint32[n, words(width)]; NaN stays NaN.
+        """Encode weights (float32[n, width]) as uint32[n, words(width)], preserving NaN.
 
-        What is beyond the largest number of an encoding becomes that: 65,504 in float16, 4 in q2.13.
+        Values out of range are clipped: to ±65,504 in float16, and to ±4 in q2.13.
         """
         if self is Encoding.FLOAT32:
             return np.ascontiguousarray(weights).view(np.uint32)
@@ -80,14 +80,14 @@ _CODES = {
 
 
 def _rounded_up(scales: F32) -> F32:
-    """float32[n], none below 0, as the next numbers whose lower 16 bits are 0; NaN stays NaN."""
+    """Round non-negative float32 values up to bfloat16 precision, preserving NaN."""
     bits = np.where(np.isnan(scales), np.float32(np.nan), scales).view(np.uint32)
     rounded: F32 = ((bits + np.uint32(0xFFFF)) & np.uint32(0xFFFF_0000)).view(np.float32)
     return rounded
 
 
 def _draws(fids: U64, last_seen_s: U32, width: int) -> F64:
-    """Uniform in [0, 1), float64[n, width], by fid, event time and column (SplitMix64)."""
+    """Return uniform float64[n, width] draws in [0, 1), hashed from fid, event time and column."""
     columns = np.arange(1, width + 1, dtype=np.uint64) * _GOLDEN
     mixed = (fids ^ (last_seen_s.astype(np.uint64) * _GOLDEN))[:, None] + columns
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):

@@ -1,7 +1,7 @@
-"""Evidence: how much examples have said of each weight, which a replica keeps beside the weights if the job wants it.
+"""Evidence tables, which record how much training data supports each weight, for uncertainty estimates.
 
-The optimizer's state does not stay in a replica. One number of it does (ps.optimizers.Optimizer.evidence), in a table of its
-own with the same keys, so that only requests that ask for it read it. A row that is missing there reads as 0: nothing is known.
+A replica drops the optimizer state except for this one number (ps.optimizers.Optimizer.evidence). It is in a
+separate table with the same keys, so only requests that need it read it. A missing row reads as 0.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ if TYPE_CHECKING:
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.table.spec import TableSpec
 
-# No table of a job is called so.
+# No table of a job has this suffix.
 _SUFFIX = " (evidence)"
 
 
 def evidence_of(table: str) -> str:
-    """The name of the table with the evidence of another one's rows."""
+    """Return the name of the evidence table for a weight table."""
     return table + _SUFFIX
 
 
 def is_evidence(table: str) -> bool:
-    """Whether a table has evidence of another one's rows."""
+    """Return whether a table name belongs to an evidence table."""
     return table.endswith(_SUFFIX)
 
 
 def keeps_evidence(specs: Sequence[ShardSpec]) -> bool:
-    """Whether replicas of these shards need blocks with the optimizer's state."""
+    """Return whether replicas of these shards need blocks that include the optimizer state."""
     return any(table.serves_evidence for spec in specs for table in spec.tables)
 
 
 def evidence_table(table: TableSpec) -> TableSpec:
-    """Rows of one number, which live as long as those of `table`. The optimizer is that of `table`. Raises SpecError."""
+    """Return the spec of a table's evidence table. Raises SpecError if its optimizer keeps no evidence."""
     if table.optimizer.evidence(np.ones((1, table.state_width), np.float32)) is None:
         raise SpecError(
-            f"table {table.name!r}: {table.optimizer.name} does not keep how much it knows; use kalman, ftrl or adagrad, or "
-            "serve without uncertainty"
+            f"table {table.name!r}: the optimizer {table.optimizer.name} cannot estimate uncertainty; "
+            "use kalman, ftrl or adagrad, or turn off serve.uncertainty"
         )
     return replace(
         table,
@@ -60,7 +60,7 @@ def evidence_table(table: TableSpec) -> TableSpec:
 def with_evidence(
     tables: Mapping[str, TableDelta], uncertain: Mapping[str, TableSpec]
 ) -> dict[str, TableDelta]:
-    """The changes of a block's tables, and what follows from them for the evidence of those in `uncertain`."""
+    """Return a block's table changes, plus the derived evidence changes for the tables in `uncertain`."""
     found = dict(tables)
     for name, spec in uncertain.items():
         rows = tables.get(name)

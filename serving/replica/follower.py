@@ -1,4 +1,4 @@
-"""The follower: a loop that keeps a replica current from a feed of blocks."""
+"""The follower, a loop that keeps a replica up to date from a feed of blocks."""
 
 from __future__ import annotations
 
@@ -25,40 +25,40 @@ class BlockFeed(Protocol):
     """A source of the blocks of all shards, such as ps.net.feed.LeaderFeed."""
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """The next blocks after a cursor, in order, as many as is convenient; empty if there are none.
+        """Return some of the blocks that follow a cursor, in order, or an empty list if there are none.
 
-        Raises BlockGapError if the next one has been trimmed, ForeignBlockError if the shard is at
-        another generation.
+        Raises BlockGapError if the next block has been trimmed, or ForeignBlockError if the shard's
+        generation has changed.
         """
         ...
 
     def base(self, shard: int) -> Block:
-        """A base block of the newest generation."""
+        """Return a base snapshot of the shard's newest generation."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class RetryDelays:
-    """The wait after each failure in a row: first_s, then doubled each time, at most max_s."""
+    """An exponential backoff that starts at first_s and doubles up to max_s."""
 
     first_s: float = 0.05
     max_s: float = 5.0
 
     def after(self, failures: int) -> float:
-        """The wait after this many failures in a row, 1 or more."""
+        """Return the delay after `failures` (at least 1) consecutive failures."""
         # max_s applies long before 2^20 times first_s; a larger power could overflow.
         return float(min(self.max_s, self.first_s * 2 ** min(failures - 1, 20)))
 
 
-# Whoever leads a shard instead is known sooner than after so many tries, about ten seconds.
+# A shard's new leader is normally known within this many attempts, about ten seconds.
 _MOVED_TRIES = 25
 _MOVED_DELAY_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class FollowerStatus:
-    """State of a follower. failures: ever, but for those while a shard changed its leader. failures_in_a_row: 0 if
-    the last round succeeded.
+    """The state of a follower. `failures` is the total, excluding those during leader changes.
+    `failures_in_a_row` is 0 if the last round succeeded.
     """
 
     running: bool
@@ -69,10 +69,9 @@ class FollowerStatus:
 
 
 class Follower:
-    """Applies a feed to a replica, in its own thread or by calls of catch_up().
+    """Applies a feed's blocks to a replica, either in its own thread or through catch_up().
 
-    The thread catches up when woken (a feed calls `wake` on every new block) and every poll_s. It
-    survives any error of the feed or of a block.
+    The thread catches up every poll_s, and whenever the feed calls wake(). It survives all errors.
     """
 
     def __init__(
@@ -84,7 +83,7 @@ class Follower:
         delays: RetryDelays | None = None,
         is_current: Callable[[], bool] = lambda: True,
     ) -> None:
-        """is_current: whether what was applied is all there is; asked until the replica is ready."""
+        """Create a follower. Until the replica is ready, `is_current` is polled to see if it caught up."""
         self._replica = replica
         self._feed = feed
         self._poll_s = poll_s
@@ -108,20 +107,20 @@ class Follower:
         self.stop()
 
     def start(self) -> None:
-        """Start the thread, which catches up at once."""
+        """Start the follower thread, which catches up immediately."""
         if self._thread is not None:
-            raise RuntimeError("this follower was started before; make a new one")
+            raise RuntimeError("this follower has already been started; create a new one")
         self._thread = threading.Thread(target=self._run, name="block-follower", daemon=True)
         self._thread.start()
 
     def wake(self) -> None:
-        """Say that there may be new blocks. Returns at once; several calls in a row count as one."""
+        """Signal that new blocks may be available. Does not block, and repeated calls are coalesced."""
         with self._changed:
             self._woken = True
             self._changed.notify_all()
 
     def stop(self, timeout_s: float = 10.0) -> bool:
-        """Stop after the present block. Returns whether the thread ended within timeout_s."""
+        """Stop after the current block, and return whether the thread ended within timeout_s."""
         with self._changed:
             self._stopping = True
             self._changed.notify_all()
@@ -131,7 +130,7 @@ class Follower:
         return not self._thread.is_alive()
 
     def status(self) -> FollowerStatus:
-        """Whether the thread runs, and what went wrong last."""
+        """Return whether the follower thread is running, with its counters and last error."""
         return FollowerStatus(
             running=self._thread is not None and self._thread.is_alive(),
             bases_read=self._bases_read,
@@ -141,10 +140,10 @@ class Follower:
         )
 
     def catch_up(self) -> int:
-        """Apply all that the feed has now, of every shard. Returns how many blocks were applied.
+        """Apply all available blocks of every shard, and return how many were applied.
 
-        Must not be called while the thread runs. A shard that fails does not delay the others; the
-        first error is raised once all shards were tried.
+        Do not call this while the thread runs. A failing shard does not delay the others; the first error is
+        raised after all shards have been tried.
         """
         applied = 0
         errors: list[Exception] = []
@@ -166,15 +165,15 @@ class Follower:
         return applied
 
     def _log(self, shard: int, error: Exception) -> None:
-        """Log the first error of a series; an unexpected one always, with its traceback."""
-        text = f"shard {shard}: the replica cannot follow; will retry"
+        """Log the first error of a series, and every unexpected error with its traceback."""
+        text = f"shard {shard}: the replica cannot fetch or apply model updates; will retry"
         if not isinstance(error, PsError):
             logger.error(text, exc_info=error)
         elif self._failures_in_a_row == 0 and not self._is_moving(error):
             logger.warning("%s: %s", text, error)
 
     def _advance(self, shard: int) -> int:
-        """Apply one read of a shard's blocks; a base if its next block cannot be had."""
+        """Apply one read of a shard's blocks, or a base snapshot if the next block is unavailable."""
         cursor = self._replica.cursor(shard)
         if cursor is None:
             return self._start_over(shard)
@@ -185,14 +184,14 @@ class Follower:
                     break
                 applied += self._replica.apply(block)
         except (BlockGapError, ForeignBlockError) as error:
-            logger.warning("%s; reading a base block", error)
+            logger.warning("%s; reloading from a base snapshot", error)
             return applied + self._start_over(shard)
         return applied
 
     def _start_over(self, shard: int) -> int:
         applied = self._replica.apply(self._feed.base(shard))
         self._bases_read += 1
-        trim_heap()  # a base takes much, and blocks little
+        trim_heap()  # a base snapshot needs far more memory than later blocks
         return int(applied)
 
     def _run(self) -> None:
@@ -219,7 +218,7 @@ class Follower:
             self._replica.note_news(is_current=went_well and self._is_current())
 
     def _is_moving(self, error: Exception) -> bool:
-        """Whether a shard only has another leader, which the feed is about to learn."""
+        """Return whether the error only means that the shard's leader has just changed."""
         return isinstance(error, NotLeadingError) and self._moved_in_a_row < _MOVED_TRIES
 
     def _wait_for_news(self) -> None:
@@ -228,7 +227,7 @@ class Follower:
             self._woken = False
 
     def _pause(self, seconds: float) -> None:
-        """Wait after an error. A stop cuts the wait short, a new block does not."""
+        """Wait after an error. A stop interrupts the wait, but a new block does not."""
         with self._changed:
             self._changed.wait_for(lambda: self._stopping, seconds)
 
@@ -236,10 +235,10 @@ class Follower:
 def replica_status(
     address: str, replica: Replica, follower: Follower | None, fault: str | None = None
 ) -> ReplicaStatus:
-    """State of a replica for operators.
+    """Return a replica's status for operators.
 
-    follower: keeps it current; None: nothing does yet. fault: reported as the last error, unless
-    the follower has one of its own.
+    follower: The replica's follower, or None if it has none yet. fault: Reported as the last error, unless
+        the follower is failing.
     """
     stats = replica.stats()
     progress = None if follower is None else follower.status()

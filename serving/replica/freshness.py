@@ -1,4 +1,4 @@
-"""Freshness of a replica: the version of each shard, and how stale blocks were on arrival."""
+"""The freshness of a replica: each shard's version, and how stale blocks were on arrival."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ShardVersion:
-    """The last block of one shard that was applied whole.
+    """The version of one shard, identified by the last block that was fully applied.
 
-    event_ts_us: the shard's event clock at that block. sealed_us: wall time of sealing, microseconds; while the job
-    learns history, the event time, since what it has learned is as old as that.
+    event_ts_us: The shard's event clock at that block. sealed_us: The wall time at which it was sealed.
+        During a backfill, this is the event time instead, since the model is effectively that old.
     """
 
     shard: int
@@ -30,7 +30,7 @@ class ShardVersion:
 
     @classmethod
     def of(cls, block: Block) -> Self:
-        """The version of a shard once this block is applied."""
+        """Return the version that a shard has after applying this block."""
         sealed_us = block.sealed_us
         if stage_at(block.positions) == "history":
             sealed_us = min(sealed_us, block.event_ts_us)
@@ -39,10 +39,10 @@ class ShardVersion:
 
 @dataclass(frozen=True, slots=True)
 class ModelVersion:
-    """The model's name in blocks (a fingerprint of the job, for example) and its shards' versions.
+    """A model version: the model's name in blocks (such as a job fingerprint) and its shards' versions.
 
-    shards: in the order of their numbers, without those that have no block yet. A lower bound while
-    blocks are applied: rows of the next block may be visible already.
+    shards: In shard order, omitting those without a block yet. While a block is being applied, the version is
+        a lower bound, because some of its rows may already be visible.
     """
 
     model: str
@@ -50,14 +50,14 @@ class ModelVersion:
 
     @property
     def newest_event_ts_us(self) -> int:
-        """Event time of the newest event learned, by the shard that is furthest behind; 0 without shards.
+        """The event time of the newest event trained on, for the slowest shard, or 0 without shards.
 
-        It stands still while the stream does, whereas staleness_s() tells whether blocks arrive.
+        It stops advancing if the stream pauses, whereas staleness_s() shows whether blocks still arrive.
         """
         return min((shard.event_ts_us for shard in self.shards), default=0)
 
     def staleness_s(self, now_us: int) -> float:
-        """Seconds since the shard that is furthest behind was sealed; 0 without shards."""
+        """Return the seconds since the oldest shard version was sealed, or 0 without shards."""
         if not self.shards:
             return 0.0
         return max(0, now_us - min(shard.sealed_us for shard in self.shards)) / 1e6
@@ -65,7 +65,7 @@ class ModelVersion:
 
 @dataclass(frozen=True, slots=True)
 class StalenessSummary:
-    """Percentiles over the last blocks; None before the first. blocks: how many were recorded."""
+    """Staleness percentiles over recent blocks (None before the first), and the total number of blocks."""
 
     blocks: int
     p50_s: float | None
@@ -74,7 +74,7 @@ class StalenessSummary:
 
 
 class StalenessWindow:
-    """A ring of the staleness of the last `capacity` blocks. Thread-safe."""
+    """A thread-safe ring buffer of the staleness of the last `capacity` blocks."""
 
     def __init__(self, capacity: int = 4_096) -> None:
         self._ring = np.zeros(capacity, dtype=np.float64)
@@ -83,19 +83,19 @@ class StalenessWindow:
         self._lock = threading.Lock()
 
     def record(self, staleness_s: float, shard: int = 0) -> None:
-        """Record one block's staleness, in seconds, in place of the oldest."""
+        """Record one block's staleness in seconds, replacing the oldest value."""
         with self._lock:
             self._by_shard[shard] = staleness_s
             self._ring[self._recorded % len(self._ring)] = staleness_s
             self._recorded += 1
 
     def by_shard(self) -> dict[int, float]:
-        """Of the newest block of each shard, in seconds."""
+        """Return the staleness of each shard's newest block, in seconds."""
         with self._lock:
             return dict(sorted(self._by_shard.items()))
 
     def summary(self) -> StalenessSummary:
-        """Percentiles of the window; `blocks` counts all blocks ever recorded."""
+        """Return the window's staleness percentiles. `blocks` counts all blocks ever recorded."""
         with self._lock:
             seen = self._ring[: self._recorded].copy()
             recorded = self._recorded

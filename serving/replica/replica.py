@@ -1,4 +1,4 @@
-"""The replica: the weights of a model, read by predictors while blocks are applied."""
+"""The replica, which holds a model's weights for predictors to read while blocks are applied."""
 
 from __future__ import annotations
 
@@ -28,16 +28,15 @@ if TYPE_CHECKING:
     from trilith.serving.replica.row_store import StoreFactory
     from trilith.serving.replica.shard_set import Owner
 
-# A leader that has gone is back sooner, or its successor is there.
+# A lost leader or its successor is normally back within this time.
 _NEWS_S = 15.0
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaStats:
-    """Counters, sizes and freshness of a replica.
+    """The counters, size and freshness of a replica.
 
-    staleness_s: of what is served now; None until the replica is ready. staleness: of past blocks
-    when they arrived.
+    staleness_s: The age of the served weights, or None until ready. staleness: Past blocks' age on arrival.
     """
 
     ready: bool
@@ -52,7 +51,7 @@ class ReplicaStats:
 
 @dataclass(frozen=True, slots=True)
 class _Published:
-    """What readers see. Replaced as a whole once a block is applied."""
+    """The state that readers see. It is replaced atomically after each block."""
 
     shards: ShardSet
     dense: Mapping[str, F32]
@@ -61,11 +60,11 @@ class _Published:
 
 
 class Replica:
-    """Tables and dense variables without optimizer state, read while blocks are applied.
+    """A serving copy of a model's tables and dense variables, without optimizer state.
 
-    Rows become visible chunk by chunk; dense variables and the version at the end of each block. A
-    base is loaded beside the shard that is served and replaces it in one step. Any thread may call
-    `apply`, one block at a time; any number of threads may call `read`.
+    Rows become visible in chunks, and dense variables and the version at the end of each block. A base
+    snapshot is loaded alongside the served shard and replaces it atomically. apply() calls are serialized,
+    and any number of threads may call read().
     """
 
     def __init__(
@@ -81,14 +80,13 @@ class Replica:
         prepare: Callable[[Block], Block] = lambda block: block,
         awaits_news: bool = False,
     ) -> None:
-        """An empty replica.
+        """Create an empty replica.
 
-        model: what blocks must be of, as ShardSpec.model. tables: makes the store of each table.
-        owner: fids uint64[n] -> the number of the shard that owns each, integers[n]; needed with
-        several shards. dense: the variables that the model reads; the replica is not ready without
-        them. prepare: makes of each block what is served of it, before anything of it can be read; what it raises,
-        apply() and load() raise, and what is served stays as it is (see serving.replica.served_blocks). awaits_news: whether it is
-        ready only once note_news() lets it.
+        model: The ShardSpec.model that blocks must have. tables: The store factory of each table.
+        owner: Maps fids (uint64[n]) to shard numbers. Required with several shards.
+        dense: The variables needed to be ready. awaits_news: If True, also wait for note_news().
+        prepare: Transforms each block before it is served (serving.replica.served_blocks). Its exceptions
+            propagate from apply() and load() and leave the served model unchanged.
         """
         self.model = model
         self._clock = clock
@@ -102,10 +100,10 @@ class Replica:
         self._ready = threading.Event()
         self._when_ready: list[Callable[[], None]] = []
         self._when_changed: Callable[[ShardSet], None] | None = None
-        # Until then it is whole, and perhaps as old as the last checkpoint.
+        # Until it has caught up, a complete replica may be as old as the last checkpoint.
         self._awaits_news = awaits_news
         self._whole_s: float | None = None
-        # Whether it gets nothing of what is learned, as the coordinator says.
+        # Whether the coordinator is holding back model updates.
         self.is_held = False
         self._published = _Published(
             ShardSet((None,) * shards, dict(tables), owner), {}, ModelVersion(model), ready=False
@@ -117,15 +115,15 @@ class Replica:
 
     @property
     def ready(self) -> bool:
-        """Whether every shard and every dense variable has arrived, and they are current. Never false again once true."""
+        """Whether all shards and dense variables are loaded and current. Once True, it stays True."""
         return self._published.ready
 
     def wait_ready(self, timeout_s: float) -> bool:
-        """Wait for `ready`; False if the time ran out first."""
+        """Wait until the replica is ready. Return False on timeout."""
         return self._ready.wait(timeout_s)
 
     def when_ready(self, callback: Callable[[], None]) -> None:
-        """Call back once, when the replica becomes ready; at once if it is ready now."""
+        """Call `callback` once when the replica becomes ready, or immediately if it already is."""
         with self._applying:
             if not self._published.ready:
                 self._when_ready.append(callback)
@@ -133,9 +131,9 @@ class Replica:
         callback()
 
     def when_changed(self, callback: Callable[[ShardSet], None]) -> None:
-        """Tell one listener of what is served: now, if the replica is ready, and after every change from then on.
+        """Set the single listener that gets the served shards now (if ready) and after every change.
 
-        It is called in the order of the changes, between two blocks, and should return at once.
+        It is called in order, between blocks, and must return quickly.
         """
         with self._applying:
             self._when_changed = callback
@@ -143,8 +141,8 @@ class Replica:
                 callback(self._published.shards)
 
     def note_news(self, *, is_current: bool) -> None:
-        """Whoever keeps it current says whether it has all that leaders have. Without that a whole one is ready after a
-        while: old weights are better than none.
+        """Report whether the replica has caught up with the leaders. A complete replica becomes ready after a
+        timeout regardless, because old weights are better than none.
         """
         with self._applying:
             if self._whole_s is None or not self._awaits_news:
@@ -158,30 +156,30 @@ class Replica:
 
     @property
     def stores(self) -> Mapping[str, StoreFactory]:
-        """What makes the stores of its tables."""
+        """The store factory of each table."""
         return self._published.shards.stores
 
     def readers(self, table: str) -> list[RowReader]:
-        """Where the rows of a table are now, shard by shard."""
+        """Return the current row readers of a table, one per shard."""
         found = (shard.tables.readers[table] for shard in self._published.shards.present())
         return [one for one in found if isinstance(one, RowReader)]
 
     def version(self) -> ModelVersion:
-        """The version of each shard that has one."""
+        """Return the model version, which lists every shard that has received a block."""
         return self._published.version
 
     def cursor(self, shard: int) -> ShardVersion | None:
-        """The last block applied of a shard; None before its first block."""
+        """Return the version of a shard's last applied block, or None before its first block."""
         published = self._published.shards.shards[shard]
         return None if published is None else published.version
 
     def staleness_s(self) -> float | None:
-        """Seconds since the shard that is furthest behind was sealed; None until ready."""
+        """Return the seconds since the oldest shard version was sealed, or None until ready."""
         published = self._published
         return published.version.staleness_s(self._clock.now_us()) if published.ready else None
 
     def staleness_by_shard(self) -> dict[int, float]:
-        """Seconds from reading an example to serving what it taught, of the newest block of each shard."""
+        """Return the seconds from reading an example to serving its update, for each shard's newest block."""
         return self._window.by_shard()
 
     def stats(self) -> ReplicaStats:
@@ -198,12 +196,12 @@ class Replica:
         )
 
     def apply(self, block: Block) -> bool:
-        """Apply a block. Returns False, and changes nothing, if it was applied before.
+        """Apply a block, or return False without any change if it was already applied.
 
-        Raises ForeignBlockError for a block of another model or shard, or an ordinary block of
-        another generation; BlockGapError if blocks between are missing; ShapeError for arrays that
-        do not fit. After the first two, a base of the shard is needed. If the store fails midway
-        (full), the cursor stays, and the block may be applied again.
+        Raises ForeignBlockError for another model, shard or (unless it is a base) generation, and
+        BlockGapError if blocks are missing. Both require a new base snapshot. Raises ShapeError for
+        mismatched arrays. If the store fills up midway, the cursor does not advance and the block can be
+        applied again.
         """
         with self._applying:
             shards = self._published.shards
@@ -231,7 +229,7 @@ class Replica:
         *,
         tables: Mapping[str, StoreFactory] | None = None,
     ) -> None:
-        """Load another set of shards from its bases, then serve it. See load() and switch()."""
+        """Load a new set of shards from base snapshots, then serve it. See load() and switch()."""
         self.switch(self.load(bases, owner, tables=tables))
 
     def load(
@@ -241,19 +239,19 @@ class Replica:
         *,
         tables: Mapping[str, StoreFactory] | None = None,
     ) -> ShardSet:
-        """Load another set of shards beside the one that is served; switch() then serves it.
+        """Load a new set of shards alongside the served one, for switch(). Blocks may be applied meanwhile.
 
-        bases: one for each shard, by number, taken one at a time. owner: as in __init__. tables:
-        makes their stores; None: as those of the set that is served. Blocks may be applied
-        meanwhile. Raises ForeignBlockError, ShapeError; then what is served stays as it is.
+        bases: One base snapshot per shard, in order, consumed lazily. owner: As in __init__().
+        tables: Store factories, by default those of the served set.
+        Raises ForeignBlockError or ShapeError, leaving the served model unchanged.
         """
         stores = self._published.shards.stores if tables is None else dict(tables)
         loaded = load_shards(self.model, map(self._prepare, bases), stores, owner)
-        trim_heap()  # of what reading the bases took
+        trim_heap()  # release the memory used to read the snapshots
         return loaded
 
     def switch(self, shards: ShardSet) -> None:
-        """Serve a loaded set in place of the present one, in one step."""
+        """Atomically replace the served shards with a loaded set."""
         with self._applying:
             self._awaits_news = False
             became_ready = self._publish(shards)
@@ -262,11 +260,11 @@ class Replica:
             callback()
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
-        """Rows by table for fids uint64[n], and all dense variables. Raises NotReadyError, UnknownTableError."""
+        """Read rows by table and all dense variables. Raises NotReadyError or UnknownTableError."""
         published = self._published
         if not published.ready:
             raise NotReadyError(
-                f"the replica of {self.model!r} is still waiting for its first blocks; try again soon"
+                f"the replica of {self.model!r} has not loaded the model yet; try again shortly"
             )
         rows: dict[str, F32] = {}
         unknown: dict[str, int] = {}
@@ -275,7 +273,7 @@ class Replica:
         return ModelWeights(rows, published.dense, unknown, published.version)
 
     def _publish(self, shards: ShardSet) -> list[Callable[[], None]]:
-        """Replace what readers see, in one step. Returns the callbacks due if that made it ready."""
+        """Atomically publish a shard set, and return the callbacks to run if the replica became ready."""
         before = self._published
         present = shards.present()
         held = {key: weights for shard in present for key, weights in shard.dense.items()}

@@ -1,4 +1,4 @@
-"""Replication to a serving replica, from the leaders of however many shards there are."""
+"""Replication from the shard leaders to a serving replica, including changes of the shard count."""
 
 from __future__ import annotations
 
@@ -33,13 +33,12 @@ _DELAYS = RetryDelays(max_s=0.5)
 
 
 class LeaderReplication:
-    """Keeps a replica current from the leaders in the latest routing table.
+    """Keeps a replica up to date from the leaders in the latest routing table.
 
-    If that has another number of shards, the new set is loaded beside the one that is served and
-    replaces it once it is complete; until then the replica follows those of the old leaders that
-    still run. specs: gives the specifications for any number of shards. store: bases are read from
-    here first; None: from the leaders only. checkpoints: what is served while publishing is held
-    comes from there; None: the replica then stays as it is.
+    If the shard count changes, the new set is loaded alongside the served one and then replaces it. Until
+    then, the replica follows the old leaders that still run. specs: Returns the shard specs for any shard
+    count. store: Tried before the leaders for base snapshots. checkpoints: The source of the model served
+    while updates are held; if None, the replica stays unchanged.
     """
 
     def __init__(
@@ -52,8 +51,8 @@ class LeaderReplication:
         look_up: Callable[[], None] = lambda: None,
         selection: Selection | None = None,
     ) -> None:
-        """look_up: asks for a newer routing table; called where a leader says that it is none any more.
-        selection: the part of each block that leaders send; None: all of it.
+        """Set up replication. look_up: Requests a newer routing table when a shard's leader has changed.
+        selection: The part of each block that leaders send (default: all).
         """
         self._selection = selection
         self._look_up = look_up
@@ -62,7 +61,7 @@ class LeaderReplication:
         self._connect = connect
         self._store = store
         self._checkpoints = checkpoints
-        # What it is to serve meanwhile, whether or not it does yet.
+        # The checkpoint to serve while updates are held, whether or not it has loaded yet.
         self._held_at: Cursor | None = None
         self._changing = threading.RLock()
         self._publishing = True
@@ -74,29 +73,28 @@ class LeaderReplication:
 
     @property
     def follower(self) -> Follower | None:
-        """The follower that applies blocks now; None before the first routing table."""
+        """The current follower, or None before the first routing table arrives."""
         return self._follower
 
     @property
     def fault(self) -> str | None:
-        """What is wrong with the source of blocks; None: nothing."""
+        """The current problem with the source of blocks, or None."""
         change, feed = self._change, self._feed
         if change is not None:
-            return change.fault  # those it still follows may have other shards by now
+            return change.fault  # the old leaders may serve other shards by now
         return None if feed is None else next(iter(feed.status().faults.values()), None)
 
     def turn_to(
         self, routing_table: RoutingTable, *, publishing: bool, checkpoint: Cursor | None = None
     ) -> None:
-        """Follow the leaders in this routing table, unless a newer one is known. Returns at once.
+        """Follow the leaders in this routing table, unless a newer one is known. Does not block.
 
-        publishing False: apply no block from now on; and serve the checkpoint, if there is one, whatever
-        was applied since.
+        If `publishing` is False, apply no further blocks, and serve `checkpoint` if one is given.
         """
         with self._changing:
             if self._stopped or not routing_table.shards:
                 return
-            # Before anything is followed anew: that would begin with what is not to be served.
+            # Set this before following new leaders, which would otherwise deliver the held updates.
             self._publishing, self._replica.is_held = publishing, not publishing
             if self._routing_table is None or routing_table.version > self._routing_table.version:
                 self._routing_table = routing_table
@@ -109,7 +107,7 @@ class LeaderReplication:
                     feed.pause()
 
     def stop(self) -> None:
-        """Stop for good. The replica can still be read."""
+        """Stop replication permanently. The replica remains readable."""
         with self._changing:
             self._stopped = True
             change, feed, follower = self._change, self._feed, self._follower
@@ -122,12 +120,12 @@ class LeaderReplication:
             follower.stop()
 
     def _stand_at(self, checkpoint: Cursor | None) -> None:
-        """Serve a checkpoint, loaded beside what is served, until publishing goes on; None: it does."""
+        """Load a checkpoint and serve it until publishing resumes, which None signals."""
         if checkpoint == self._held_at or self._checkpoints is None or self._routing_table is None:
             return
         before, self._held_at = self._held_at, checkpoint
         if before is not None and self._change is not None:
-            self._change.cancel()  # it was not loaded in time
+            self._change.cancel()  # the earlier checkpoint has not finished loading
             self._change = None
             if self._feed is not None:
                 self._feed.turn_to(self._routing_table)
@@ -191,11 +189,11 @@ class LeaderReplication:
         return self._replica.load(bases, owner_of(shards), tables=tables)
 
     def _take_over(self, change: Changeover, shards: ShardSet) -> None:
-        """Serve another set of shards, and follow its leaders:
+        """Switch to a new set of shards and follow its leaders:
 
-        1. stop to follow the old leaders, so that none of their blocks reaches the new set
-        2. switch to the new set, in one step
-        3. follow the new leaders from the bases of the set
+        1. stop following the old leaders, so that none of their blocks reaches the new set
+        2. switch to the new set atomically
+        3. follow the new leaders from the set's base snapshots
         """
         with self._changing:
             if self._stopped or self._change is not change:

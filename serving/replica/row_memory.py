@@ -1,4 +1,4 @@
-"""Memory for the rows of one table: reserved once, paid for as it is used, and open to other processes if asked."""
+"""The memory for one table's rows: reserved up front, committed on use, and optionally shared."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ if TYPE_CHECKING:
 _HUGE_PAGE_BYTES = 2 << 20
 _WORD_BYTES = 4
 _ENTRY_BYTES = 8
-# Share of the entries in use at which the index grows. Rows that come late find their home lines full, and they are often
-# those that are read most: at 7 of 8, reading 735 rows took 1.4 times as long.
+# The load factor at which the index grows. Late rows overflow their home lines and are often the most read.
+# At 7/8, reading 735 rows took 1.4 times as long.
 _FULL = 3 / 4
 _LEAST_LINES = 2
 _numbers = itertools.count()
 
 
 def lines_for(rows: int) -> int:
-    """Lines of an index that takes so many rows without growing."""
+    """Return the number of index lines needed to hold `rows` rows without growing."""
     return max(_LEAST_LINES, int(rows / (_FULL * PLACES)) + 1)
 
 
 def most_used(lines: int) -> int:
-    """Entries that may be in use in so many lines."""
+    """Return the maximum number of used entries in an index with `lines` lines."""
     return int(lines * PLACES * _FULL)
 
 
 @dataclass(frozen=True, slots=True)
 class _Areas:
-    """Bytes of the three areas of a table's memory, one behind the other, each of whole huge pages."""
+    """The sizes in bytes of a table's three consecutive memory areas, each in whole huge pages."""
 
     header: int
     index: int
@@ -49,9 +49,9 @@ class _Areas:
 
     @classmethod
     def of(cls, capacity_rows: int, stride: int) -> Self:
-        """For so many rows. Growing leaves room, so an area of the index has twice the lines it needs."""
+        """Compute the sizes for a capacity. Each index area gets twice the lines needed, for growth."""
         index = 2 * _whole_pages(2 * lines_for(capacity_rows) * PLACES * _ENTRY_BYTES)
-        # One slot has number 0, which is none; one more is written before another is free.
+        # Slot 0 means none, and an update writes one extra slot before it frees the old one.
         rows = _whole_pages((capacity_rows + 2) * stride * _WORD_BYTES)
         return cls(_HUGE_PAGE_BYTES, index, rows)
 
@@ -61,10 +61,10 @@ class _Areas:
 
 
 class RowMemory:
-    """The arrays of one table, and the mapping beneath them.
+    """The arrays of one table and their memory mapping.
 
-    fd: of the file in memory that other processes may map; None: this process alone has it. number: no other memory of
-    this process has or had it.
+    fd: The in-memory file that other processes can map, or None if the memory is private.
+    number: An ID that is never reused within this process.
     """
 
     def __init__(self, whole: U8, areas: _Areas, fd: int | None) -> None:
@@ -82,22 +82,22 @@ class RowMemory:
         )
 
     def __del__(self) -> None:
-        """Close the file; what others have mapped stays with them."""
+        """Close the file. Other processes keep their mappings."""
         if self.fd is not None:
             os.close(self.fd)
             self.fd = None
 
     @classmethod
     def private(cls, capacity_rows: int, stride: int) -> Self:
-        """Zeroed memory of this process. Raises SpecError where there are not so many addresses."""
+        """Reserve zeroed private memory. Raises SpecError if there is not enough address space."""
         areas = _Areas.of(capacity_rows, stride)
         return cls(reserve(areas.total), areas, None)
 
     @classmethod
     def shared(cls, capacity_rows: int, stride: int) -> Self:
-        """Zeroed memory that other processes can attach. Raises SpecError."""
+        """Reserve zeroed memory that other processes can attach to. Raises SpecError."""
         areas = _Areas.of(capacity_rows, stride)
-        # No name, so nothing is left behind however the processes end; and no limit of /dev/shm.
+        # A memfd has no name, so a crash leaves nothing behind, and the /dev/shm limit does not apply.
         fd = os.memfd_create("trilith-rows", os.MFD_CLOEXEC)
         try:
             os.ftruncate(fd, areas.total)
@@ -108,16 +108,16 @@ class RowMemory:
 
     @classmethod
     def attached(cls, fd: int, capacity_rows: int, stride: int) -> Self:
-        """Another process's shared memory, to be read only. fd: stays the caller's. Raises SpecError."""
+        """Map another process's shared memory read-only. The caller keeps `fd`. Raises SpecError."""
         areas = _Areas.of(capacity_rows, stride)
-        # Kernels know one type of array; a write to these would end the process.
+        # Kernels are compiled only for writable arrays, but an actual write would crash the process.
         return cls(for_kernel(_mapped(fd, areas.total, mmap.PROT_READ)), areas, None)
 
     def discard(self, area: int) -> None:
-        """Give the memory of one area of the index back; it reads as zeros from then on."""
+        """Release the memory of one index area, which then reads as zeros."""
         entries = self.arrays.entries
         half = entries.nbytes // 2
-        # Shared memory is given back by a hole in its file, memory of our own by forgetting it.
+        # Shared memory is released by punching a hole in its file, and private memory by discarding it.
         advice = mmap.MADV_DONTNEED if self.fd is None else mmap.MADV_REMOVE
         begin = entries.ctypes.data + area * half
         madvise = ctypes.CDLL(None, use_errno=True).madvise

@@ -1,4 +1,4 @@
-"""The set of shards that a replica reads from: what each holds, and which one owns a fid."""
+"""The set of shards that a replica reads from, and the mapping of feature IDs to shards."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.serving.replica.row_store import StoreFactory
 
-    # fids uint64[n] -> the number of the shard that owns each, integers[n].
+    # Maps fids (uint64[n]) to the numbers of the shards that own them.
     Owner = Callable[[U64], npt.NDArray[np.integer[Any]]]
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaShard:
-    """One shard as of its last whole block. version and dense always belong to the same block.
+    """One shard as of its last complete block. `version` and `dense` always come from the same block.
 
-    tables: ShardTables, where blocks are applied in this process.
+    tables: A ShardTables object if this process applies the blocks.
     """
 
     tables: TableReaders
@@ -40,10 +40,10 @@ class ReplicaShard:
 
 @dataclass(frozen=True, slots=True)
 class ShardSet:
-    """The shards by number; None for a shard that has no block yet. Never changed, only replaced.
+    """An immutable tuple of shards by number, with None for a shard that has no block yet.
 
-    stores: make the empty tables of a shard. owner: None is allowed for a single shard only, else
-    ValueError is raised.
+    stores: Factories for a shard's empty tables. owner: Required with several shards, or ValueError is
+        raised.
     """
 
     shards: tuple[ReplicaShard | None, ...]
@@ -52,23 +52,23 @@ class ShardSet:
 
     def __post_init__(self) -> None:
         if len(self.shards) > 1 and self.owner is None:
-            raise ValueError("a replica of several shards needs to know the owner of a fid")
+            raise ValueError("a replica with several shards needs an `owner` function")
 
     def __len__(self) -> int:
         return len(self.shards)
 
     def present(self) -> list[ReplicaShard]:
-        """The shards that have a block."""
+        """Return the shards that have received a block."""
         return [shard for shard in self.shards if shard is not None]
 
     def awaits(self, block: Block, model: str) -> bool:
-        """Whether to apply a block of `model` (True) or to ignore it (False).
+        """Return True if a block should be applied, or False if it was already applied.
 
-        Raises ForeignBlockError or BlockGapError if it fits neither way; see Replica.apply.
+        Raises ForeignBlockError or BlockGapError if it does not fit; see Replica.apply().
         """
         where = f"shard {block.shard}, epoch {block.epoch}"
         if block.model != model:
-            raise ForeignBlockError(f"{where}: of model {block.model!r}, not {model!r}")
+            raise ForeignBlockError(f"{where}: belongs to model {block.model!r}, not {model!r}")
         if not 0 <= block.shard < len(self):
             raise ForeignBlockError(f"{where}: this replica has shards 0 to {len(self) - 1}")
         current = self.shards[block.shard]
@@ -87,18 +87,17 @@ class ShardSet:
             return True
         if same:
             raise BlockGapError(block.shard, cursor.epoch + 1, block.follows.epoch + 1)
-        # A restored shard may be older than what is served: only its base says what it holds.
+        # A restored shard may be older than the served one, so only its base snapshot is reliable.
         raise ForeignBlockError(
-            f"{where}: of generation {block.generation}, the replica is at {cursor.generation}; "
-            "start again from a base block of the newest generation"
+            f"{where}: the block has generation {block.generation}, but the replica is at "
+            f"{cursor.generation}; reload from a base snapshot of the newest generation"
         )
 
     def apply(self, block: Block) -> ShardSet:
-        """Apply a block to its shard. Returns the set that replaces this one.
+        """Apply a block to its shard, and return the updated set. Raises like ShardTables.apply().
 
-        The rows of an ordinary block go into the shard's own tables, where readers see them at
-        once; those of a base, or of a first block, go into new tables. Raises as ShardTables.apply
-        does.
+        An ordinary block updates the shard's tables in place, where readers see it at once. A base snapshot
+        or a first block goes into new tables.
         """
         current = self.shards[block.shard]
         dense: dict[str, F32]
@@ -107,7 +106,7 @@ class ShardSet:
         elif isinstance(current.tables, ShardTables):
             tables, dense = current.tables, dict(current.dense)
         else:
-            raise TypeError("blocks are applied by the process that has the rows")
+            raise TypeError("only the process that owns the rows can apply blocks")
         tables.apply(block)
         dense.update(_dense_of(block))
         shard = ReplicaShard(tables, dense, ShardVersion.of(block))
@@ -115,9 +114,9 @@ class ShardSet:
         return replace(self, shards=(*before, shard, *rest))
 
     def read(self, table: str, fids: U64) -> tuple[F32, int]:
-        """Rows of one table: fids uint64[n] -> (float32[n, width], how many were missing).
+        """Return one table's rows for `fids` as float32[n, width], and the number of missing rows.
 
-        Raises UnknownTableError; NotReadyError for a shard that has no block yet.
+        Raises UnknownTableError, or NotReadyError if a shard has no block yet.
         """
         if table not in self.stores:
             raise UnknownTableError(table, sorted(self.stores))
@@ -149,10 +148,10 @@ def load_shards(
     stores: Mapping[str, StoreFactory],
     owner: Owner | None,
 ) -> ShardSet:
-    """A whole set of shards from its base blocks, given in the order of the shards' numbers.
+    """Load a complete set of shards from their base snapshots, given in shard order.
 
-    Each base is released before the next one is read, as bases may be large. Raises
-    ForeignBlockError for a block that is not the base of its shard and model, ShapeError.
+    Each snapshot is released before the next is read, since they can be large. Raises ShapeError, or
+    ForeignBlockError for a block that is not the expected snapshot.
     """
     shards = []
     for number, base in enumerate(bases):
@@ -169,16 +168,16 @@ def load_shards(
 
 
 def _dense_of(block: Block) -> dict[str, F32]:
-    """The dense variables of a block, copied.
+    """Return copies of a block's dense variables.
 
-    Those of a decoded block are views of its bytes: all of its rows would stay in memory for as long as a variable does
-    not change, and there are some that never do.
+    In a decoded block they are views, which would keep the whole block in memory until every variable has
+    changed. Some never do.
     """
     return {name: delta.weights.copy() for name, delta in block.dense.items()}
 
 
 def owner_of(shards: int) -> Callable[[U64], I64]:
-    """The owner of fids when buckets are spread evenly: fids uint64[n] -> shard numbers int64[n]."""
+    """Return a function that maps fids to shard numbers (int64[n]) when buckets are spread evenly."""
     shard_map = even_shard_map(shards)
 
     def owner(fids: U64) -> I64:

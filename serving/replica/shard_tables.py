@@ -1,4 +1,4 @@
-"""Tables of one shard inside a replica: blocks go in while rows are read."""
+"""The tables of one shard in a replica, which apply blocks while rows are being read."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ if TYPE_CHECKING:
     from trilith.serving.replica.row_store import RowReader, RowStore, StoreFactory
 
 _MICROSECONDS = 1_000_000
-# Weights that are encoded at a time, so that a base takes little memory beside its own. After each chunk the thread waits
-# for the interpreter's lock. Benchmark: benchmarks.staleness, log_half_p50_s.
+# Weights encoded per chunk, which bounds the extra memory for a base snapshot. The thread must reacquire the
+# GIL after each chunk. Benchmark: benchmarks.staleness, log_half_p50_s.
 _CHUNK_WEIGHTS = 1 << 20
 
 
 class TableReaders:
-    """The tables of one shard, for any number of threads to read."""
+    """A thread-safe, read-only view of one shard's tables."""
 
     def __init__(self, readers: Mapping[str, RowReader | RowStore]) -> None:
         self.readers = readers
 
     def rows(self) -> int:
-        """Rows in all tables of the model."""
+        """Return the total number of rows, excluding evidence tables."""
         return sum(len(reader) for name, reader in self.readers.items() if not is_evidence(name))
 
     def read(self, table: str, fids: U64) -> tuple[F32, int]:
-        """Rows of one table: fids uint64[n] -> (float32[n, width], how many were missing)."""
+        """Return one table's rows for `fids` as float32[n, width], and the number of missing rows."""
         return self.readers[table].read(fids)
 
 
@@ -45,10 +45,9 @@ class ShardTables(TableReaders):
         super().__init__(self._stores)
 
     def apply(self, block: Block) -> None:
-        """Check a block, then write its rows and set event time to its own.
+        """Validate a block, write its rows, and set the event clock to the block's.
 
-        Raises ForeignBlockError for a table that is not here, ShapeError for arrays that do not
-        fit; then nothing has changed.
+        Raises ForeignBlockError for an unknown table or ShapeError for mismatched arrays, changing nothing.
         """
         self._check(block)
         for table, delta in block.tables.items():
@@ -56,11 +55,11 @@ class ShardTables(TableReaders):
         self.advance(block.event_ts_us)
 
     def write(self, table: str, delta: TableDelta) -> None:
-        """Write one table's delta; a reader sees each row before or after, never between."""
+        """Write one table's changes. Readers see each row either before or after its change."""
         store = self._stores[table]
         removed = delta.removed
         if len(removed) and len(delta.fids):
-            # A row that was removed and came back is overwritten in place: no reader misses it.
+            # Overwrite a removed and re-created row in place, so that no reader misses it.
             removed = removed[~np.isin(removed, delta.fids)]
         store.remove(removed)
         if len(store) == 0:
@@ -71,7 +70,7 @@ class ShardTables(TableReaders):
             store.upsert(delta.fids[chunk], delta.weights[chunk], delta.last_seen_s[chunk])
 
     def advance(self, event_ts_us: int) -> None:
-        """Set event time to a block's, after its rows: rows that it saw again must not expire."""
+        """Set the event clock. Call this after writing a block's rows, so refreshed rows never expire."""
         for store in self._stores.values():
             store.set_clock(event_ts_us // _MICROSECONDS)
 
@@ -81,8 +80,8 @@ class ShardTables(TableReaders):
             if store is None:
                 known = ", ".join(sorted(self._stores)) or "none"
                 raise ForeignBlockError(
-                    f"shard {block.shard}, epoch {block.epoch}: table {table!r} is not one of this "
-                    f"replica's ({known}); serve the job that the shards train"
+                    f"shard {block.shard}, epoch {block.epoch}: this replica has no table {table!r} (it "
+                    f"has {known}); serve the same job that the shards train"
                 )
             wanted = (len(delta.fids), store.width)
             if delta.weights.shape != wanted or delta.weights.dtype != np.float32:

@@ -1,4 +1,4 @@
-"""Replication from the store of another job: its checkpoints, a moment after each is made."""
+"""Replication from another job's checkpoint store, shortly after each checkpoint is written."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# How often the store is asked for a newer checkpoint.
+# How often the store is polled for a newer checkpoint.
 _POLL_S = 1.0
 _DELAYS = RetryDelays(first_s=0.5, max_s=10.0)
 
 
 class StoreReplication:
-    """Keeps a replica current from a store that another job writes. Reads only, and needs no lease.
+    """Keeps a replica up to date from a store that another job writes. It is read-only and needs no lease.
 
-    stored: blocks of the replica's model, without the optimizer's state.
+    stored: The blocks of the replica's model, without optimizer state.
     """
 
     def __init__(self, replica: Replica, stored: StoredBlocks, *, poll_s: float = _POLL_S) -> None:
@@ -40,30 +40,30 @@ class StoreReplication:
 
     @property
     def fault(self) -> str | None:
-        """Why the last try failed; None: it did not."""
+        """The error of the last attempt, or None if it succeeded."""
         return self._fault
 
     def start(self) -> None:
-        """Start the thread, which catches up at once."""
+        """Start the replication thread, which catches up immediately."""
         self._thread.start()
 
     def stop(self, timeout_s: float = 10.0) -> None:
-        """Stop after the present block. The replica can still be read."""
+        """Stop after the current block. The replica remains readable."""
         self._stopped.set()
         self._follower.stop()
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
 
     def catch_up(self) -> None:
-        """Apply all that the store has now. Raises PsError.
+        """Apply everything that the store currently has. Raises PsError.
 
-        Another number of shards is loaded beside the present one, and replaces it once it is whole.
+        If the shard count has changed, the new set is loaded alongside the old one and then replaces it.
         """
         shards = self._stored.shards()
         if shards is None:
             raise NoCheckpointError(
-                "its store has no checkpoint of this model: the job has made none yet, or has learned other features since; "
-                "if so, remove the model and add it again"
+                "the store has no checkpoint of this model. Either the job has not written one yet, or "
+                "its features have changed; in that case, remove the model and add it again"
             )
         if shards != self._replica.shards:
             feed = _StoreFeed(self._replica, self._stored, shards)
@@ -78,7 +78,7 @@ class StoreReplication:
             except Exception as error:
                 failures += 1
                 if not isinstance(error, PsError):
-                    logger.exception("a model cannot be followed; will retry")
+                    logger.exception("cannot update a model from its store; will retry")
                 self._fault = str(error) if isinstance(error, PsError) else repr(error)
                 self._stopped.wait(_DELAYS.after(failures))
             else:
@@ -87,7 +87,7 @@ class StoreReplication:
 
 
 class _StoreFeed:
-    """See serving.replica.follower.BlockFeed. shards: of the set that is read; None: as many as the replica has."""
+    """A BlockFeed over a checkpoint store. `shards` defaults to the replica's shard count."""
 
     def __init__(self, replica: Replica, stored: StoredBlocks, shards: int | None = None) -> None:
         self._replica = replica
@@ -95,7 +95,7 @@ class _StoreFeed:
         self._shards = shards
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Where the store does not lead on from there, but is newer: its base."""
+        """Return the next blocks, or a newer base snapshot if the store does not continue from the cursor."""
         at = Cursor(after_epoch, generation)
         blocks = self._stored.read(shard, self._replica.shards, at)
         if blocks:
@@ -104,8 +104,8 @@ class _StoreFeed:
         return [] if base is None else [base]
 
     def base(self, shard: int) -> Block:
-        """Raises NoCheckpointError."""
+        """Return the shard's newest base snapshot. Raises NoCheckpointError if there is none."""
         found = self._stored.base(shard, self._shards or self._replica.shards)
         if found is None:
-            raise NoCheckpointError(f"its store has no whole checkpoint of shard {shard} now")
+            raise NoCheckpointError(f"the store has no complete checkpoint of shard {shard}")
         return found

@@ -1,4 +1,4 @@
-"""The weights that a prediction is made with, and where they are read."""
+"""The weights for a prediction, and the interface for reading them."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 class ModelWeights(NamedTuple):
     """The weights for one forward pass.
 
-    rows: by table, float32[n, width], aligned with the fids asked for. dense: by name, all of one
-    version and never changed. unknown: by table, how many of the fids have no row.
+    rows: float32[n, width] by table, aligned with the requested fids. unknown: Missing rows by table.
+    dense: Immutable dense variables by name, all from one version.
     """
 
     rows: Mapping[str, F32]
@@ -25,12 +25,12 @@ class ModelWeights(NamedTuple):
 
 
 class WeightSource(Protocol):
-    """Where a predictor reads: a replica, or one whose rows are held by others too (serving.sharded.other_parts)."""
+    """A predictor's source of weights: a replica, possibly with remote parts (serving.sharded.other_parts)."""
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
-        """Raises PartAwayError or PartBusyError where others do not answer."""
+        """Read the weights of `fids`. Raises PartAwayError or PartBusyError if a remote part fails."""
         ...
 
     def when_ready(self, callback: Callable[[], None]) -> None:
-        """Call back when there is a whole model to read; again, where that raises PartAwayError or PartBusyError."""
+        """Call `callback` once the model is complete, and again if it raises PartAwayError or PartBusyError."""
         ...

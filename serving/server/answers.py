@@ -1,4 +1,4 @@
-"""What one model answers, whoever carries request and answer: every error has a code, and every call is counted."""
+"""Transport-independent request handling for one model, with status codes and request metrics."""
 
 from __future__ import annotations
 
@@ -49,22 +49,20 @@ logger = logging.getLogger(__name__)
 _Answer = TypeVar("_Answer")
 _Given = TypeVarTuple("_Given")
 
-# A caller without a deadline waits at most this long for its turn.
+# The longest time that a request without a deadline waits for the compute lock.
 _LONGEST_WAIT_S = 60.0
-# And so long for a catalog that is being read; then it asks another server.
+# How long a request waits for the item catalog to load before the client must try another server.
 _LOADING_S = 0.25
 _LONGEST_LOAD_S = 600.0
 
-# That are computed or wait: each has a thread.
+# The limit on running plus waiting explanations, each of which occupies a thread.
 MOST_EXPLANATIONS = 64
 
 
 class ModelAnswers:
-    """Answers from a predictor. Thread-safe.
+    """The thread-safe request handlers of one model. Failures raise ServingError with a status `code`.
 
-    Raises ServingError for whatever is not answered: its `code` says of which kind it is, its text what to do.
-
-    never_waits: whether predictions only compute, one at a time: they ask no other server, and compute no column by a function.
+    never_waits: True if predictions run one at a time and never call other servers or user functions.
     """
 
     def __init__(
@@ -80,8 +78,8 @@ class ModelAnswers:
         turns: Turns | None = None,
         recommend: RecommendSettings | None = None,
     ) -> None:
-        """new_id: makes the ids under which faults are logged. impressions: gets what was shown. turns: of another model of
-        the same server, which computes in turn with this one. recommend: how items are searched, if the model has any; None: by default.
+        """Create the handlers. new_id: Generates incident and request IDs. impressions: Logs shown items.
+        turns: A compute lock shared with the server's other models. recommend: Retrieval settings.
         """
         self._predictor = predictor
         self._metrics = metrics
@@ -96,8 +94,8 @@ class ModelAnswers:
         self._write = AnswerWriter()
         self._new_id = new_id
         self._impressions = impressions
-        # Threads that compute at once pass the interpreter's lock back and forth at every kernel;
-        # one after the other, they answer sooner.
+        # Concurrent threads would pass the GIL back and forth at every kernel, so running them one at a time
+        # gives lower latency.
         self.turns: Turns = turns or (
             threading.Lock()
             if parallel_predictions == 1
@@ -109,8 +107,8 @@ class ModelAnswers:
             and not predictor.spec.computed
         )
         self._served = repr(predictor.name)
-        self._answers: Counter | None = None  # a single model answers everything
-        # An explanation takes as long as dozens of predictions, which do not wait for it.
+        self._answers: Counter | None = None  # not counted while there is only one model
+        # An explanation takes as long as dozens of predictions, so it has a separate lock.
         self._explaining = threading.Lock()
         self._explanations = threading.BoundedSemaphore(MOST_EXPLANATIONS)
         self.recommender: Recommender | None = None
@@ -120,14 +118,14 @@ class ModelAnswers:
             )
 
     def open(self, *, wait: bool = False) -> None:
-        """Begin what goes on beside requests. The replica must be ready. wait: until it can recommend; raises NotReadyError."""
+        """Start background work once the replica is ready. With `wait`, block until retrieval works."""
         if self.recommender is not None:
             self.recommender.start()
             if wait:
                 self.recommender.wait_loaded(_LONGEST_LOAD_S)
 
     def close(self) -> None:
-        """End it."""
+        """Stop the background work that open() started."""
         if self.recommender is not None:
             self.recommender.close()
 
@@ -137,26 +135,26 @@ class ModelAnswers:
 
     @property
     def replica(self) -> Replica:
-        """That has its weights."""
+        """The replica that holds the model's weights."""
         return self._predictor.replica
 
     @property
     def fingerprint(self) -> str:
-        """The replica's name for the model, which changes with its features; requests may insist on that one."""
+        """The model's fingerprint, which changes with its features. Requests may use it as the model name."""
         return self._predictor.replica.model
 
     def stand_beside(self, models: Collection[ModelAnswers]) -> None:
-        """Say which models a server has, this one among them: it takes requests that carry their columns as well."""
+        """Register all of the server's models, so that this one also accepts the others' request columns."""
         columns = {name for one in models for name in (*one._rules.fields, *one._rules.also)}  # noqa: SLF001  # of this class
         self._rules = replace(self._rules, also=frozenset(columns - self._rules.fields.keys()))
         self._served = ", ".join(repr(one.name) for one in models)
         self._answers = self._metrics.answers.labels(self.name) if len(models) > 1 else None
 
     def rehearse(self, *, once: bool = False) -> None:
-        """Predict in each way, so that no user waits for the compiler. The replica must be ready.
+        """Warm up every prediction path so that no request waits for compilation. Needs a ready replica.
 
-        once: in one way, where this process has the code of all (see serving.multiprocess.answering.rehearse), to see whether the model
-        can. Raises as Predictor.predict does.
+        once: Only check one path, because this process already has the compiled code.
+        Raises the same errors as Predictor.predict().
         """
         if once and self._rehearse_directly(1):
             return
@@ -166,7 +164,7 @@ class ModelAnswers:
             self.recommender.rehearse()
 
     def _rehearse_directly(self, most: int | None = None) -> bool:
-        """Predict the direct way; whether there is one."""
+        """Warm up the fast path, and return whether it produced a prediction."""
         if self._direct is None:
             return False
         found = None
@@ -177,25 +175,25 @@ class ModelAnswers:
         return found is not None
 
     def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
-        """The request of a call to Predict. Raises protobuf's DecodeError."""
+        """Decode the body of a Predict request. Raises protobuf's DecodeError."""
         if self._direct is None:
             return decoded(pb.PredictRequest, body)
         return self._direct.decode(body)
 
     def predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
-        """The probability of each candidate: the bytes of a PredictResponse. request: of decode()."""
+        """Score the candidates of a request from decode(), and return a serialized PredictResponse."""
         return self._counted("Predict", self._predict, request, caller)
 
     def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
-        """What each feature adds to the logit of the only candidate."""
+        """Return each feature's contribution to the logit of the request's candidate."""
         return self._counted("Explain", self._explain, request, caller)
 
     def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
-        """The best of all items."""
+        """Return the top-k items for the request's context."""
         return self._counted("Recommend", self._recommend, request, caller)
 
     def describe(self, asked: str = "") -> pb.GetModelResponse:
-        """What is served. asked: the model that is meant; "": whichever this is."""
+        """Describe the served model. If `asked` is not empty, it must name this model."""
         return self._counted("GetModel", self._describe, asked)
 
     def _predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
@@ -206,7 +204,7 @@ class ModelAnswers:
             if found is None:
                 query = self._query(request)
                 if isinstance(request, pb.PredictRequest) and request.HasField("explore"):
-                    # Chance goes by the id: whoever sends it again gets the same answer.
+                    # The request ID seeds the random choice, so a retry gets the same response.
                     request_id = request_id or self._new_id()
                     explore = explore_of(request.explore)
                     found = self._predictor.explore(query, explore, request_id)
@@ -222,11 +220,11 @@ class ModelAnswers:
         return self._write(found, request_id)
 
     def _predict_directly(self, request: WireRequest | pb.PredictRequest) -> Prediction | None:
-        """The prediction, where there is a direct way to it."""
+        """Predict on the fast path, or return None if the request needs the general path."""
         if self._direct is None or not isinstance(request, WireRequest):
             return None
         if self._impressions is not None:
-            return None  # they have the columns of the query
+            return None  # impressions need the query's columns
         event_ts_us = request.event_ts_us
         event_ts_us = self._clock.now_us() if event_ts_us is None else event_ts_us
         features = self._direct.features(request, event_ts_us)
@@ -240,8 +238,8 @@ class ModelAnswers:
         self._check_model(request.model)
         if self.recommender is None:
             raise BadRequestError(
-                f"model {self.name!r} keeps no items; add serve: {{recommend: {{item: FEATURE}}}} to its job file, or send candidates "
-                "to Predict"
+                f"model {self.name!r} is not configured for recommendations; add serve: "
+                f"{{recommend: {{item: FEATURE}}}} to its job file, or send candidates to Predict"
             )
         self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
         asked = pb.PredictRequest(
@@ -265,7 +263,9 @@ class ModelAnswers:
 
     def _explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         if not self._explanations.acquire(blocking=False):
-            raise ExplainBusyError("this server explains as much as it can; try again in a moment")
+            raise ExplainBusyError(
+                "too many Explain requests are in flight on this server; try again shortly"
+            )
         try:
             self._take_turn(request.model, caller, self._explaining)
             try:
@@ -277,7 +277,7 @@ class ModelAnswers:
         return explain_response_of(found, request.request_id)
 
     def _take_turn(self, model: str, caller: Caller, turns: Turns) -> None:
-        """Wait for a turn to compute, which whoever asks for it then releases. model: as the request has it."""
+        """Check the requested model name and acquire the compute lock, which the caller must release."""
         _check_waits(caller)
         self._check_model(model)
         if turns.acquire(blocking=False):
@@ -309,7 +309,7 @@ class ModelAnswers:
             raise WrongModelError(asked, self._served)
 
     def _counted(self, method: str, work: Callable[[*_Given], _Answer], *given: *_Given) -> _Answer:
-        """Do the work, and count the call. What nobody has foreseen is in the log, and the caller gets its number."""
+        """Run a handler and record its metrics. Unexpected errors are logged and raised as IncidentError."""
         began, code = self._clock.monotonic_s(), "OK"
         try:
             return work(*given)
@@ -336,12 +336,12 @@ def _feature_message(field: InputField) -> pb.Feature:
 
 
 def _check_waits(caller: Caller) -> None:
-    """Raise TooLateError where nobody waits for the answer."""
+    """Raise TooLateError if the client is no longer waiting for the response."""
     if not caller.is_active():
         raise TooLateError
 
 
 def _time_left_s(caller: Caller) -> float:
-    """How long a call may wait for its turn to compute."""
+    """Return how long a request may wait for the compute lock."""
     left = caller.time_remaining()
     return _LONGEST_WAIT_S if left is None else min(max(left, 0.0), _LONGEST_WAIT_S)

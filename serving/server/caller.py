@@ -9,9 +9,9 @@ class Caller(Protocol):
     """A client that waits for a response. A grpc.ServicerContext is one."""
 
     def is_active(self) -> bool:
-        """Return whether it is still connected and its deadline has not passed."""
+        """Return whether the client is still connected and its deadline has not passed."""
         ...
 
     def time_remaining(self) -> float | None:
-        """Return the seconds until its deadline, or None if it has none."""
+        """Return the seconds until the request's deadline, or None if it has none."""
         ...

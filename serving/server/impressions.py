@@ -1,6 +1,6 @@
-"""Impressions: what was shown, with the features as the model used them, for whoever joins actions to them.
+"""Impression logging: the items shown, with their features as the model saw them, to be joined with actions.
 
-Only the server that answered knows these features: a count or a price that is looked up again later has moved on.
+Only the server that responded knows these values, because a count or price looked up later has changed.
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Columns of an impression that are no features. POSITION gives way to a feature of that name.
+# The non-feature columns of an impression. A feature named like POSITION takes precedence.
 REQUEST, ITEM, POSITION, SHOWN_AT = "request_id", "item", "position", "event_ts_us"
 SCORE, MODEL, VERSION, PROPENSITY = "score", "model_name", "model_version", "propensity"
-# Of requests that explore: the score by which an item got its place, whether it had the best prediction among those left
-# then, and that prediction.
+# Columns for exploration: the score that won the position, whether the item had the best prediction among the
+# remaining candidates, and that best prediction.
 SAMPLED, GREEDY, GREEDY_SCORE = "sampled_score", "greedy", "greedy_score"
 RESERVED = frozenset(
     {REQUEST, SHOWN_AT, SCORE, MODEL, VERSION, PROPENSITY, SAMPLED, GREEDY, GREEDY_SCORE}
 )
-# Requests that may wait to be written, and the bytes of their records: more are dropped, and counted. What candidates
-# share is written with each of them.
+# Limits on queued requests and the bytes of their records. The excess is dropped and counted. The shared
+# context is written with every candidate.
 _MOST_WAITING, _MOST_BYTES = 20_000, 256 << 20
-# Of one candidate with its context, which is written with each: whoever joins and learns holds thousands at once.
+# The size limit for one candidate with its context. The joiner and workers hold thousands at once.
 _LONGEST_BYTES = 256 << 10
-# How many are written at once, and how long the first of them waits for others.
+# The number of requests written per batch, and how long to wait for a batch to fill.
 _AT_ONCE, _GATHER_S = 2_000, 0.02
-# How long a stop waits for what is still to be written.
+# How long shutdown waits for queued impressions.
 _CLOSE_S = 5.0
 # How often responses that wait for a receipt are checked for their timeout.
 _POLL_S = 0.25
@@ -60,7 +60,7 @@ _POLL_S = 0.25
 
 @dataclass(frozen=True, slots=True)
 class ImpressionSink:
-    """Where impressions are written: append() has records written, and may take its time."""
+    """The destination of impressions. append() writes records and may block."""
 
     settings: ImpressionSettings
     append: Callable[[pa.RecordBatch], None]
@@ -70,11 +70,11 @@ class _Answered(NamedTuple):
     request_id: str
     query: Query
     prediction: Prediction
-    size: int  # bytes of its records, about
+    size: int  # approximate bytes of its records
 
 
 class ImpressionLog:
-    """Writes impressions in a thread of its own; a request only leaves a reference. For any thread.
+    """A thread-safe impression logger that writes in the background, so requests only enqueue a reference.
 
     The impressions of a response that the client did not use are discarded (serving.receipts).
     """
@@ -86,14 +86,14 @@ class ImpressionLog:
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         clock: Clock | None = None,
     ) -> None:
-        """sink: what it raises costs the records it was given. new_id: for requests without an id."""
+        """Start the writer. If `sink` raises, those records are lost. `new_id` makes missing request IDs."""
         self._settings = sink.settings
         self._append = sink.append
         self._metrics = metrics
         self._new_id = new_id
         self._waiting: deque[_Answered] = deque()
         self._held = AwaitedReceipts[_Answered]()
-        # A process that was paused has not read the receipts that came meanwhile.
+        # A process that was paused has not yet read the receipts that arrived during the pause.
         self._attention = Attention(clock or SystemClock())
         self._counting = threading.Lock()
         self._bytes = 0
@@ -149,7 +149,7 @@ class ImpressionLog:
         self._there.set()
 
     def close(self) -> None:
-        """Write what waits, within a few seconds, and end. Idempotent."""
+        """Flush queued impressions for up to a few seconds, then stop. Idempotent."""
         self._closed.set()
         self._there.set()
         self._thread.join(_CLOSE_S)
@@ -204,15 +204,17 @@ class ImpressionLog:
             for records in impressions(answered, self._settings):
                 self._write(records)
         except Exception:
-            # Whatever a request had in it: those after it are written.
-            logger.exception("impressions of %d requests are lost", len(answered))
+            # One bad request must not stop later impressions from being written.
+            logger.exception(
+                "cannot build the impressions of %d requests; dropping them", len(answered)
+            )
             self._metrics.impressions_dropped.inc(sum(one.query.size for one in answered))
 
     def _write(self, records: pa.RecordBatch) -> None:
         try:
             self._append(records)
         except Exception:
-            logger.exception("%d impressions are lost", records.num_rows)
+            logger.exception("cannot write %d impressions; dropping them", records.num_rows)
             self._metrics.impressions_dropped.inc(records.num_rows)
         else:
             self._metrics.impressions.inc(records.num_rows)
@@ -228,7 +230,7 @@ def _receipt_of(caller: Caller) -> str | None:
 def impressions(
     answered: Sequence[_Answered], settings: ImpressionSettings
 ) -> Iterator[pa.RecordBatch]:
-    """A record for each candidate that was shown, best first; requests with the same columns come together."""
+    """Yield a record for each shown candidate, best first, batching requests that have the same columns."""
     alike: dict[tuple[object, ...], list[_Answered]] = defaultdict(list)
     for one in answered:
         explores, known = one.prediction.slate is not None, one.prediction.known
@@ -248,7 +250,7 @@ def _batch(answered: Sequence[_Answered], settings: ImpressionSettings) -> pa.Re
         order = firsts[of] + np.concatenate([slate.candidates for slate in slates])
         ranks = np.concatenate([np.arange(len(slate.candidates)) for slate in slates])
     else:
-        # By request, the best score first; of equal ones the earlier candidate.
+        # Sort by request, then by descending score. Ties go to the earlier candidate.
         requests = np.repeat(np.arange(len(answered)), sizes)
         order = np.lexsort((-scores, requests))
         ranks = np.arange(len(order)) - firsts[requests]
@@ -267,7 +269,7 @@ def _batch(answered: Sequence[_Answered], settings: ImpressionSettings) -> pa.Re
                 columns[name] = take(column.combine_chunks(), rows)
     known = [one.prediction.known for one in answered if one.prediction.known is not None]
     if known:
-        # As the model saw them: of all candidates, also where some were not shown.
+        # Log the values that the model saw, which were computed over all candidates, shown or not.
         shown = select(concatenated([one.batch for one in known]), order)
         columns |= known[0]._replace(batch=shown).columns()
     items = columns.get(settings.item) if settings.item is not None else order - firsts[of]
@@ -294,5 +296,5 @@ def _batch(answered: Sequence[_Answered], settings: ImpressionSettings) -> pa.Re
 
 
 def _told(prediction: Prediction) -> str:
-    """The version as people write it: the generation and epoch of each shard."""
+    """Format the model version as each shard's generation.epoch."""
     return " ".join(f"{one.generation}.{one.epoch}" for one in prediction.version.shards)

@@ -1,4 +1,4 @@
-"""Requests and answers of the Predict service in plain JSON. Their docstrings and descriptions are the OpenAPI document's."""
+"""The JSON requests and responses of the Predict service. Their texts appear in the OpenAPI document."""
 
 from typing import Annotated, Any
 
@@ -7,11 +7,11 @@ from msgspec import Meta, Struct
 from trilith.base.rpc.http_calls import Double, Int64
 
 _SCALAR = ["string", "number", "boolean", "null"]
-# Checked as each is used, where the feature's name is known.
+# Values are validated on use, where the feature's name is known.
 Value = Annotated[
     Any,
     Meta(
-        description="Text, a number or a boolean, or a list of such; null leaves the feature out.",
+        description="A string, number or boolean, or a list of these. A null value omits the feature.",
         extra_json_schema={"type": [*_SCALAR, "array"], "items": {"type": _SCALAR}},
     ),
 ]
@@ -24,32 +24,32 @@ Microseconds = Annotated[
     Meta(
         ge=-(1 << 63),
         le=(1 << 63) - 1,
-        description="Microseconds since the Unix epoch. 0 or null: now.",
+        description="Event time in microseconds since the Unix epoch. If 0 or null, the current time is used.",
     ),
 ]
 Score = Double | None
 
 
 class Thompson(Struct, forbid_unknown_fields=True):
-    """Each place gets the best score, drawn from what is known. `scale` multiplies the standard deviations."""
+    """Thompson sampling: each position gets the best sampled score. `scale` multiplies the deviations."""
 
     scale: Double = 1.0
 
 
 class Ucb(Struct, forbid_unknown_fields=True):
-    """Each place gets the best score, which is so many standard deviations above the prediction."""
+    """Upper confidence bound: ranks by the prediction plus `deviations` standard deviations."""
 
     deviations: Double = 1.0
 
 
 class EpsilonGreedy(Struct, forbid_unknown_fields=True):
-    """Each place gets the best prediction, or with this probability any candidate."""
+    """Epsilon-greedy: each position gets a random candidate with probability `epsilon`, else the best."""
 
     epsilon: Double
 
 
 class Explore(Struct, forbid_unknown_fields=True):
-    """The server chooses `places` candidates to be shown, by one of the three policies."""
+    """Exploration settings. The server chooses `places` candidates to show, using one of three policies."""
 
     thompson: Thompson | None = None
     ucb: Ucb | None = None
@@ -59,24 +59,24 @@ class Explore(Struct, forbid_unknown_fields=True):
 
 class _Request(Struct, forbid_unknown_fields=True, kw_only=True):
     context: Annotated[Features, Meta(description="Features that all candidates share.")] = {}
-    model: Annotated[str, Meta(description="A name, or live or candidate. Empty: any.")] = ""
+    model: Annotated[str, Meta(description="Model name, or the alias live or candidate.")] = ""
     request_id: Annotated[
         str | Int64,
-        Meta(description="Comes back in the answer; feedback names it. Empty: the server's."),
+        Meta(description="ID that feedback refers to. If empty, the server may generate one."),
     ] = ""
     event_ts_us: Microseconds | None = None
     ignore_unknown_features: bool = False
 
 
 class PredictRequest(_Request, kw_only=True):
-    """Candidates to score, each with its features by the names of the job's columns."""
+    """A request to score candidates. Each candidate maps the job's column names to feature values."""
 
     candidates: list[Features]
     explore: Explore | None = None
 
 
 class Filter(Struct, forbid_unknown_fields=True):
-    """What an attribute of an item must be."""
+    """A condition that an item attribute must meet."""
 
     any_of: Value = None
     none_of: Value = None
@@ -85,18 +85,18 @@ class Filter(Struct, forbid_unknown_fields=True):
 
 
 class RecommendRequest(_Request, kw_only=True):
-    """The `k` best of all items. `where` has a value, a list of values or a filter for each attribute."""
+    """A request for the top `k` items. `where` maps attributes to a value, a list of values or a filter."""
 
     k: Count = 10
     where: dict[str, str | Int64 | Double | bool | list[Value] | Filter] | Nothing = {}
-    exclude: Annotated[list[Value], Meta(description="Ids of items to leave out.")] = []
-    include_had: Annotated[bool, Meta(description="Also items in a history of the context.")] = (
-        False
-    )
+    exclude: Annotated[list[Value], Meta(description="IDs of items to exclude.")] = []
+    include_had: Annotated[
+        bool, Meta(description="Whether to also return items from the user's history.")
+    ] = False
 
 
 class ShardVersion(Struct):
-    """The last epoch that was applied of a shard."""
+    """The version of one shard's weights that the server has applied."""
 
     shard: Int64
     generation: Int64
@@ -112,7 +112,7 @@ class ModelVersion(Struct):
 
 
 class Choice(Struct):
-    """What one place shows: a candidate by its place in the request, and how probable this choice was."""
+    """The candidate chosen for one position (by its index in the request), and the choice's propensity."""
 
     candidate: Int64
     score: Score
@@ -120,32 +120,34 @@ class Choice(Struct):
 
 
 class PredictResponse(Struct, kw_only=True, omit_defaults=True):
-    """What is predicted of each candidate, in the order of the request."""
+    """The predictions for each candidate, in request order."""
 
     probabilities: Annotated[
-        list[Score], Meta(description="Or expected numbers, by `loss`. Of the first label.")
+        list[Score], Meta(description="The first label's probabilities or expected values.")
     ]
     request_id: str
     model: str
     loss: str
-    staleness_s: Annotated[Double, Meta(description="The age of the weights.")]
-    newest_event_ts_us: Annotated[Int64, Meta(description="Of the newest event that was learned.")]
+    staleness_s: Annotated[Double, Meta(description="Age of the weights, in seconds.")]
+    newest_event_ts_us: Annotated[Int64, Meta(description="Time of the newest trained event.")]
     version: ModelVersion
-    unknown_fids: Annotated[dict[str, Int64], Meta(description="By table, ids without a row.")]
-    heads: Annotated[dict[str, list[Score]], Meta(description="Each of several labels.")] = {}
-    choices: Annotated[list[Choice], Meta(description="With explore: what to show.")] = []
-    deviations: Annotated[list[Score], Meta(description="With explore: of the log-odds.")] = []
+    unknown_fids: Annotated[dict[str, Int64], Meta(description="Unknown ID count by table.")]
+    heads: Annotated[dict[str, list[Score]], Meta(description="Predictions by label.")] = {}
+    choices: Annotated[list[Choice], Meta(description="Items to show, if exploring.")] = []
+    deviations: Annotated[
+        list[Score], Meta(description="Standard deviations of the log odds, if exploring.")
+    ] = []
 
 
 class RecommendResponse(PredictResponse, kw_only=True):
-    """The ids of the best items, best first, and what is predicted of them; `among` how many."""
+    """The IDs of the top items, best first, and their predictions. `among` is the catalog size."""
 
     items: list[str]
     among: Int64
 
 
 class Feature(Struct):
-    """A column that a request may carry. `size`: of a vector, how many numbers it has."""
+    """A column that a request may carry. For a vector, `size` is its number of dimensions."""
 
     name: str
     kind: str
@@ -155,7 +157,7 @@ class Feature(Struct):
 
 
 class Arm(Struct):
-    """A model of the server, and its share of the requests that name none."""
+    """A model on the server, and its share of the requests that do not name a model."""
 
     name: str
     label: str
@@ -163,7 +165,7 @@ class Arm(Struct):
 
 
 class ModelResponse(Struct):
-    """What is served, and how fresh it is."""
+    """A description of the served model and its freshness."""
 
     name: str
     ready: bool

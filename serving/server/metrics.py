@@ -1,4 +1,4 @@
-"""Metrics of a Predict server, for Prometheus, and the page that has them."""
+"""The Prometheus metrics of a Predict server, and the HTTP endpoint that exposes them."""
 
 from __future__ import annotations
 
@@ -31,65 +31,65 @@ if TYPE_CHECKING:
 _CANDIDATE_BUCKETS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
 
 
-# Calls that are counted together: more would be felt by the call that does it.
+# Requests recorded per batch. A larger batch would noticeably delay the request that flushes it.
 _AT_ONCE = 32
 
 
 class ServingMetrics:
     """The metrics of one server, in their own registry.
 
-    live: the replica of the model that answers what is no other's share; whoever switches models sets it.
+    live: The replica of the live model, which gets all unassigned traffic. Update it when switching models.
     """
 
     def __init__(self, replica: Replica) -> None:
         self.live = replica
         self.registry = CollectorRegistry()
-        # Counted together: code that has just run takes a fifth of the time of code that has not.
+        # Record in batches, because code that is already in the CPU cache runs five times as fast.
         self._calls: deque[tuple[str, str, float]] = deque()
         self._predictions: deque[tuple[int, Mapping[str, int]]] = deque()
-        self.registry.register(self)  # first, so that it is asked before the others
+        self.registry.register(self)  # first, so that it is collected before the others
         self._requests = Counter(
             REQUESTS,
-            "Calls answered, by method and gRPC status code.",
+            "Requests handled, by method and gRPC status code.",
             ("method", "code"),
             registry=self.registry,
         )
         self._latency = Histogram(
             LATENCY,
-            "Time from a call's start in a server thread to its answer.",
+            "Time from the start of a request in a server thread to its response.",
             ("method",),
             buckets=LATENCY_BUCKETS_S,
             registry=self.registry,
         )
-        # labels() takes as long as counting does.
+        # Cache these, because labels() costs as much as recording a value.
         self._by_outcome: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         self._refusals: dict[tuple[str, StatusCode], Counter] = {}
         self._candidates = Histogram(
             "trilith_serving_candidates",
-            "Candidates per request that was answered.",
+            "Number of candidates per successful request.",
             buckets=_CANDIDATE_BUCKETS,
             registry=self.registry,
         )
         self._unknown = Counter(
             "trilith_serving_unknown_fids",
-            "Distinct fids of a request that have no row, by table.",
+            "Distinct feature IDs in requests that have no embedding, by table.",
             ("table",),
             registry=self.registry,
         )
         self.answers = Counter(
             "trilith_serving_answers",
-            "Predictions by the model that made them, while the server has several.",
+            "Predictions served, by model. Counted only while the server has several models.",
             ("model",),
             registry=self.registry,
         )
         self.impressions = Counter(
             "trilith_serving_impressions",
-            "Candidates shown that were written to the stream of impressions.",
+            "Impressions that were written to the impression stream.",
             registry=self.registry,
         )
         self.impressions_dropped = Counter(
             "trilith_serving_impressions_dropped",
-            "Candidates shown that were not, since too many waited or the stream could not be written.",
+            "Impressions that were dropped because the queue was full or the stream could not be written.",
             registry=self.registry,
         )
         self.impressions_unused = Counter(
@@ -107,37 +107,39 @@ class ServingMetrics:
         ).set_function(lambda: _or_nan(self.live.staleness_s()))
         self._gauge(
             "newest_event_timestamp_seconds",
-            "Event time of the newest event that the live model has learned, since the Unix epoch; NaN until ready.",
+            "Event time (Unix seconds) of the newest event that the live model was trained on; NaN "
+            "until ready.",
         ).set_function(lambda: _newest_event_s(self.live))
-        self._gauge("ready", "1 once the replica has a whole model.").set_function(
+        self._gauge("ready", "1 once the replica has loaded a complete model.").set_function(
             lambda: float(replica.ready)
         )
         self._gauge(
             "held",
-            "1 while publishing is held by the guard, or paused: the weights stay as they are.",
+            "1 while model updates are paused, or held back by the guard.",
         ).set_function(lambda: float(replica.is_held))
-        self._gauge("rows", "Rows of the live model.").set_function(
+        self._gauge("rows", "Number of embeddings in the live model.").set_function(
             lambda: float(self.live.stats().rows)
         )
-        self._gauge("blocks_applied", "Blocks the replica has applied.").set_function(
-            lambda: float(replica.stats().blocks_applied)
-        )
+        self._gauge(
+            "blocks_applied",
+            "Number of blocks (incremental model updates) that the replica has applied.",
+        ).set_function(lambda: float(replica.stats().blocks_applied))
 
     def observe_call(self, method: str, code: str, seconds: float) -> None:
-        """Count a finished call."""
+        """Record the status code and latency of a finished request."""
         self._calls.append((method, code, seconds))
         if len(self._calls) >= _AT_ONCE:
             self._count()
 
     def observe_refusal(self, method: str, code: StatusCode) -> None:
-        """Count a call that was refused before it began."""
+        """Record a request that was rejected before it started."""
         known = self._refusals.get((method, code))
         if known is None:
             known = self._refusals[method, code] = self._requests.labels(method, code.name)
         known.inc()
 
     def observe_prediction(self, candidates: int, unknown_fids: Mapping[str, int]) -> None:
-        """Count the candidates and unknown fids of a prediction."""
+        """Record a prediction's numbers of candidates and unknown feature IDs."""
         self._predictions.append((candidates, unknown_fids))
 
     def requests(self) -> RequestCounts:
@@ -147,7 +149,7 @@ class ServingMetrics:
         return request_counts(sample[:3] for family in families for sample in family.samples)
 
     def answers_by_model(self) -> dict[str, int]:
-        """How many predictions each model has made since the server has several."""
+        """Return the number of predictions by model, counted while the server has had several models."""
         return {
             sample.labels["model"]: int(sample.value)
             for metric in self.answers.collect()
@@ -156,12 +158,12 @@ class ServingMetrics:
         }
 
     def collect(self) -> tuple[()]:
-        """Bring the metrics behind this one up to date; it has none itself. See prometheus_client.registry.Collector."""
+        """Flush pending observations before the real metrics are collected. Returns no metrics itself."""
         self._count()
         return ()
 
     def _count(self) -> None:
-        """Count what was observed. Any number of threads may do so at once: each takes what is left."""
+        """Flush pending observations into the metrics. Thread-safe."""
         with suppress(IndexError):
             while True:
                 method, code, seconds = self._calls.popleft()

@@ -1,4 +1,4 @@
-"""A gRPC server that answers out of a model: healthy from when that is there until it is withdrawn."""
+"""A gRPC server for a model, which reports healthy from when the model is loaded until it is withdrawn."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 
 class ModelServer:
-    """What the servers of Predict and of Rows have in common. Starting and stopping it is one thread's business.
+    """The base class of the Predict and Rows servers. Start and stop it from a single thread.
 
-    Who extends it makes the server, and says when the model is there: announce().
+    A subclass creates the gRPC server, and calls announce() once the model is loaded.
     """
 
     _server: GrpcServer
@@ -36,37 +36,37 @@ class ModelServer:
 
     @property
     def port(self) -> int:
-        """The port it listens on. Raises ServerStartError before start."""
+        """The port that the server listens on. Raises ServerStartError before start()."""
         if self._server.port is None:
             raise ServerStartError("the server was not started; call start() first")
         return self._server.port
 
     @property
     def target(self) -> str:
-        """host:port, for a client on this machine."""
+        """The host:port address for a client on this machine."""
         return joined(self.config.host, self.port)
 
     def start(self) -> None:
-        """Listen. Raises ServerStartError where the address or the certificate cannot be had."""
+        """Start listening. Raises ServerStartError if the address or the certificate is unusable."""
         try:
             self._server.start()
         except PortUnavailableError as error:
             raise ServerStartError(str(error)) from error
 
     def announce(self) -> None:
-        """Say SERVING, unless it is to stop."""
+        """Report SERVING to health checks, unless the server is stopping."""
         if not self._stopping:
             self._server.health.announce(serving=True)
 
     def withdraw(self) -> None:
-        """Say NOT_SERVING from now on, and go on answering: clients turn to other servers meanwhile."""
+        """Report NOT_SERVING to health checks but keep serving, so that clients move to other servers."""
         self._stopping = True
         self._server.health.announce(serving=False)
 
     def stop(self, grace_s: float | None = None) -> bool:
-        """Refuse new calls, finish those under way; whether all were within grace_s.
+        """Report NOT_SERVING, reject new requests and drain those in flight. Safe to call again.
 
-        Health says NOT_SERVING at once. grace_s None takes the configured one. May be called again.
+        Returns whether all requests finished within `grace_s`, which defaults to the configured value.
         """
         self._stopping = True
         return self._server.stop(self.config.grace_s if grace_s is None else grace_s)

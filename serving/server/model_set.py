@@ -1,4 +1,4 @@
-"""The models that a replica answers with: that of its own job, and those of other jobs, whose stores it follows."""
+"""The models that a replica serves: its own job's, and those of other jobs whose stores it follows."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# After a start, the live model is waited for so long before the job's own one answers in its place.
+# At startup, how long to wait for the live model before the job's own model serves in its place.
 _LIVE_FIRST_S = 60.0
 
 
 @dataclass(slots=True)
 class _Followed:
-    """A model of another job. answers: None: it has not predicted yet."""
+    """Another job's model. `answers` is None until its warm-up prediction has succeeded."""
 
     wanted: FollowedModel
     predictor: Predictor
@@ -44,15 +44,15 @@ class _Followed:
 
 
 class ModelSet:
-    """Turns a server to the models that are wanted, each as soon as it is ready. For any thread.
+    """Switches a server to the desired models, each as soon as it is ready. Thread-safe.
 
-    What is not ready has no share, and the job's own model stands in for the live one.
+    A model that is not ready gets no traffic, and the job's own model stands in for the live one.
     """
 
     def __init__(
         self, own: Predictor, server: PredictServer, clock: Clock, on_change: Callable[[], None]
     ) -> None:
-        """on_change: called when report() says something new that matters."""
+        """Create the set. `on_change` is called whenever report() changes significantly."""
         self._own = own
         self._server = server
         self._clock = clock
@@ -65,7 +65,7 @@ class ModelSet:
 
     @property
     def awaits_live(self) -> bool:
-        """Whether the live model is another job's and is still being read for the first time, without a fault."""
+        """Whether the live model belongs to another job and is still loading normally for the first time."""
         with self._changing:
             live = self._followed.get(self._wanted.live)
             if live is None or live.answers or self._awaited_until_s is None:
@@ -74,7 +74,7 @@ class ModelSet:
             return not is_faulty and self._clock.monotonic_s() < self._awaited_until_s
 
     def turn_to(self, wanted: ServedModels) -> None:
-        """Answer with these; returns at once. Models are read in threads of their own, and switched to when they are ready."""
+        """Set the desired models without blocking. Each loads in the background and serves once ready."""
         with self._changing:
             if wanted.version == self._wanted.version:
                 return
@@ -90,7 +90,7 @@ class ModelSet:
             new = [model for model in wanted.followed if model.name not in self._followed]
             self._followed.update((model.name, self._follow(model)) for model in new)
             self._switch()
-        # No request is given to them any more; those under way still read their rows.
+        # Removed models get no new requests, but requests in flight can still read their rows.
         for one in gone:
             if one.replication is not None:
                 threading.Thread(target=one.replication.stop, daemon=True).start()
@@ -104,12 +104,12 @@ class ModelSet:
         for one in followed:
             fault = one.fault or (None if one.replication is None else one.replication.fault)
             status = status_of(one.predictor, answers.get(one.predictor.name, 0))
-            # It has to have predicted first.
+            # A model is ready only after its warm-up prediction.
             statuses.append(replace(status, ready=bool(one.answers), fault=fault))
         return ModelsReport(wanted.version, live, tuple(statuses))
 
     def stop(self) -> None:
-        """Follow no store any more. The models can still be read."""
+        """Stop following the other jobs' stores. Their models remain readable."""
         with self._changing:
             followed = [*self._followed.values()]
         for one in followed:
@@ -139,20 +139,22 @@ class ModelSet:
         return followed
 
     def _prepare(self, one: _Followed) -> None:
-        """Called by the thread that follows a model, once that is whole: have it answer."""
+        """Warm up a fully loaded model and start serving it. Runs in the model's follower thread."""
         answers = None
         try:
             answers = self._server.prepare(one.predictor)
         except Exception as error:
-            logger.exception("model %s cannot predict; it gets no requests", one.wanted.name)
-            one.fault = f"it cannot predict: {error}"
+            logger.exception(
+                "model %s failed its warm-up prediction and will get no requests", one.wanted.name
+            )
+            one.fault = f"the model cannot predict: {error}"
         with self._changing:
             one.answers = answers
             self._switch()
         self._on_change()
 
     def _switch(self) -> None:
-        """Have the server answer with what is wanted and ready."""
+        """Make the server use the desired models that are ready."""
         wanted = self._wanted
         ready = [one.answers for one in self._followed.values() if one.answers is not None]
         names = {self._own.name, *(model.name for model in ready)}

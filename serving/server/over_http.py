@@ -1,4 +1,4 @@
-"""The Predict service over HTTP: JSON becomes the messages of gRPC, and goes their way from there."""
+"""The Predict service over HTTP, which converts JSON to protobuf messages and reuses the gRPC handlers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _RECOMMEND = msgspec.json.Decoder(plain.RecommendRequest)
 def predict_over_http(
     router: ModelRouter, config: ServingConfig, tokens: Tokens | None, refused: Refused
 ) -> HttpService:
-    """tokens: those of the gRPC server, so that calls of both count together. refused: see Intake."""
+    """Build the HTTP service. Pass the gRPC server's `tokens`, so that both count toward the same limits."""
 
     def predict(call: HttpCall) -> plain.PredictResponse:
         request = _predict_message(decoded_json(_PREDICT, call.body), config.max_candidates)
@@ -62,7 +62,7 @@ def predict_over_http(
             "POST",
             "/v1/recommend",
             "Recommend",
-            "The best of all items, where the job has serve.recommend.",
+            "Return the top-k items for one context. Requires serve.recommend in the job file.",
             _with_codes(recommend),
             plain.RecommendResponse,
             plain.RecommendRequest,
@@ -71,10 +71,12 @@ def predict_over_http(
             "GET",
             "/v1/model",
             "GetModel",
-            "The features that a request may carry, and how fresh the weights are.",
+            "Describe the features that a request may carry, and the freshness of the model.",
             _with_codes(describe),
             plain.ModelResponse,
-            query={"model": "A name, or live or candidate. Left out: the live one."},
+            query={
+                "model": "Name of the model, or the alias live or candidate. The default is the live model."
+            },
         ),
     )
     limits = config.threads, config.max_concurrent_requests, config.max_message_bytes
@@ -94,9 +96,9 @@ def _with_codes(work: Callable[[HttpCall], object]) -> Callable[[HttpCall], obje
 
 
 def _predict_message(asked: plain.PredictRequest, max_candidates: int) -> pb.PredictRequest:
-    """Raises BadRequestError."""
+    """Convert a JSON predict request to protobuf. Raises BadRequestError."""
     context, candidates = _mapping(asked.context), asked.candidates
-    # Before the message is made, which would take seconds for what is refused anyway.
+    # Check the size first, because building an oversized message could take seconds.
     checked_size(len(candidates), max_candidates)
     check_columns(len(context) + max(map(len, candidates)))
     request = _packed(context, candidates) or named_request(context, [*map(_mapping, candidates)])
@@ -104,7 +106,7 @@ def _predict_message(asked: plain.PredictRequest, max_candidates: int) -> pb.Pre
         given = msgspec.to_builtins(asked.explore)
         explore = {name: value for name, value in given.items() if value is not None}
         if len(explore) > 2:
-            raise BadRequestError("explore has several policies; send one")
+            raise BadRequestError("explore specifies several policies; send only one")
         request.explore.CopyFrom(pb.Explore(**explore))
     _set_shared(request, asked)
     return request
@@ -115,9 +117,9 @@ def _mapping(given: dict[str, Any] | list[None]) -> dict[str, Any]:
 
 
 def _packed(context: dict[str, Any], candidates: Sequence[Any]) -> pb.PredictRequest | None:
-    """The request in columns, where all candidates have the same features, and each feature single values of one type; else None.
+    """Build a columnar request if all candidates have the same scalar, uniformly typed features, else None.
 
-    For the requests of benchmarks.predict (http_vs_grpc) that takes 0.17 ms, and a request by name 2.5.
+    In benchmarks.predict (http_vs_grpc), this takes 0.17 ms, compared with 2.5 ms for a row-wise request.
     """
     first = candidates[0]
     if not first or set(map(len, candidates)) != {len(first)}:
@@ -137,7 +139,7 @@ def _packed(context: dict[str, Any], candidates: Sequence[Any]) -> pb.PredictReq
 
 
 def _recommend_message(asked: plain.RecommendRequest) -> pb.RecommendRequest:
-    """Raises BadRequestError."""
+    """Convert a JSON recommend request to protobuf. Raises BadRequestError."""
     context, where = _mapping(asked.context), _mapping(asked.where)
     check_columns(len(context) + len(where))
     request = recommend_request(context, asked.k, {}, asked.exclude)
@@ -166,7 +168,7 @@ def _set_shared(
 
 
 def _prediction(answer: pb.PredictResponse) -> dict[str, Any]:
-    """The fields of a plain.PredictResponse."""
+    """Return the fields of a JSON PredictResponse."""
     return {
         "probabilities": answer.probabilities[:],
         "request_id": answer.request_id,

@@ -1,7 +1,7 @@
-"""Ports that the replicas of one job share while one run or process takes over from another, and that nobody else gets.
+"""Port claims, which let one job's replicas share a port during a takeover while excluding other jobs.
 
-Linux lets any two processes listen on a port that both say so, and two jobs would then answer each other's callers. So whoever
-shares a port holds two names of this machine, which go with its process: one says that the port is shared, one by whom.
+Linux lets any two processes share a port if both opt in, so two jobs could serve each other's clients. Each
+sharing process therefore holds two abstract socket names: one marks the port as shared, and one its job.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _MOST_SHARING = 64
 
 
 def shared_within(job: str, config: ServingConfig, held: ExitStack) -> ServingConfig:
-    """The settings of a server that shares its ports with the others of a job; any free ports where anybody else has one of them.
+    """Claim a server's ports for a job and return settings that share them, or use free ports if taken.
 
-    job: what no other job on this machine is called. held: keeps the claims, until it is closed.
+    job: A name unique on this machine. held: Keeps the claims until it is closed.
     """
     fixed = {key: address for key, address in config.ports.items() if address[1]}
     if not fixed or sys.platform != "linux":
@@ -38,16 +38,16 @@ def shared_within(job: str, config: ServingConfig, held: ExitStack) -> ServingCo
             for key, (host, port) in fixed.items():
                 claim(job, key, (host, port), claims)
         except PortUnavailableError as error:
-            logger.warning("%s; taking any free port instead", error)
+            logger.warning("%s; using a free port instead", error)
             return config.on_any_ports
         held.enter_context(claims.pop_all())
     return replace(config, shares_port=True)
 
 
 def claim_first(host: str, port: int, claims: ExitStack) -> None:
-    """Say of a port that nobody has claimed that it is shared. Raises PortUnavailableError."""
+    """Mark an unclaimed port as shared. Raises PortUnavailableError if it is already claimed."""
     anybody = _name("any", host, port)
-    # Of two that come at once, one gets the first number.
+    # If two processes race, only one gets the first number.
     if _is_held(anybody) or not _take(anybody, 1, claims):
         raise _taken(host, port)
 
@@ -71,7 +71,7 @@ def claim(job: str, key: str, address: tuple[str, int], claims: ExitStack) -> No
 
 def _taken(host: str, port: int) -> PortUnavailableError:
     return PortUnavailableError(
-        f"{joined(host, port)} cannot be listened on: another replica answers there"
+        f"{joined(host, port)} cannot be listened on: another replica is serving there"
     )
 
 
@@ -80,7 +80,7 @@ def _name(*parts: object) -> str:
 
 
 def _take(name: str, numbers: int, claims: ExitStack) -> bool:
-    """Hold a name with the first free one of so many numbers; False: none is free."""
+    """Bind a name with the first free suffix below `numbers`. Return False if none is free."""
     holder = claims.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
     for number in range(numbers):
         try:

@@ -1,4 +1,4 @@
-"""What a server has answered so far, as its replica reports it: calls by outcome and by how long they took."""
+"""The request counts that a replica reports, by status code and by latency."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-# Six in a power of ten, from a tenth of a millisecond to ten seconds: a percentile read off them is a few percent off.
+# Six buckets per decade from 0.1 ms to 10 s, which keeps percentiles accurate to a few percent.
 LATENCY_BUCKETS_S = (
     *(digit * 10.0**power for power in range(-4, 1) for digit in (1.0, 1.5, 2.0, 3.0, 5.0, 7.0)),
     10.0,
@@ -23,11 +23,11 @@ UNUSED = "trilith_serving_impressions_unused"
 
 @dataclass(frozen=True, slots=True)
 class RequestCounts:
-    """Calls to Predict since the server started.
+    """The Predict requests since the server started.
 
-    by_code: by gRPC status. by_latency: int[len(LATENCY_BUCKETS_S) + 1], how many took longer than the bucket before,
-    and at most as long as this one; empty: none was measured. total_s: of all of them.
-    unused_impressions: discarded because the client did not use the response, including those of Recommend.
+    by_code: Counts by gRPC status. total_s: The sum of their latencies.
+    by_latency: Non-cumulative counts per LATENCY_BUCKETS_S bucket plus overflow, or empty if none were timed.
+    unused_impressions: Impressions discarded because the response was not used, including Recommend's.
     """
 
     by_code: Mapping[str, int] = field(default_factory=dict)
@@ -37,7 +37,7 @@ class RequestCounts:
 
     @property
     def answered(self) -> int:
-        """Calls that got an answer."""
+        """The number of successful requests."""
         return self.by_code.get(OK, 0)
 
     @property
@@ -45,7 +45,7 @@ class RequestCounts:
         return sum(self.by_code.values())
 
     def since(self, before: RequestCounts) -> RequestCounts:
-        """What came after an earlier state of the same server; all of it, if that was another server's."""
+        """Return the counts since an earlier snapshot, or all counts if the server has restarted."""
         by_code = {code: n - before.by_code.get(code, 0) for code, n in self.by_code.items()}
         earlier = before.by_latency or (0,) * len(self.by_latency)
         by_latency = tuple(n - m for n, m in zip(self.by_latency, earlier, strict=False))
@@ -55,7 +55,7 @@ class RequestCounts:
         return RequestCounts(by_code, by_latency, self.total_s - before.total_s, unused)
 
     def percentile_s(self, percent: float) -> float | None:
-        """How long so many percent of the calls took at most, read off the buckets; None of no calls."""
+        """Estimate a latency percentile from the buckets, or return None if there were no requests."""
         upto = list(accumulate(self.by_latency))
         if not upto or not upto[-1]:
             return None
@@ -70,7 +70,7 @@ class RequestCounts:
 
 
 def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> RequestCounts:
-    """Of the names, labels and values that a server has for Prometheus (serving.server.metrics)."""
+    """Build RequestCounts from a server's Prometheus (name, labels, value) samples."""
     by_code: dict[str, int] = {}
     upto: dict[float, int] = {}
     total_s, unused = 0.0, 0
@@ -96,7 +96,7 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
 
 
 def together(counts: Iterable[RequestCounts]) -> RequestCounts:
-    """Of several servers."""
+    """Sum the request counts of several servers."""
     by_code: dict[str, int] = {}
     by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)
     total_s, unused = 0.0, 0

@@ -1,4 +1,4 @@
-"""The router of a Predict server: every request is answered by one of its models, whatever is switched meanwhile."""
+"""Routes each request of a Predict server to exactly one model, even while models are being switched."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ if TYPE_CHECKING:
     from trilith.serving.server.caller import Caller
 
     Request = WireRequest | pb.PredictRequest
-    # What a call is from its first byte on: the model that answers it, and the request as that one reads it.
+    # A routed request: the model that handles it, and the request as that model decoded it.
     Routed = tuple[ModelAnswers, Request]
 
 
 class _Models(NamedTuple):
-    """What requests are routed by. Never changed, only replaced, so that a request sees one state of it."""
+    """The immutable routing state. It is replaced as a whole, so each request sees a consistent version."""
 
     live: ModelAnswers
     by_name: Mapping[str, ModelAnswers]
     split: TrafficSplit
 
     def find(self, asked: str) -> ModelAnswers | None:
-        """The model of a name, a fingerprint or a label, in this order; None: there is none."""
+        """Find a model by name, fingerprint or alias, in that order. Return None unless exactly one matches."""
         models = self.by_name.values()
         found = [one for one in models if one.name == asked]
         found = found or [one for one in models if one.fingerprint == asked]
@@ -39,19 +39,19 @@ class _Models(NamedTuple):
 
 
 class ModelRouter:
-    """Finds the model that answers a request. For any thread; serve() for one at a time.
+    """Selects the model for each request. Thread-safe, except that serve() calls must not overlap.
 
-    never_waits: whether that holds of all its models (see ModelAnswers).
+    never_waits: True if it is true of all its models (see ModelAnswers).
     """
 
     def __init__(self, own: ModelAnswers) -> None:
-        """own: the model that the server begins with, and always has."""
+        """Start with the job's own model, which the server always keeps."""
         self._own = own
         self._models = _Models(own, {own.name: own}, TrafficSplit(own.name))
         self.never_waits = own.never_waits
 
     def serve(self, others: Iterable[ModelAnswers], split: TrafficSplit) -> None:
-        """Answer with these as well from the next request on; requests under way stay with the model they have."""
+        """Set the other models and the traffic split. Requests in flight keep their current model."""
         by_name = {model.name: model for model in (self._own, *others)}
         for model in by_name.values():
             model.stand_beside(by_name.values())
@@ -59,7 +59,7 @@ class ModelRouter:
         self._models = _Models(by_name[split.live], by_name, split)
 
     def decode(self, body: bytes) -> Routed:
-        """Who predicts what a PredictRequest asks for, and the request as ModelAnswers.predict takes it.
+        """Choose the model for a serialized PredictRequest, and return it with the decoded request.
 
         Raises protobuf's DecodeError.
         """
@@ -73,14 +73,11 @@ class ModelRouter:
             return chosen, request if chosen is live else chosen.decode(body)
         found = models.find(request.model)
         if found is None:
-            return live, request  # which refuses it
+            return live, request  # the live model rejects the unknown name
         return found, _unnamed(request if found is live else found.decode(body))
 
     def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
-        """What each feature adds to the logit of the only candidate, by the model that is named, or the live one.
-
-        Raises as ModelAnswers does.
-        """
+        """Explain a prediction with the model that the request names, or else with the live model."""
         models = self._models
         found = models.find(request.model)
         if found is None:
@@ -89,10 +86,7 @@ class ModelRouter:
         return found.explain(request, caller)
 
     def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
-        """The best of all items, by the model that Predict would take; by the server's own if that one keeps no items.
-
-        Raises as ModelAnswers does.
-        """
+        """Return top-k items from the model that Predict would use, or from the job's own if it has no items."""
         models = self._models
         if not request.model:
             body = request.SerializeToString(deterministic=True)
@@ -104,12 +98,12 @@ class ModelRouter:
         return (found or models.live).recommend(request, caller)
 
     def close(self) -> None:
-        """End what its models do beside requests."""
+        """Stop the background work of all models."""
         for model in self._models.by_name.values():
             model.close()
 
     def describe(self, asked: str = "") -> pb.GetModelResponse:
-        """What is served. asked: see _Models.find; "": the live model. Raises as ModelAnswers does."""
+        """Describe the model `asked` (default: the live one), and list all models with their shares."""
         models = self._models
         found = models.find(asked)
         answer = models.live.describe(asked) if found is None else found.describe()
@@ -122,7 +116,7 @@ class ModelRouter:
 
 
 def _unnamed(request: Request) -> Request:
-    """The same request to whichever model reads it: it has been found by that name."""
+    """Clear the request's model name, which routing has already resolved."""
     if isinstance(request, WireRequest):
         return request._replace(model="")
     request.model = ""

@@ -1,4 +1,4 @@
-"""What a server is to answer with, and how it stands with that: states, not events."""
+"""The desired and reported states of a server's models. They are full states, not events."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class FollowedModel:
-    """A model that another job learns, read from that job's store.
+    """A model that another job trains, read from that job's checkpoint store.
 
-    name: the job's. store: URL. features, make_model, specs: as the store has learned them; specs: of all shards. added:
-    the version of ServedModels that brought it: a model that is removed and added again is another one.
+    name: The job's name. store: Its URL. features, make_model, specs: As recorded in the store.
+    added: The ServedModels version that added it, which distinguishes a re-added model.
     """
 
     name: str
@@ -31,7 +31,7 @@ class FollowedModel:
 
 @dataclass(frozen=True, slots=True)
 class ServedModels:
-    """The models of a server beside that of its own job. version: rises with every change. live, shares: see TrafficSplit."""
+    """The models to serve besides the job's own. `version` increases on every change; see TrafficSplit."""
 
     version: int
     live: str
@@ -41,9 +41,8 @@ class ServedModels:
 
 @dataclass(frozen=True, slots=True)
 class ModelStatus:
-    """One model of a server. ready: whether it answers, if asked. answers: predictions since the server has several models.
-
-    newest_event_ts_us: of the newest event that it learned from. fault: why it is not ready, or not current; None: nothing.
+    """The status of one model on a server. answers: Its predictions while the server had several models.
+    newest_event_ts_us: The newest event trained on. fault: Why it is not ready or not current, if so.
     """
 
     name: str
@@ -57,8 +56,8 @@ class ModelStatus:
 
 @dataclass(frozen=True, slots=True)
 class ModelsReport:
-    """version: of the ServedModels that the server has; 0: none yet. live: the model that answers now what is no other's
-    share; it is the job's own until the one that is wanted is ready.
+    """A server's report on its models. version: The ServedModels version it has, or 0. live: The model that
+    currently gets unassigned traffic, which is the job's own until the desired one is ready.
     """
 
     version: int = 0

@@ -1,4 +1,4 @@
-"""The server of the Predict service, over gRPC and HTTP, with health, reflection, metrics and a graceful stop."""
+"""The Predict server for gRPC and HTTP, with health checks, reflection, metrics and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ logger = logging.getLogger(__name__)
 
 
 class PredictServer(ModelServer):
-    """A Predict server in this process; healthy once its replica is ready.
+    """An in-process Predict server, which is healthy once its replica is ready.
 
-    router: answers the same without gRPC. Starting and stopping the server is one thread's business.
+    `router` handles the same requests without gRPC. Start and stop the server from a single thread.
     """
 
     def __init__(
@@ -49,8 +49,8 @@ class PredictServer(ModelServer):
         *,
         is_rehearsed: bool = False,
     ) -> None:
-        """impressions: where what was shown is written; None: nowhere. is_rehearsed: whether this process has predicted in
-        each way before, as one that was forked from a process that did.
+        """Create the server. impressions: Where to log shown items, if anywhere. is_rehearsed: True if this
+        process is already warmed up, for example because it was forked from one that was.
         """
         super().__init__(config or ServingConfig())
         self.metrics = ServingMetrics(predictor.replica)
@@ -84,19 +84,19 @@ class PredictServer(ModelServer):
 
     @property
     def http_port(self) -> int | None:
-        """None where there is none, and before start."""
+        """The HTTP port, or None if HTTP is disabled or the server has not started."""
         return None if self._http is None else self._http.port
 
     @property
     def metrics_port(self) -> int | None:
-        """The port of the metrics page, None where there is none."""
+        """The port of the metrics endpoint, or None if it is disabled."""
         return None if self._page is None else self._page.port
 
     def requests(self) -> RequestCounts:
         return self.metrics.requests()
 
     def start(self) -> None:
-        """Listen. Raises ServerStartError where the address or the certificate cannot be had."""
+        """Start listening. Raises ServerStartError if an address or the certificate is unusable."""
         config, shares_port = self.config, self.config.shares_port
         if config.metrics_port is not None:
             self._page = serve_metrics(
@@ -110,7 +110,7 @@ class PredictServer(ModelServer):
             try:
                 self._http.start(config.http_host, config.http_port or 0, shares_port=shares_port)
             except PortUnavailableError as error:
-                raise ServerStartError(f"the address of HTTP {error}") from error
+                raise ServerStartError(f"the HTTP address {error}") from error
         self._predictor.weights.when_ready(self._open)
 
     def announce(self) -> None:
@@ -124,15 +124,15 @@ class PredictServer(ModelServer):
             self._http.withdraw()
 
     def get_ready(self) -> None:
-        """Before start(), so that the first caller is answered at once, whatever it asks. Raises as prepare() does."""
+        """Warm up before start(), so that even the first request is fast. Raises like prepare()."""
         self._own.rehearse()
         self._own.open(wait=True)
         self._is_rehearsed = True
 
     def prepare(self, predictor: Predictor) -> ModelAnswers:
-        """Try another model out, so that no user waits for the compiler, and make what serve() takes.
+        """Warm up another model, and return its handlers for serve().
 
-        Its replica must be ready. Raises as Predictor.predict does.
+        Its replica must be ready. Raises the same errors as Predictor.predict().
         """
         answers = self._answers_of(predictor, self._own.turns)
         answers.rehearse()
@@ -140,9 +140,9 @@ class PredictServer(ModelServer):
         return answers
 
     def serve(self, others: Iterable[ModelAnswers], split: TrafficSplit) -> None:
-        """Answer with these as well from the next request on, besides the server's own model; the rest is forgotten.
+        """Replace the models served besides the server's own, starting with the next request.
 
-        A request is answered by one model, whatever is switched meanwhile. One thread at a time.
+        Each request is handled by exactly one model. Calls must not overlap.
         """
         others = list(others)
         self.router.serve(others, split)
@@ -165,7 +165,7 @@ class PredictServer(ModelServer):
         return finished
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait until the server has stopped; False where the time ran out first."""
+        """Wait until the server has stopped. Return False on timeout."""
         return self._server.wait(timeout_s)
 
     def _register(self, server: grpc.Server) -> None:
@@ -173,7 +173,7 @@ class PredictServer(ModelServer):
         ReceiptsService(self._impressions, self.config.tokens).register(server)
 
     def _http_server(self) -> HttpServer:
-        # Not before it is wanted: aiohttp takes a tenth of a second to load.
+        # Imported lazily, because aiohttp takes 0.1 s to load.
         from trilith.base.rpc.http_server import HttpServer
         from trilith.serving.server.over_http import predict_over_http
 
@@ -197,15 +197,15 @@ class PredictServer(ModelServer):
         )
 
     def _open(self) -> None:
-        """Called when the replica is ready: try the model out, then let the world know."""
+        """Warm up the model and report SERVING. Called when the replica becomes ready."""
         if self._stopping:
             return
         try:
             self._own.rehearse(once=self._is_rehearsed)
         except (PartAwayError, PartBusyError):
-            raise  # it has gone just now: this is called again (serving.replica.weights.WeightSource)
+            raise  # a part has just failed; the WeightSource will call this again
         except Exception:
-            logger.exception("the model of %s cannot predict; not serving", self.target)
+            logger.exception("the model on %s failed to warm up; not serving", self.target)
             return
         self._own.open()
         self.announce()

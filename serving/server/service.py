@@ -1,4 +1,4 @@
-"""The Predict service over gRPC: hands requests to whoever answers them, and turns errors into statuses."""
+"""The Predict service over gRPC, which routes requests to models and converts errors to status codes."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ SERVICE = pb.DESCRIPTOR.services_by_name["Predict"].full_name
 
 
 class PredictService:
-    """What gRPC calls. Thread-safe."""
+    """The thread-safe gRPC handlers of the Predict service."""
 
     def __init__(self, router: ModelRouter) -> None:
         self._router = router
 
     def register(self, server: grpc.Server) -> None:
-        """Add the service to a server, before it starts. Predict takes and returns bytes that we read and write."""
+        """Add the service to a server before it starts. Predict uses custom decoding and encoding."""
         explain, describe = pb.PredictRequest, pb.GetModelRequest
         handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Predict": grpc.unary_unary_rpc_method_handler(self.Predict, self._router.decode),
@@ -83,13 +83,14 @@ class PredictService:
 
 
 class ReceiptsService:
-    """Takes the receipts of clients (serving.receipts). Thread-safe.
+    """The thread-safe gRPC service that receives clients' receipts (serving.receipts).
 
-    It is a service of its own so that an overloaded server, which has the most unused responses, does not shed its calls.
+    It is separate from Predict so that an overloaded server, with the most unused responses, keeps taking
+    them.
     """
 
     def __init__(self, impressions: ImpressionLog | None, tokens: Sequence[TokenSource]) -> None:
-        """Take the tokens of Predict, without their rate limits. Raises SpecError for an unusable token file."""
+        """Accept Predict's tokens, without their rate limits. Raises SpecError for an unusable token file."""
         self._impressions = impressions
         unlimited = [replace(one, calls_per_s=None) for one in tokens]
         self._tokens = Tokens(unlimited, SystemClock()) if tokens else None

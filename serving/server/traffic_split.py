@@ -1,4 +1,4 @@
-"""Traffic split: which of several models answers a request. Pure: equal requests get equal answers, on every server."""
+"""Traffic splitting for A/B tests. The choice of model is deterministic and the same on every server."""
 
 from __future__ import annotations
 
@@ -10,27 +10,25 @@ import xxhash
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# Labels by which requests may name a model.
+# Aliases by which requests can select a model.
 LIVE, CANDIDATE = "live", "candidate"
-# Impressions are sampled by a hash of the request's id as well: with the same hash, a sample would have one model only.
+# Impression sampling also hashes the request ID. With the same seed, a sample could contain one model only.
 _SEED = 1
 
 
 @dataclass(frozen=True, slots=True)
 class TrafficSplit:
-    """live: the name of the model that answers what is no other's share. shares: of the others, by name, from 0 to 1, and
-    at most 1 together.
-    """
+    """The shares of traffic by model name, which sum to at most 1. The `live` model gets the rest."""
 
     live: str
     shares: Mapping[str, float] = field(default_factory=dict)
 
     def choose(self, request_id: str, body: bytes) -> str:
-        """The name of the model for a request: by the xxh3_64 of its id, or of its bytes where it has none.
+        """Return the model for a request, by the xxh3_64 hash of its ID, or of its body if it has no ID.
 
-        The hash is a point in [0, 1). Each share is an interval there, one after the other from 0 on, and the rest is the
-        live model's. So a request that is sent again is answered by the same model, and of two shares that change, only
-        requests between their old and new bounds move.
+        The hash is a point in [0, 1). The shares are consecutive intervals from 0, and the live model gets
+        the rest. A retry therefore reaches the same model, and changing a share only moves the requests
+        between its old and new bounds.
         """
         point = xxhash.xxh3_64_intdigest(request_id.encode() or body, _SEED) / 2.0**64
         end = 0.0

@@ -1,4 +1,4 @@
-"""The parts of a model that a replica does not hold: their rows are read from other servers, from all at once."""
+"""Fetch the rows that a replica does not hold from the servers of the other parts, in parallel."""
 
 from __future__ import annotations
 
@@ -32,36 +32,36 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Between two tries to reach parts that are not there yet.
+# The retry interval for parts that are not reachable yet.
 _AGAIN_S = 0.2
-# Replicas of a job start together, and find each other within a second or two.
+# A job's replicas start together and usually find each other in a second or two, so do not warn at once.
 _SILENT_TRIES = 25
 
 
 class _Route(NamedTuple):
-    """fids by the part that holds them: those of part p are fids[starts[p]:starts[p + 1]], and order has their places."""
+    """Feature IDs grouped by part: part p has fids[starts[p]:starts[p + 1]]. `order` is their origin."""
 
     fids: U64
     order: I64
     starts: list[int]
 
     def of(self, part: int) -> slice:
-        """Those of a part, from 0 on."""
+        """Return the range of a part, numbered from 0."""
         return slice(self.starts[part], self.starts[part + 1])
 
 
 class OtherParts:
-    """A replica, `held`, with the rows that it lacks: a serving.replica.weights.WeightSource. Any number of threads may read.
+    """A thread-safe serving.replica.weights.WeightSource that combines the replica `held` with remote parts.
 
-    Each row is as it was before a block or after it, as at a replica that holds all rows. The version of an answer is that
-    of the part which is furthest behind.
+    As on a full replica, each row is read either before or after a block. A response reports the version of
+    the part that is furthest behind.
     """
 
     def __init__(
         self, held: Replica, parts: Sequence[PartClient | None], rule: VersionRule
     ) -> None:
-        """held: has the dense variables, and the rows of a part or none. parts: in order; None: its own. rule: which
-        versions go together.
+        """Combine `held` (dense variables and at most one part) with a client per part, None for its own.
+        `rule` decides which versions may be mixed.
         """
         self.held = held
         self._parts = tuple(parts)
@@ -72,7 +72,7 @@ class OtherParts:
         self._closed = threading.Event()
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
-        """Raises PartAwayError where no server of a part answers, PartBusyError where all are full."""
+        """Read rows from all parts. Raises PartAwayError or PartBusyError if a part cannot respond."""
         routes = {table: self._route(wanted) for table, wanted in fids.items()}
         asked = []
         for part, client in enumerate(self._parts):
@@ -106,7 +106,7 @@ class OtherParts:
                 route, into = routes[name], rows[name]
                 if len(weights) != there[name].size * into.shape[1] * into.itemsize:
                     raise ServingError(
-                        f"part {client.part} has rows of table {name!r} with another width"
+                        f"part {client.part} returned rows of the wrong width for table {name!r}"
                     )
                 read = np.frombuffer(weights, "<f4").reshape(-1, into.shape[1])
                 into[route.order[route.of(part)]] = read
@@ -114,7 +114,7 @@ class OtherParts:
         return ModelWeights(rows, held.dense, unknown, self._oldest(tuple(versions)))
 
     def when_ready(self, callback: Callable[[], None]) -> None:
-        """Once the replica is ready, and so are the others."""
+        """Call `callback` once this replica and all other parts are ready."""
         self.held.when_ready(partial(self._when_reached, callback))
 
     def wait_reached(
@@ -124,9 +124,9 @@ class OtherParts:
         then: Callable[[], object],
         silent_tries: int = 0,
     ) -> bool:
-        """Wait until each part is there, and do something with them; False: stop was set first.
+        """Wait until all parts are reachable, then call `then`. Return False if `stop` is set first.
 
-        then: done again where a part goes meanwhile. say: told what is waited for, after so many tries.
+        `then` is retried if a part fails meanwhile. After `silent_tries` attempts, `say` logs the reason.
         """
         told, tries = "", 0
         while not stop.is_set():
@@ -144,7 +144,7 @@ class OtherParts:
         return False
 
     def reach(self) -> None:
-        """Return if each part is there. Raises PartAwayError or PartBusyError for the first that is not."""
+        """Check that every part is reachable. Raises PartAwayError or PartBusyError for the first failure."""
         for client in self._parts:
             if client is not None:
                 try:
@@ -172,13 +172,15 @@ class OtherParts:
         return _Route(grouped, order, starts.tolist())
 
     def _check(self, version: ModelVersion) -> None:
-        """Raise PartAwayError where this replica itself is left behind."""
+        """Raise PartAwayError if this replica itself has fallen too far behind."""
         why = self._rule.refusal(version)
         if why is not None:
-            raise PartAwayError(f"this server cannot answer for the others' rows: {why}")
+            raise PartAwayError(
+                f"this server's model version cannot be combined with the other parts: {why}"
+            )
 
     def _oldest(self, versions: tuple[ModelVersion, ...]) -> ModelVersion:
-        """One object for the same versions, by which answers are written faster."""
+        """Return the oldest version, reusing the same object so that its serialized form stays cached."""
         last = self._last
         if last is not None and last[0] == versions:
             return last[1]
@@ -189,4 +191,4 @@ class OtherParts:
 
 def _away(client: PartClient, error: PredictError) -> ServingError:
     kind = PartBusyError if isinstance(error, BusyError) else PartAwayError
-    return kind(f"part {client.part} of the model cannot be read: {error}")
+    return kind(f"cannot read part {client.part} of the model: {error}")

@@ -1,4 +1,4 @@
-"""A part of a model: the rows of some of its buckets, for models that are larger than one machine."""
+"""A part of a model: the embeddings in a range of buckets, for models too large for one machine."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _WRITTEN = re.compile(r"(\d{1,6})/(\d{1,6})")
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Part `number` of `of`, from 1 on: a range of buckets, as a shard has one. Raises ConfigError."""
+    """Part `number` (from 1) out of `of`, which covers a range of buckets. Raises ConfigError if invalid."""
 
     number: int
     of: int
@@ -25,8 +25,8 @@ class Part:
     def __post_init__(self) -> None:
         if not 1 <= self.number <= self.of <= BUCKETS:
             raise ConfigError(
-                f"there is no part {self}; of {self.of} parts they are 1/{self.of} to {self.of}/{self.of}, and there "
-                f"are at most {BUCKETS:,}"
+                f"there is no part {self}; the valid parts are 1/{self.of} to {self.of}/{self.of}, and "
+                f"a model has at most {BUCKETS:,} parts"
             )
 
     def __str__(self) -> str:
@@ -34,17 +34,19 @@ class Part:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """The part that is written so: 2/4. Raises ConfigError."""
+        """Parse a part written as "2/4". Raises ConfigError if it is invalid."""
         found = _WRITTEN.fullmatch(text.strip())
         if found is None:
-            raise ConfigError(f"{text!r} is no part; the second of four is 2/4")
+            raise ConfigError(
+                f"{text!r} is not a valid part; write K/N, such as 2/4 for the second of four"
+            )
         return cls(int(found[1]), int(found[2]))
 
     @property
     def buckets(self) -> BucketRange:
-        """Whose rows it has."""
+        """The range of buckets whose rows this part holds."""
         return bucket_ranges(self.of)[self.number - 1]
 
 
-# Of a replica whose rows are all held by others.
+# The buckets of a replica that holds no rows itself.
 NO_BUCKETS = BucketRange(0, 0)

@@ -1,4 +1,4 @@
-"""The client of one part of a model: reads its rows from whichever of its servers answers."""
+"""The client for one part of a model, which reads its rows from any of the part's servers."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ if TYPE_CHECKING:
 
 _ROWS = Service(pb.DESCRIPTOR.services_by_name["Rows"], pb_grpc.RowsStub, MOST_BYTES)
 
-# Of a read with all its retries: whoever waits for the prediction has a deadline too.
+# The deadline of a read including retries. The waiting prediction has its own deadline too.
 TIMEOUT_S = 2.0
-# A copy is asked as well where a server has not answered within this.
+# The delay after which the read is also sent to another server of the same part.
 HEDGE_AFTER_S = 0.1
-# Whoever asks for the prediction tries again by himself, elsewhere.
+# Few retries, because the prediction's client retries on another server anyway.
 _RETRY = RetrySettings(rounds=2)
-# Versions that are remembered: a new one comes with every block.
+# The size of the version cache. Every block brings a new version.
 _MOST_VERSIONS = 64
 
 
 class PartRows(NamedTuple):
-    """weights: of each table that was asked for, in that order, the bytes of float32[n, width]. unknown: how many have no row."""
+    """A part's response: for each requested table, the float32[n, width] bytes and the missing row count."""
 
     weights: Sequence[bytes]
     unknown: Sequence[int]
@@ -44,7 +44,7 @@ class PartRows(NamedTuple):
 
 
 class PartClient(ServiceClient):
-    """Reads rows of one part; see ServiceClient."""
+    """A client that reads the rows of one model part, with failover and hedging (see ServiceClient)."""
 
     def __init__(
         self,
@@ -58,9 +58,9 @@ class PartClient(ServiceClient):
         timeout_s: float = TIMEOUT_S,
         hedge_after_s: float = HEDGE_AFTER_S,
     ) -> None:
-        """targets: servers that hold the part. rule: a server whose version it refuses is passed over.
+        """Connect to the servers of a part, skipping any whose version `rule` rejects.
 
-        Raises ConfigError without targets.
+        Raises ConfigError if there are no targets.
         """
         self.part = part
         self._rule = rule
@@ -75,13 +75,13 @@ class PartClient(ServiceClient):
         )
 
     def begin(self, fids: Mapping[str, U64]) -> BegunCall:
-        """Ask for rows by table, fids uint64[n] of this part; finish() gives them."""
+        """Start reading the given feature IDs (uint64[n] by table). Call finish() for the result."""
         tables = [pb.WantedRows(table=name, fids=ids.tobytes()) for name, ids in fids.items()]
         request = pb.ReadRowsRequest(part=self.part.number, parts=self.part.of, tables=tables)
         return self._begin("Read", request)
 
     def finish(self, begun: BegunCall) -> PartRows:
-        """The rows that were asked for. Raises PredictError."""
+        """Wait for a read that begin() started, and return its rows. Raises PredictError."""
         answer: pb.ReadRowsResponse = self._finish(begun)
         return PartRows(
             [rows.weights for rows in answer.tables],
@@ -97,7 +97,7 @@ class PartClient(ServiceClient):
         return answer
 
     def _version(self, message: pb.HeldVersion) -> ModelVersion:
-        """The same object for the same version."""
+        """Convert a version message, returning the same object for equal versions."""
         written = message.SerializeToString()
         known = self._versions.get(written)
         if known is None:

@@ -1,4 +1,4 @@
-"""What a replica that holds one part of the rows has with the others of its job: it hands out its rows, and reads theirs."""
+"""Row exchange between the replicas of a partitioned model: each serves its rows and reads the others'."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class PartExchange:
-    """One for each replica. weights: its own, and those of the others. Where they are, the coordinator says: see turn_to()."""
+    """One replica's row server and clients. `weights` reads all parts, at the addresses given to turn_to()."""
 
     def __init__(
         self,
@@ -34,8 +34,8 @@ class PartExchange:
         clock: Clock,
         host: str | None,
     ) -> None:
-        """access: what all of them show each other. config: limits, as of the Predict server. host: where others reach
-        this one; None: they are on this machine.
+        """Create the exchange. access: The credentials that replicas share. config: The Predict server's
+        limits. host: The address at which peers reach this replica, or None for loopback.
         """
         self.part = part
         self._host = host or "127.0.0.1"
@@ -76,26 +76,24 @@ class PartExchange:
 
     @property
     def address(self) -> str:
-        """host:port at which others read rows. Raises ServerStartError before start."""
+        """The host:port at which peers read this part's rows. Raises ServerStartError before start()."""
         return joined(self._host, self._server.port)
 
     def start(self) -> None:
-        """Listen, on any free port. Raises ServerStartError."""
+        """Start the row server on a free port. Raises ServerStartError."""
         self._server.start()
 
     def turn_to(self, rows_at: Mapping[int, Sequence[str]], *, publishing: bool) -> None:
-        """Read from there from now on: by the number of a part, the replicas that hold it. publishing: whether they get
-        what is learned.
-        """
+        """Set the addresses of each part's replicas, and whether model updates are being published."""
         self._addresses = rows_at
         self._rule.pause(paused=not publishing)
 
     def withdraw(self) -> None:
-        """Have others turn to copies, and go on answering."""
+        """Keep serving rows, but tell peers to move to other replicas of this part."""
         self._server.withdraw()
 
     def stop(self) -> None:
-        """Finish the reads under way, and end all connections."""
+        """Finish the reads in flight and close all connections."""
         self._server.stop()
         self.weights.close()
 

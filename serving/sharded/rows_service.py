@@ -1,4 +1,4 @@
-"""The Rows service: what one part of a model says to the Predict servers that do not hold it."""
+"""The Rows service, through which one part of a model serves its rows to the other Predict servers."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ logger = logging.getLogger(__name__)
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Rows"].full_name
 FID_BYTES = 8
-# Of a request, beside its ids.
+# The size allowed for a request in addition to its IDs.
 _HEAD_BYTES = 64 << 10
 
 
 class RowsService(pb_grpc.RowsServicer):
-    """Reads rows that a replica holds. Thread-safe."""
+    """The thread-safe gRPC service that reads the rows a replica holds."""
 
     def __init__(self, replica: Replica, part: Part) -> None:
         self._replica = replica
@@ -47,8 +47,8 @@ class RowsService(pb_grpc.RowsServicer):
             _abort(
                 context,
                 grpc.StatusCode.FAILED_PRECONDITION,
-                f"this server holds part {self._part}, not {request.part}/{request.parts}; correct the addresses of "
-                "the parts",
+                f"this server holds part {self._part}, not {request.part}/{request.parts}; check the "
+                "addresses of the parts",
             )
         try:
             return self._read(request)
@@ -58,21 +58,21 @@ class RowsService(pb_grpc.RowsServicer):
             _abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except Exception:
             incident = uuid.uuid4().hex
-            logger.exception("rows cannot be read, incident %s", incident)
-            why = f"the server failed; its log has the details under {incident}"
+            logger.exception("cannot read rows, incident %s", incident)
+            why = f"internal server error; see incident {incident} in the server's log"
             _abort(context, grpc.StatusCode.INTERNAL, why)
 
     def rehearse(self) -> None:
-        """Read a row of each table, so that nobody waits for the compiler. The replica must be ready."""
+        """Read a row of each table, so that no request waits for compilation. Needs a ready replica."""
         self._replica.read({table: np.zeros(1, np.uint64) for table in self._replica.stores})
 
     def _read(self, request: pb.ReadRowsRequest) -> pb.ReadRowsResponse:
         fids: dict[str, U64] = {}
         for wanted in request.tables:
             if wanted.table in fids:
-                raise ValueError(f"table {wanted.table!r} is there twice")
+                raise ValueError(f"table {wanted.table!r} is requested twice")
             if len(wanted.fids) % FID_BYTES:
-                raise ValueError(f"{len(wanted.fids)} bytes are no whole ids")
+                raise ValueError(f"{len(wanted.fids)} bytes are not a whole number of IDs")
             fids[wanted.table] = np.frombuffer(wanted.fids, "<u8")
         found = self._replica.read(fids)
         return pb.ReadRowsResponse(
@@ -86,7 +86,7 @@ class RowsService(pb_grpc.RowsServicer):
         )
 
     def _version(self, version: ModelVersion) -> pb.HeldVersion:
-        """The version as a message, made once for each."""
+        """Convert a version to its message, caching the latest."""
         known, message = self._last
         if known is not version:
             message = pb.HeldVersion(
@@ -106,13 +106,10 @@ class RowsService(pb_grpc.RowsServicer):
 
 
 class RowsServer(ModelServer):
-    """A server of the Rows service in this process; healthy once its replica is ready.
-
-    Starting and stopping it is one thread's business.
-    """
+    """An in-process Rows server, healthy once its replica is ready. Start and stop it from one thread."""
 
     def __init__(self, replica: Replica, part: Part, config: ServingConfig) -> None:
-        """config: address, limits and access; the largest request is one of config.max_ids ids."""
+        """Create the server. `config` sets its address, access and limits, up to max_ids IDs per request."""
         super().__init__(config)
         self._replica = replica
         self._service = RowsService(replica, part)
@@ -132,7 +129,7 @@ class RowsServer(ModelServer):
         )
 
     def start(self) -> None:
-        """Listen. Raises ServerStartError where the address or the certificate cannot be had."""
+        """Start listening. Raises ServerStartError if the address or the certificate is unusable."""
         super().start()
         self._replica.when_ready(self._open)
 

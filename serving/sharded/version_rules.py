@@ -1,4 +1,4 @@
-"""Which versions of a model's parts may answer a request together."""
+"""Rules for which versions of a model's parts may be combined in one response."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ SPREADING_S = 5.0
 
 
 class VersionRule(Protocol):
-    """For any thread."""
+    """A thread-safe rule that decides whether a part's model version may be used."""
 
     def refusal(self, version: ModelVersion) -> str | None:
-        """Why rows of this version may not be used; None: they may."""
+        """Return why rows of this version must not be used, or None if they may be."""
         ...
 
 
 class OneVersion:
-    """All parts are of the same checkpoint."""
+    """A rule that requires all parts to serve the same checkpoint."""
 
     def __init__(self, version: ModelVersion) -> None:
         self._wanted = version
@@ -36,16 +36,16 @@ class OneVersion:
         if _marks(version) == self._marks:
             return None
         return (
-            f"it serves epoch {_epochs(version)}, and this server {_epochs(self._wanted)}; start all of them with the "
-            "same --epoch or --snapshot"
+            f"the part serves epoch {_epochs(version)}, but this server serves {_epochs(self._wanted)}; "
+            "start all parts with the same --epoch or --snapshot"
         )
 
 
 class SpreadingVersions:
-    """Parts that learn on: epochs differ by what is on its way, generations only while a change spreads.
+    """A rule for parts of a live model: epochs may differ, but generations only while a change propagates.
 
-    A part that stays at an older generation of a shard may have what a rollback took back. Another number of shards is no
-    other history: while replicas change over, both answer.
+    A part stuck at an older generation may hold updates that a rollback undid. Different shard counts are not
+    a conflict, so both are accepted while replicas switch.
     """
 
     def __init__(self, model: str, clock: Clock, spreading_s: float = SPREADING_S) -> None:
@@ -53,12 +53,12 @@ class SpreadingVersions:
         self._clock = clock
         self._spreading_s = spreading_s
         self._lock = threading.Lock()
-        # By number of shards, and shard: the newest generation, and when it was seen first.
+        # The newest generation and when it was first seen, by (shard count, shard).
         self._newest: dict[tuple[int, int], tuple[int, float]] = {}
         self._is_paused = False
 
     def pause(self, *, paused: bool) -> None:
-        """While publishing is paused, nothing spreads: a server that starts then may be ahead of the others."""
+        """Suspend the check while publishing is paused, when a new server may be ahead of the others."""
         if self._is_paused and not paused:
             with self._lock:
                 self._newest = {}
@@ -78,8 +78,9 @@ class SpreadingVersions:
                 left_behind_s = self._clock.monotonic_s() - known[1]
                 if left_behind_s > self._spreading_s:
                     return (
-                        f"it is still at generation {shard.generation} of shard {shard.shard}, and others have been at "
-                        f"{known[0]} for {left_behind_s:.0f} s; see why it does not follow"
+                        f"the part is still at generation {shard.generation} of shard {shard.shard}, "
+                        f"but others have been at {known[0]} for {left_behind_s:.0f} s; check why it "
+                        "gets no updates"
                     )
         return None
 
@@ -91,9 +92,9 @@ class SpreadingVersions:
 
 
 def oldest(versions: Sequence[ModelVersion]) -> ModelVersion:
-    """What rows of several versions are at least: the oldest of each shard.
+    """Return a lower bound of several versions, with the oldest version of each shard.
 
-    Of versions with different numbers of shards, the one that is furthest behind.
+    If the shard counts differ, return the version that is furthest behind.
     """
     first = versions[0]
     if len({len(version.shards) for version in versions}) > 1:
@@ -118,4 +119,4 @@ def _epochs(version: ModelVersion) -> str:
 
 
 def _another_model(version: ModelVersion, wanted: str) -> str:
-    return f"it serves model {version.model}, and this server {wanted}: their job files differ in features or model"
+    return f"the part serves model {version.model}, not {wanted}; the job files differ in features or model"

@@ -103,7 +103,7 @@ def test_slips_in_a_program_are_explained() -> None:
         trilith.Job({**JOB, "computed": nameless}).train(purchases(1))
     with pytest.raises(RecordsError, match="found str"):
         trilith.Job(JOB).train("hist.csv")  # type: ignore[arg-type]
-    with pytest.raises(BadRequestError, match="into a list"):
+    with pytest.raises(BadRequestError, match="wrap a single candidate in a list"):
         named_request({}, {"price": 1})  # type: ignore[arg-type]
 
 

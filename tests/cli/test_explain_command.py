@@ -129,5 +129,5 @@ def test_a_computed_column_is_shown_and_a_feature_s_name_leads_to_its_column(
     assert (found["feature"], found["value"], found["unknown_fids"]) == ("part", "shop", 0)
     for name in ("part", "section"):
         result = run("explain", job, "-c", f"{name}=shop")
-        assert "it is made of path: send that instead" in result.output
+        assert "it is computed from path, so send that instead" in result.output
     assert "IndexError: list index out of range" in run("explain", job, "-c", "path=x").output

@@ -84,7 +84,7 @@ def test_candidates_of_a_file_and_of_standard_input(target: str, tmp_path: Path)
         (["-x", "user_id=1", "-c", "item_id"], "neither a file nor name=value"),
         (["-x", "user_id=1,user_id=2", "-c", "item_id=1"], "user_id is given twice"),
         (["-x", "user_age=old", "-c", "item_id=1"], "is not a number; old was sent"),
-        (["-x", "user_id=1", "-c", "item_id=1", "-x", "item_id=2"], "send it in one"),
+        (["-x", "user_id=1", "-c", "item_id=1", "-x", "item_id=2"], "send it in only one"),
     ],
 )
 def test_wrong_requests_are_exit_code_2(target: str, arguments: list[str], said: str) -> None:

@@ -246,7 +246,7 @@ def test_another_job_does_not_share_the_ports(start, tmp_path) -> None:
     job = write_job(tmp_path, serve=serve, store={"url": "store"})
     start("serve", job, "--wait", "--plain").wait_for("serving small on")
     code, _, said = start("serve", job, "--wait", "--store", tmp_path / "other", "--plain").end()
-    assert (code, "another replica answers there; change serve.listen" in said) == (1, True)
+    assert (code, "another replica is serving there; change serve.listen" in said) == (1, True)
 
 
 @pytest.mark.parametrize(

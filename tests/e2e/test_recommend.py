@@ -193,7 +193,7 @@ def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where
     [
         ({"k": 10_001}, "takes 10000 at most"),
         ({"exclude": range(10_001)}, "10001 items are excluded"),
-        ({"context": {"usr": 1}}, "is not one of this model's"),
+        ({"context": {"usr": 1}}, "is not an input of this model"),
         ({"context": {"brand": "b1"}}, "belongs to the items"),
         ({"where": {"look": 1}}, r"is nothing to filter by; .* \(brand, price\)"),
         ({"where": {"brand": []}}, "names no value"),

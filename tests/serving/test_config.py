@@ -19,8 +19,8 @@ from trilith.serving.errors import ConfigError
         ({"metrics_port": -1}, "metrics_port is -1"),
         ({"grace_s": float("nan")}, "grace_s is nan"),
         ({"host": ""}, "host is empty"),
-        ({"host": "192.0.2.1"}, "add tokens, or client_ca"),
-        ({"host": "192.0.2.1", "tls": Tls(b"", b"")}, "add tokens, or client_ca"),
+        ({"host": "192.0.2.1"}, "add tokens or tls.client_ca"),
+        ({"host": "192.0.2.1", "tls": Tls(b"", b"")}, "add tokens or tls.client_ca"),
     ],
 )
 def test_impossible_settings_are_refused(settings: dict[str, Any], message: str) -> None:

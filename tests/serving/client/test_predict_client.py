@@ -92,7 +92,7 @@ def test_retries_are_bounded_and_their_waits_double() -> None:
         PredictClient(refusing(), timeout_s=DEADLINE_S, retry=retry, rng=rng) as client,
         pytest.raises(
             NoReplicaError,
-            match=rf"{re.escape(refusing())}: no server answers \(.*Connection refused",
+            match=rf"{re.escape(refusing())}: cannot reach the server \(.*Connection refused",
         ),
     ):
         client.predict(CONTEXT, ITEMS)
@@ -114,7 +114,7 @@ def test_retries_end_with_the_deadline() -> None:
 def test_a_client_needs_targets_and_a_round() -> None:
     with PredictClient(f"{refusing()}, {refusing().replace('127.0.0.1', 'localhost')},") as client:
         assert len(client._roster) == 2
-    with pytest.raises(ConfigError, match="no targets"):
+    with pytest.raises(ConfigError, match="no servers were given"):
         PredictClient([])
     with pytest.raises(ConfigError, match="rounds is 0"):
         RetrySettings(rounds=0)

@@ -136,14 +136,18 @@ _OK = {"position": 1}
         (
             _OK,
             {"itme": 1},
-            r"feature 'itme', candidate 1: is not one of this model's: age, count",
+            r"feature 'itme', candidate 1: is not an input of this model, which accepts age, count",
         ),
-        ({"usr": 1}, {}, r"feature 'usr': is not one of"),
-        (_OK, {"price_bucket": 1}, r"'price_bucket', .*; it is made of price: send that instead"),
+        ({"usr": 1}, {}, r"feature 'usr': is not an input of"),
+        (
+            _OK,
+            {"price_bucket": 1},
+            r"'price_bucket', .*; it is computed from price, so send that instead",
+        ),
         (
             {"position": 1, "price": 2},
             {"price": 1},
-            r"'price': is in the context and in the candidates",
+            r"'price': appears in both the context and the candidates",
         ),
     ],
 )
@@ -176,9 +180,9 @@ def _packed(**columns: pb.Column) -> pb.PredictRequest:
             ),
             "'price': has 1 candidates, while 'item_id' has 2",
         ),
-        (_packed(item_id=pb.Column()), "'item_id': its column has no values"),
-        (_packed(itme=pb.Column(ints=pb.Ints(values=[1]))), "'itme': is not one of"),
-        (_packed(position=pb.Column(ints=pb.Ints(values=[1]))), "in the context and in"),
+        (_packed(item_id=pb.Column()), "'item_id': the column has no values"),
+        (_packed(itme=pb.Column(ints=pb.Ints(values=[1]))), "'itme': is not an input of"),
+        (_packed(position=pb.Column(ints=pb.Ints(values=[1]))), "in both the context and"),
     ],
 )
 def test_a_wrong_column_is_named(request_: pb.PredictRequest, message: str) -> None:
@@ -191,11 +195,12 @@ def test_a_packed_context_is_one_example() -> None:
     other = pb.Column(name="item_id", ints=pb.Ints(values=[1, 2]))
     packed = pb.PackedFeatures(context=[column], candidates=[other])
     with pytest.raises(
-        FeatureValueError, match="'user_id': has 2 examples; the context is a single one"
+        FeatureValueError,
+        match="'user_id': has 2 examples, but a context column must have exactly one",
     ):
         _read(pb.PredictRequest(packed=packed))
     twice = pb.PackedFeatures(context=[], candidates=[other, other])
-    with pytest.raises(FeatureValueError, match="'item_id': has two columns"):
+    with pytest.raises(FeatureValueError, match="'item_id': appears in two columns"):
         _read(pb.PredictRequest(packed=twice))
 
 
@@ -215,13 +220,13 @@ def test_unknown_features_are_ignored_if_the_request_says_so() -> None:
 @pytest.mark.parametrize(
     ("request_", "message"),
     [
-        (pb.PredictRequest(), "there are no candidates"),
-        (pb.PredictRequest(packed=pb.PackedFeatures()), "there are no candidates"),
+        (pb.PredictRequest(), "the request has no candidates"),
+        (pb.PredictRequest(packed=pb.PackedFeatures()), "the request has no candidates"),
         (
             pb.PredictRequest(packed=pb.PackedFeatures(context=[pb.Column()] * 10_001)),
-            "there are 10,001 features; send those of the model",
+            "has 10,001 features, but the limit is 10,000; send only",
         ),
-        (named_request(_OK, [{}] * 4), "there are 4 candidates; this server takes 3 at once"),
+        (named_request(_OK, [{}] * 4), "has 4 candidates, but this server accepts at most 3"),
         (
             pb.PredictRequest(candidates=[pb.Candidate()], packed=pb.PackedFeatures()),
             "send either context and candidates, or packed, not both",

@@ -96,7 +96,7 @@ def test_missing_fids_read_as_the_store_says() -> None:
 
 def test_nothing_is_read_before_the_first_block() -> None:
     r = replica()
-    with pytest.raises(NotReadyError, match="first blocks"):
+    with pytest.raises(NotReadyError, match="has not loaded the model yet"):
         r.read({TABLE: fids(1)})
     assert r.staleness_s() is None
     assert not r.wait_ready(0.0)

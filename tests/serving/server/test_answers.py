@@ -207,7 +207,7 @@ def test_a_model_that_is_not_there_yet_is_unavailable_whoever_asks() -> None:
 def test_nothing_is_computed_for_a_caller_that_has_gone_or_has_no_time(world: World) -> None:
     server = world.server()
     model, request = server.router.decode(named_request(CONTEXT, TWO).SerializeToString())
-    with pytest.raises(TooLateError, match="no time was left"):
+    with pytest.raises(TooLateError, match="before the response was ready"):
         model.predict(request, Caller(waits=False))
     with model.turns, pytest.raises(TooLateError):
         model.predict(request, Caller(left_s=0.0))

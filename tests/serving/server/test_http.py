@@ -307,13 +307,13 @@ def test_tls_asks_for_the_clients_certificate_and_takes_a_renewed_one_of_its_own
 
 
 def test_a_port_that_other_machines_reach_needs_tokens() -> None:
-    with pytest.raises(ConfigError, match="anybody there may ask it"):
+    with pytest.raises(ConfigError, match="without authentication"):
         ServingConfig(http_host="0.0.0.0", http_port=8080)  # noqa: S104  # nothing listens
 
 
 def test_a_port_that_is_taken_is_named(world) -> None:
     with served() as (first, _):
         second = world.server(replace(WITH_HTTP, http_port=first.http_port))
-        with pytest.raises(ServerStartError, match=r"address of HTTP .* in use"):
+        with pytest.raises(ServerStartError, match=r"HTTP address .* in use"):
             second.start()
         second.stop(0)

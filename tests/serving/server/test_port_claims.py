@@ -55,7 +55,7 @@ def test_a_port_that_a_stranger_would_share_is_not_taken_nor_kept_from_others(he
 def test_the_processes_of_another_replica_neither_join_a_shared_port_nor_are_joined(held) -> None:
     config = shared_within("a", ServingConfig(port=free_port()), held)
     listen(config, held)
-    with pytest.raises(PortUnavailableError, match="another replica answers there"):
+    with pytest.raises(PortUnavailableError, match="another replica is serving there"):
         SharedPort(config.host, config.port)
     theirs = SharedPort(config.host, free_port())
     held.callback(theirs.release)

@@ -130,7 +130,7 @@ def test_a_model_that_cannot_predict_is_not_announced(caplog: pytest.LogCaptureF
     with world.server() as server, channel_to(server) as channel:
         world.replica.apply(replace(whole, dense=broken))
         assert health_of(channel) == NOT_SERVING
-    assert "cannot predict; not serving" in caplog.text
+    assert "failed to warm up; not serving" in caplog.text
 
 
 def test_reflection_lists_the_services(server: PredictServer) -> None:

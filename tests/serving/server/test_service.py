@@ -105,7 +105,7 @@ def test_a_prediction_does_not_wait_for_an_explanation(
             assert client.predict(CONTEXT, TWO, timeout_s=DEADLINE_S / 2).probabilities.shape == (
                 2,
             )
-            with pytest.raises(BusyError, match="explains as much as it can"):
+            with pytest.raises(BusyError, match="too many Explain requests"):
                 client.explain(CONTEXT, {"item_id": 1})
         finally:
             go_on.set()
@@ -134,7 +134,7 @@ def test_the_model_describes_itself(client: PredictClient) -> None:
         (CONTEXT, [{"item_id": 1}, {"item_id": [1, 2]}], "feature 'item_id', candidate 1"),
         (CONTEXT, [{"price": "cheap"}], "is not a number; cheap was sent"),
         (CONTEXT, [{"price": float("inf")}], "inf was sent"),
-        (CONTEXT, [], "there are no candidates"),
+        (CONTEXT, [], "the request has no candidates"),
     ],
 )
 def test_a_wrong_request_is_refused_by_name(

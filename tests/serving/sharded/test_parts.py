@@ -178,7 +178,7 @@ def test_no_request_fails_while_a_copy_is_left(model: PartedModel) -> None:
                 if more == 25:
                     killer.start()
         servers.servers[1].stop(0.0)
-        with pytest.raises(PartAwayError, match="part 2/2 of the model cannot be read"):
+        with pytest.raises(PartAwayError, match="cannot read part 2/2 of the model"):
             _asked(predictor)
 
 
@@ -270,7 +270,9 @@ def test_a_generation_has_a_while_to_spread() -> None:
 def test_checkpoints_are_not_mixed() -> None:
     rule = OneVersion(_version((1, 9), (1, 9)))
     assert rule.refusal(_version((1, 9), (1, 9))) is None
-    assert "epoch 8 to 9, and this server 9" in (rule.refusal(_version((1, 8), (1, 9))) or "")
+    assert "epoch 8 to 9, but this server serves 9" in (
+        rule.refusal(_version((1, 8), (1, 9))) or ""
+    )
 
 
 def test_the_version_of_an_answer_is_the_oldest_of_each_shard() -> None:
@@ -284,8 +286,8 @@ def test_the_version_of_an_answer_is_the_oldest_of_each_shard() -> None:
     ("tables", "said"),
     [
         ([pb.WantedRows(table="other")], "no table 'other'"),
-        ([pb.WantedRows(table=TABLE, fids=b"123")], "3 bytes are no whole ids"),
-        ([pb.WantedRows(table=TABLE)] * 2, "is there twice"),
+        ([pb.WantedRows(table=TABLE, fids=b"123")], "3 bytes are not a whole number of IDs"),
+        ([pb.WantedRows(table=TABLE)] * 2, "is requested twice"),
     ],
 )
 def test_a_malformed_request_for_rows_is_refused(
