@@ -270,7 +270,7 @@ def test_a_call_fails_if_none_of_its_events_is_usable(tmp_path: Path) -> None:
         for body, message in (
             ({"batch": [EVENT] * 3}, "not an object that wraps them"),
             ({"uid": 7, "click": 1}, "no field is a feature"),
-            (b"[" + b"{}," * 1_000_001 + b"{}]", "at most 1,000,000"),
+            (b"[" + b"{}," * 1_000_001 + b"{}]", "the limit is 1,000,000"),
         ):
             assert message in web.ask(path, body).error[2]
         with (

@@ -147,5 +147,5 @@ def test_a_stream_that_ends_where_it_begins_is_not_read() -> None:
 
     assert list(batches(pieces(), 20, 10, stop=20)) == []
     assert not reads
-    with pytest.raises(ValueError, match="batch_size 0"):
+    with pytest.raises(ValueError, match=r"batch_size \(0\)"):
         next(batches(pieces(), 0, 0))
