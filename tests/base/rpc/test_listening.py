@@ -16,7 +16,7 @@ pytestmark = pytest.mark.system
 def test_a_held_port_is_refused_to_others_until_it_is_released(host: str) -> None:
     port = free_port()
     held = HeldPort(host, port)
-    with pytest.raises(PortUnavailableError, match=f":{port} cannot be listened on: its port is"):
+    with pytest.raises(PortUnavailableError, match=f":{port} cannot be listened on: the port is"):
         HeldPort("127.0.0.1", port)
     held.release()
     held.release()

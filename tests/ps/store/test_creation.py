@@ -159,7 +159,7 @@ def test_writes_that_meet_are_repeated(dialect: Dialect) -> None:
     [
         (400, "AuthorizationHeaderMalformed", "set AWS_DEFAULT_REGION"),
         (403, "SignatureDoesNotMatch", "check the secret key"),
-        (501, "NotImplemented", "lacks a part of S3"),
+        (501, "NotImplemented", "lacks a required S3 feature"),
         (404, "NoSuchBucket", "check that the store exists, is reachable"),
     ],
 )
