@@ -20,22 +20,12 @@ class ColumnCheckSection:
     """The values allowed in a column. Records that fail the check are quarantined."""
 
     min: float | None = key(
-        "Smallest value allowed in the column. If null, there is no lower bound.",
-        0,
-        ge=-1e300,
-        le=1e300,
-        default=None,
+        "Smallest value allowed in the column.", 0, ge=-1e300, le=1e300, default=None
     )
     max: float | None = key(
-        "Largest value allowed in the column. If null, there is no upper bound.",
-        10_000,
-        ge=-1e300,
-        le=1e300,
-        default=None,
+        "Largest value allowed in the column.", 10_000, ge=-1e300, le=1e300, default=None
     )
-    required: bool = key(
-        "Whether to quarantine records that have no value in the column.", True, default=False
-    )
+    required: bool = key("Whether to quarantine records without a value.", True, default=False)
 
     def apply(self, name: str, rows: Rows) -> None:
         """Reject the rows that fail this check in column `name`. Raises FeatureError if it is missing."""

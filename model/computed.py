@@ -84,7 +84,7 @@ class ComputedColumn:
         try:
             found = self.function(*given)
             column: Any = found if isinstance(found, pa.Array) else pa.array(found)
-        except Exception as error:  # noqa: BLE001  # whatever a function of the user's raises, he is told
+        except Exception as error:  # noqa: BLE001  # any error in user code is reported per row
             if size > 1:
                 half = size // 2
                 self._compute([one[:half] for one in given], half, parts, failures)

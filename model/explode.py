@@ -15,15 +15,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.base.section import Text, bounded, key, section, written_as
-from trilith.model.arrow import (
-    is_list,
-    lists_of,
-    nulls,
-    plain,
-    take,
-    trimmed,
-    without,
-)
+from trilith.model.arrow import is_list, lists_of, nulls, plain, take, trimmed, without
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import NOT_TEXT, Rejection
 from trilith.model.fids import MISSING_IDENTITY, column_fids
@@ -107,12 +99,9 @@ class ExplodeSpec:
         "clicked_at",
         default=None,
     )
-    first_place: int = key(
-        "Whether the list positions in `positive_at` start at 0 or at 1.", 1, ge=0, le=1, default=0
-    )
+    first_place: int = key("First position number in `positive_at`.", 1, ge=0, le=1, default=0)
     label_after: str | None = key(
-        "Delimiter between an item and its label when both are in one string, such as the hyphen in "
-        "N55689-1.",
+        "Delimiter between an item and its label in one string, such as the hyphen in N55689-1.",
         "-",
         min_length=1,
         default=None,
@@ -124,7 +113,7 @@ class ExplodeSpec:
         default=None,
     )
     max_items: int = key(
-        "Maximum number of items per record. Records with more items are quarantined.",
+        "Records with more items than this are quarantined.",
         500,
         ge=1,
         le=1_000_000,
@@ -141,25 +130,15 @@ class ExplodeSpec:
 
     def __post_init__(self) -> None:
         if not self.lists:
-            raise FeatureError(
-                _SUBJECT,
-                "no list column is configured; specify the column that holds the shown items",
-            )
+            raise FeatureError(_SUBJECT, "no list column is set; specify the shown items' column")
         if "" in (self.separator, self.label_after):
-            raise FeatureError(
-                _SUBJECT, "a separator must not be empty; remove the key or give it a value"
-            )
+            raise FeatureError(_SUBJECT, "a separator is empty; remove it or give it a value")
         if sum(map(bool, (self.positive_in, self.positive_at, self.label_after))) > 1:
-            raise FeatureError(
-                _SUBJECT,
-                "set only one of positive_in, positive_at and label_after, because each defines the label",
-            )
+            raise FeatureError(_SUBJECT, "set only one of positive_in, positive_at and label_after")
         made = [*dict.fromkeys(self.lists), *([LABEL] if self.gives_label else []), self.position]
         for name in made:
             if made.count(name) > 1:
-                raise FeatureError(
-                    _SUBJECT, f"column {name!r} would be created twice; rename one of the two"
-                )
+                raise FeatureError(_SUBJECT, f"column {name!r} would be created twice")
 
     @property
     def gives_label(self) -> bool:

@@ -126,7 +126,7 @@ class PlattScaling:
         This is one Newton step on each segment's logistic loss, separately for the offset and the slope. The
         slope pivots around the mean logit, which decouples the two.
         """
-        assert batch.labels is not None  # noqa: S101  # it is one to learn from
+        assert batch.labels is not None  # noqa: S101  # training batches have labels
         found = np.zeros_like(known)
         if not batch.size:
             return found

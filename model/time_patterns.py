@@ -188,7 +188,7 @@ class TimePattern:
             )
         if _OF_WEEKS & set(letters):
             plain = "".join(f"%{letter}" if letter else text for letter, text in self._tokens)
-            datetime.strptime(_EPOCH.strftime(plain), plain)  # noqa: DTZ007  # it says what is missing
+            datetime.strptime(_EPOCH.strftime(plain), plain)  # noqa: DTZ007  # its error names what is missing
 
 
 @cache

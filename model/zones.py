@@ -97,8 +97,7 @@ def _unknown(name: str) -> str:
     known = sorted(available_timezones())
     if not known:
         return (
-            f"cannot load time zone {name}: this machine has no time zone database; install the tzdata "
-            "package"
+            f"cannot load time zone {name} without a time zone database; install the tzdata package"
         )
     close = get_close_matches(name, known, 1)
     return f"unknown time zone {name!r}" + (

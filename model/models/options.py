@@ -24,13 +24,7 @@ Widths = tuple[Width, ...]
 
 def dim_key() -> Any:
     """Return the job-file key `dim`, which several model kinds share."""
-    return key(
-        "Embedding dimension: the size of the vector learned for each ID.",
-        8,
-        ge=1,
-        le=4_096,
-        default=16,
-    )
+    return key("Size of each ID's embedding vector.", 8, ge=1, le=4_096, default=16)
 
 
 def hidden_key() -> Any:
@@ -45,20 +39,20 @@ def hidden_key() -> Any:
 
 
 def kind_key() -> Any:
-    """The name of a kind, which docs/reference/job-file.md explains by the class."""
+    """Return the `kind` field, which the job-file reference describes with the class docstring."""
     return field(kw_only=True, metadata={"title": "Kind"})
 
 
 class ModelOptions:
-    """The base of all kinds of model: a class each, which is the `model` section of a job file as well.
+    """The base class of model kinds. Each subclass is also the `model` section of a job file.
 
-    Its fields are the options, and last `kind`, a Literal; its docstring is what docs/reference/job-file.md says of it. It stands
-    beside its model, and in trilith.model.models.registry.
+    Its fields are the options, followed by the Literal `kind`. Its docstring appears in the job-file
+    reference. It is defined next to its model and listed in trilith.model.models.registry.
 
-    by_example: whether a kernel can learn it example by example (worker.example_learners). has_layers: whether some of it
-    learns from a batch at a time, whatever the rest does. has_heads: whether it can predict several labels. needs_ids:
-    whether there must be a feature with ids. is_linear: whether a row is a single weight, which starts at zero.
-    predicts: False for what is no model, but a probe. pools: whether it pools vectors of histories itself, and projects given ones.
+    by_example: A kernel can train it per example (worker.example_learners).
+    has_layers: Part of it always trains per batch. has_heads: It supports several labels.
+    needs_ids: It needs a categorical feature. is_linear: A row is one weight that starts at zero.
+    predicts: False for test models. pools: It supports attention and projects vector features.
     """
 
     __slots__ = ()
@@ -90,9 +84,7 @@ class ModelOptions:
         Raises ModelOptionsError if this kind does not support the labels or features.
         """
         if heads and not self.has_heads:
-            raise ModelOptionsError(
-                self.kind, ["this kind supports only one label; use deepfm for several labels"]
-            )
+            raise ModelOptionsError(self.kind, ["use deepfm for several labels"])
         if self.needs_ids and not layout.fields:
             raise ModelOptionsError(self.kind, ["this kind needs at least one categorical feature"])
         if self.pools and layout.has_derived:
@@ -101,8 +93,7 @@ class ModelOptions:
         for one in layout.fields:
             if one.is_attended:
                 problem = (
-                    f"feature {one.name} uses pooling: attention, which only fm, deepfm and dcn "
-                    "support; remove it"
+                    f"{one.name} uses pooling: attention, which only fm, deepfm and dcn support"
                 )
                 raise ModelOptionsError(self.kind, [problem])
         return self._built(layout, heads)

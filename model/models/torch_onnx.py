@@ -171,7 +171,7 @@ def main() -> None:
     """Export the pickled ModuleSpec on stdin to a file. On failure, stderr's last line gives the reason."""
     try:
         Path(sys.argv[1]).write_bytes(_export(pickle.load(sys.stdin.buffer)))  # noqa: S301  # from exported()
-    except Exception as error:  # noqa: BLE001  # told by whoever asked
+    except Exception as error:  # noqa: BLE001  # the parent process reports it
         cause = error.__cause__ if not isinstance(error, ModelError) and error.__cause__ else error
         sys.exit("\n" + (str(cause).strip().partition("\n")[0][:300] or type(cause).__name__))
 

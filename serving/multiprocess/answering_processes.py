@@ -318,7 +318,7 @@ class AnsweringProcesses:
                 try:
                     if self._impressions is not None:
                         self._impressions.append(records)
-                except Exception as refused:  # noqa: BLE001  # the process that has them counts and logs it
+                except Exception as refused:  # noqa: BLE001  # the sending process counts and logs it
                     error = f"{type(refused).__name__}: {refused}"
                 process.channel.send(Written(error))
             case Stopped(finished):
@@ -369,7 +369,7 @@ class AnsweringProcesses:
                 if self._stopping:
                     return
                 newest, behind = self._newest, self._behind()
-            assert newest is not None  # noqa: S101  # else nobody is behind
+            assert newest is not None  # noqa: S101  # otherwise no process is behind
             told, files = shared(newest)
             parcel = Parcel(ServedSet(told))
             is_slow = False

@@ -57,7 +57,7 @@ class Changeover:
         while not self._cancelled.is_set():
             try:
                 self._take_over(self, self._load(self.feed))
-            except Exception as error:  # noqa: BLE001  # whatever it is, the present set is served
+            except Exception as error:  # noqa: BLE001  # keep serving the current set
                 self._note(error)
                 self._cancelled.wait(_RETRY_S)
             else:

@@ -53,9 +53,9 @@ def claim_first(host: str, port: int, claims: ExitStack) -> None:
 
 
 def claim(job: str, key: str, address: tuple[str, int], claims: ExitStack) -> None:
-    """Share a port with those of a job that have it for the same key.
+    """Claim a port that the processes of one job share under the same job-file key.
 
-    Raises PortUnavailableError where anybody else has it.
+    Raises PortUnavailableError if another job or program has the port.
     """
     host, port = address
     own = _name("own", job, key, port)
