@@ -236,7 +236,7 @@ def test_a_server_of_another_part_or_model_is_not_read(model: PartedModel) -> No
         servers.apply(model.blocks(1))
         servers.servers.reverse()
         front = servers.front(model.blocks(1))
-        with pytest.raises(PartAwayError, match="holds part 2/2, not 1/2; correct the addresses"):
+        with pytest.raises(PartAwayError, match="holds part 2/2, not 1/2; check the addresses"):
             _asked(model.predictor(front))
 
 
