@@ -31,11 +31,9 @@ from trilith.model.fids import column_fids, slot_prefix
 from trilith.model.models import build_model
 from trilith.model.normalised import QUANTILES, normalised
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.features import STATISTICS
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.tallies import LAST, TICK_S
 from trilith.ps.optimizers import BASE_RATE, AdaGrad
-from trilith.ps.statistics import statistics_table
 from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
 from trilith.serving.predict.predictor import Predictor
@@ -105,7 +103,7 @@ def features(kind: str = "deepfm") -> FeatureSpec:
     if kind != "counted":
         return FeatureSpec(ids)
     statistics = _dozen()
-    return FeatureSpec((*ids, *statistics.inputs), statistics=statistics)
+    return FeatureSpec((*ids, *statistics.inputs), enrichers=(statistics,))
 
 
 def _dozen() -> Statistics:
@@ -174,7 +172,7 @@ def first_block(model: Model, kind: str = "deepfm") -> Block:
     tables = {TABLE: _delta(fids, weights)}
     statistics = features(kind).statistics
     if statistics is not None:
-        tables[STATISTICS] = _counted(statistics, now_us)
+        tables[statistics.table] = _counted(statistics, now_us)
     return Block(
         model="bench",
         shard=0,
@@ -199,10 +197,10 @@ def _counted(statistics: Statistics, now_us: int) -> TableDelta:
         pa.array(values_of("item_id", np.arange(CANDIDATES["item_id"]))),
     )
     fids = np.append(fids, EVERY_ID)
-    tally = statistics.tally
+    rule = statistics.rule
     rng = np.random.default_rng(5)
-    rows = rng.integers(0, 200, (len(fids), tally.layout.width)).astype(np.uint32)
-    times = rows[:, : tally.layout.mark_at]
+    rows = rng.integers(0, 200, (len(fids), rule.layout.width)).astype(np.uint32)
+    times = rows[:, : rule.layout.mark_at]
     times[:] = now_us // (1_000_000 * TICK_S) - times
     times[:, LAST] = times.max(axis=1)
     return _delta(fids, rows.view(np.float32))
@@ -268,8 +266,8 @@ def serve_model(kind: str) -> None:
     stores: dict[str, StoreFactory] = {TABLE: lambda: TableStore(table, seed=1)}
     statistics = features(kind).statistics
     if statistics is not None:
-        counts = statistics_table(statistics.tally, [1])
-        stores[STATISTICS] = lambda: TableStore(counts, seed=1)
+        counts = statistics.table_spec(dict.fromkeys(statistics.key_features, 1))
+        stores[statistics.table] = lambda: TableStore(counts, seed=1)
     replica = Replica("bench", stores, clock, dense=model.dense_shapes())
     base = first_block(model, kind)
     replica.apply(base)

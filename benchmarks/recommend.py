@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import os
 
+from trilith.model.features.enricher import Examples
+
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 import importlib
@@ -31,9 +33,8 @@ from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.job import parse_job, resolve
 from trilith.job.open_source import NoSource
 from trilith.ps.block.block import TableDelta
-from trilith.ps.features import ATTRIBUTES
-from trilith.ps.name_codec import encoded_names
 from trilith.ps.shard import Shard
+from trilith.ps.state.names import encoded_names
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.approximate import Groups
 from trilith.serving.recommend.catalog import Catalog
@@ -138,18 +139,17 @@ class Shop:
                 "click": items * 0,
             }
             batch = self._examples.assemble(pa.record_batch(columns), items * 0).batch
-            [memory], fids, rows = (
-                self._examples.features.memories,
-                batch.columns["item"].fids,
-                self._rows(len(items)),
-            )
-            kept = memory.complete(
-                batch, np.array([0, len(items)]), lambda ids: np.zeros((len(ids), 5), np.float32)
+            fids, rows = batch.columns["item"].fids, self._rows(len(items))
+            [(attributes, kept)] = self._examples.features.enrichment.run(
+                Examples.for_training(batch, items * 0),
+                lambda keys: {n: np.zeros((len(ids), 5), np.float32) for n, ids in keys.items()},
             )
             rows[:, 0] += worth
             self.seen_s[items] = self.now_s + 1
             names = encoded_names(fids, items.astype("S48").astype(object))
-            self._apply({ATTRIBUTES: (kept.fids, kept.noted), **names, "default": (fids, rows)})
+            self._apply(
+                {attributes.table: (kept.fids, kept.updates), **names, "default": (fids, rows)}
+            )
 
     def best(self, user: int, k: int, **where: Any) -> I64:
         request = recommend_request({"user": user % USERS}, k, where, None)

@@ -39,7 +39,7 @@ def new_table(*, ttl_s: int | None = None, capacity_rows: int | None = None) -> 
         TableSpec(
             name="bench",
             width=DIM,
-            optimizer=RowwiseAdaGrad(learning_rate=0.05),
+            rule=RowwiseAdaGrad(learning_rate=0.05),
             initializer=Initializer("uniform", 0.01),
             slots=(SlotPolicy(SLOT, ttl_s=ttl_s),),
             capacity_rows=capacity_rows,

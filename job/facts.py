@@ -10,10 +10,10 @@ from trilith.base.units import format_duration, format_size
 from trilith.model.features import FidFeature
 from trilith.model.features.statistic import Statistic
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
-from trilith.ps.features import BESIDE_WEIGHTS, EVENTS, NAMES
 from trilith.ps.inspection import describe_optimizer
 from trilith.ps.kernels import index
 from trilith.ps.kernels.layout import row_layout
+from trilith.ps.state.names import name_tables_in
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -82,13 +82,13 @@ def feature_facts(plan: Plan) -> list[FeatureFacts]:
 def table_facts(plan: Plan) -> list[TableFacts]:
     """The tables, as one shard holds them, but for that of names."""
     members = plan.examples.features.tables
-    tables = [table for table in plan.shards[0].tables if table.name not in BESIDE_WEIGHTS]
+    tables = [table for table in plan.shards[0].tables if not table.is_state]
     return [_table_facts(table, members[table.name]) for table in tables]
 
 
 def names_facts(plan: Plan) -> str:
     """Whose names are kept, and what that takes, in a line."""
-    table = next((one for one in plan.shards[0].tables if one.name == NAMES), None)
+    table = next((one for one in plan.shards[0].tables if name_tables_in([one.name])), None)
     if table is None:
         return "none are kept (keep_names)"
     named = ", ".join(feature.name for feature in plan.examples.named)
@@ -99,11 +99,10 @@ def names_facts(plan: Plan) -> str:
 def unique_facts(plan: Plan) -> str:
     """By what events are known that come again, and what that takes, in a line."""
     unique = plan.train.unique
-    table = next((one for one in plan.shards[0].tables if one.name == EVENTS), None)
-    if unique is None or table is None:
+    if unique is None:
         return "every record is an event of its own (source.unique)"
     within = "for good" if unique.within_s is None else format_duration(unique.within_s)
-    size = _table_facts(table, ()).bytes_per_million / 1e6
+    size = _table_facts(unique.table_spec(), ()).bytes_per_million / 1e6
     return f"{unique.column}, remembered {within}: {size:.0f} bytes an event with the index"
 
 
@@ -247,7 +246,7 @@ def _table_facts(table: TableSpec, features: tuple[str, ...]) -> TableFacts:
         state=table.state_width,
         row_bytes=row_bytes,
         bytes_per_million=(row_bytes + index.BYTES_PER_ROW) * 1e6,
-        optimizer=describe_optimizer(table.optimizer),
+        optimizer=describe_optimizer(table.rule),
         initializer=(
             "zeros" if initializer.kind == "zeros" else f"{initializer.kind} {initializer.scale:g}"
         ),

@@ -27,10 +27,8 @@ from trilith.job.resolve_examples import (
     label_of,
     named_features,
     unique_events,
-    with_events,
 )
 from trilith.job.resolve_guard import column_checks, guard_of
-from trilith.job.resolve_memories import with_memories, with_remembered
 from trilith.job.resolve_negatives import check_negatives, sampling_of
 from trilith.job.resolve_runtime import (
     check_cluster,
@@ -42,7 +40,8 @@ from trilith.job.resolve_runtime import (
     train_section,
 )
 from trilith.job.resolve_shards import shard_specs
-from trilith.job.resolve_statistics import page_of, slate_columns, with_counted, with_statistics
+from trilith.job.resolve_state import with_enrichers, with_state_tables
+from trilith.job.resolve_statistics import page_of, slate_columns, with_statistics
 from trilith.job.resolve_streams import check_feedback_path
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock
@@ -191,7 +190,7 @@ def _model_plan(
         learned,
         look,
     )
-    features = with_memories(job, features, errors)
+    features = with_enrichers(job, features, errors)
     defaults = Defaults(job, learned)
     with errors.located_at("model"):
         make_model = defaults.model_maker(features.layout)
@@ -231,8 +230,7 @@ def _model_plan(
     def make_shards(number: int) -> tuple[ShardSpec, ...]:
         _check_grain(job, number, errors)
         specs = shard_specs(job, features, model, number, errors, learned)
-        specs = with_counted(with_events(specs, unique, learned), features, learned)
-        return with_remembered(specs, features, learned)
+        return with_state_tables(specs, features, unique, learned)
 
     made = make_shards(shards)
     return ModelPlan(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -18,8 +17,6 @@ from trilith.model.heads import Head, HeadLabels
 from trilith.model.labels import LabelSpec
 from trilith.model.loss import LOSSES
 from trilith.model.missing import USUAL_MISSING, MissingTexts
-from trilith.ps.features import EVENTS
-from trilith.ps.learned_events import events_table
 from trilith.ps.optimizers import Kalman
 from trilith.worker.stream.event_keys import UniqueEvents
 
@@ -34,7 +31,6 @@ if TYPE_CHECKING:
     from trilith.model.explode import ExplodeSpec
     from trilith.model.features import Feature
     from trilith.ps.features import Features
-    from trilith.ps.shard_spec import ShardSpec
 
 # By source format. A rating has no rule of its own: the job must say what counts as positive.
 _LABELS: Mapping[str, str] = {
@@ -355,16 +351,3 @@ def unique_events(job: Job, errors: ErrorLocations) -> UniqueEvents | None:
         missing=USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ()),
         name_in_source=name_in_source,
     )
-
-
-def with_events(
-    shards: Sequence[ShardSpec], unique: UniqueEvents | None, learned: Learned | None
-) -> tuple[ShardSpec, ...]:
-    """The shards with the table of events, if the job needs it; one that the store has and nobody needs stays, to run empty."""
-    if unique is not None:
-        table = events_table(None if unique.within_s is None else math.ceil(unique.within_s))
-    elif learned is not None and EVENTS in learned.description.tables:
-        table = events_table(1)
-    else:
-        return tuple(shards)
-    return tuple(replace(shard, tables=(*shard.tables, table)) for shard in shards)

@@ -19,11 +19,11 @@ from trilith.model.features import describe_features
 from trilith.ps.admission import AdmitAfter, AdmitAll, AdmitWithProbability
 from trilith.ps.buckets import specs_by_shard
 from trilith.ps.dense import DenseSpec
-from trilith.ps.features import NAME_TABLES, reserved_features
+from trilith.ps.features import reserved_features
 from trilith.ps.initializers import Initializer
-from trilith.ps.names import names_tables
 from trilith.ps.optimizers import GAINS, Kalman, Sgd
 from trilith.ps.shard import ShardSpec
+from trilith.ps.state.names import name_tables, name_tables_in
 from trilith.ps.store.description import ttl_in
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
@@ -78,7 +78,7 @@ def shard_specs(
     named = {feature.slot for feature in named_features(job, features)}
     items = {one.slot for one in features.with_fids if one.name == features.recommended}
     ttl_s = {one.slot: one.ttl_s for table in tables for one in table.slots if one.slot in items}
-    kept = names_tables(named, ttl_s) if named else ()
+    kept = name_tables({slot: ttl_s.get(slot) for slot in named}) if named else ()
     with errors.located_at("dense"):
         dense = [
             DenseSpec(
@@ -146,7 +146,7 @@ def _check_tables(job: Job, features: FeatureSpec, errors: ErrorLocations) -> No
                 f"{', '.join(sorted(known))}",
             )
     for name in job.settings.tables:
-        if name in NAME_TABLES:
+        if name_tables_in([name]):
             errors.refuse(("tables", name), "is the table of kept names; call yours otherwise")
         if name not in features.tables:
             errors.refuse(
@@ -211,7 +211,7 @@ def _table_spec(
         return TableSpec(
             name=name,
             width=model.row_width,
-            optimizer=optimizer,
+            rule=optimizer,
             initializer=initializer,
             slots=slots,
             capacity_rows=None if capacity is None else -(-capacity // shards),

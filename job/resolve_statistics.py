@@ -14,12 +14,9 @@ from trilith.model.features.statistics import (
     VIEWS,
     Statistics,
     StatisticsSection,
-    slots_of,
 )
 from trilith.model.slates import DRAWN_SLATE
-from trilith.ps.features import STATISTICS
 from trilith.ps.kernels.tallies import TICK_S
-from trilith.ps.statistics import statistics_table, unused_table
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -32,7 +29,6 @@ if TYPE_CHECKING:
     from trilith.model.features.statistic import Context, Measure
     from trilith.model.heads import HeadLabels
     from trilith.model.labels import LabelSpec
-    from trilith.ps.shard_spec import ShardSpec
     from trilith.worker.metrics.spec import MetricsSpec
 
 _PATH = ("statistics",)
@@ -106,26 +102,8 @@ def with_statistics(
     counted = tuple(one for one in counted if one in used)
     statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
     with errors.located_at(*_PATH):
-        _ = statistics.tally
-        return replace(features, features=(*features.features, *inputs), statistics=statistics)
-
-
-def with_counted(
-    shards: Sequence[ShardSpec], features: FeatureSpec, learned: Learned | None
-) -> tuple[ShardSpec, ...]:
-    """The shards with the table of what is counted, if the job needs it; one that the store has and nobody needs stays, to run
-    empty.
-    """
-    statistics = features.statistics
-    if statistics is not None:
-        slots = slots_of(statistics.counted, {one.name: one.slot for one in features.with_fids})
-        table = statistics_table(statistics.tally, slots)
-    elif learned is not None and STATISTICS in learned.description.tables:
-        stored = learned.description.tables[STATISTICS]
-        table = unused_table(stored.optimizer, stored.slots)
-    else:
-        return tuple(shards)
-    return tuple(replace(shard, tables=(*shard.tables, table)) for shard in shards)
+        _ = statistics.rule
+        return replace(features, features=(*features.features, *inputs), enrichers=(statistics,))
 
 
 def _means(

@@ -36,8 +36,8 @@ from trilith.serving.replica.row_store import TableStore
 from trilith.serving.replica.served_blocks import replica_of
 from trilith.serving.server.answers import ModelAnswers
 from trilith.serving.server.metrics import ServingMetrics
-from trilith.worker.batch_loop import completing
-from trilith.worker.example_learners import ExampleLearner, example_learner, is_at_hand
+from trilith.worker.enrichment import EnrichingLearner
+from trilith.worker.example_learners import example_learner, is_at_hand
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.learners import BatchLearner, Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -79,15 +79,13 @@ def warm_up(
     say("compiling the learner")
     client, stages = RoutingClient(shards), Stages(ManualClock())
     features, heads = plan.examples.features, 0
-    looked_up: FeatureLayout | None = layout
     learner: Learner
     if plan.train.grain == "example" or (plan.train.grain == "auto" and is_at_hand(client)):
         learner = example_learner(plan.make_model(), layout, client, 0, stages)
-        looked_up = None if type(learner) is ExampleLearner else layout
     else:
         heads = len(plan.examples.label.loss.heads)
         learner = BatchLearner(plan.make_model(), client, 0, stages)
-    learner = completing(learner, client, features.statistics, features.memories, looked_up)
+    learner = EnrichingLearner(learner, client, layout, features.enrichers)
     warm_up_learner(learner, layout, heads, len(features.counted_numbers))
     if plan.train.metrics.frozen_s is not None and is_alone:
         frozen = FrozenModel(plan.train.metrics.frozen_s, plan.make_model(), layout)

@@ -12,7 +12,7 @@ from trilith.ps.buckets import dense_owner, even_shard_map
 from trilith.ps.dense_slices import Slice, is_large, join_weights, slice_of
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.routing import group_by_shard
-from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients
+from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.stream import oldest
 
 if TYPE_CHECKING:
@@ -135,12 +135,14 @@ class RoutingClient:
         for name, grad in push.dense.items():
             check_gradient(f"dense variable {name!r}", grad)
         rows = self._split_rows(push.rows)
-        dense = self._split_dense(push.dense)
+        dense, state = self._split_dense(push.dense), self._split_state(push.state)
         of_batch = push.spans, push.event_ts_us, push.ingest_us, push.generation
         return _PushToAll(
             [
                 # Not dataclasses.replace(), which takes several times as long: there are thousands a second.
-                shard.begin_push(Push(*of_batch, rows[at], dense[at], _origin_at(push.origin, at)))
+                shard.begin_push(
+                    Push(*of_batch, rows[at], dense[at], _origin_at(push.origin, at), state[at])
+                )
                 for at, shard in enumerate(self.shards)
             ]
         )
@@ -215,6 +217,17 @@ class RoutingClient:
                     at = route.of(number)
                     own = None if projections is None else projections[at]
                     part[table] = RowGradients(route.fids[at], grads[at], counts[at], own)
+        return split
+
+    def _split_state(self, state: Mapping[str, StateUpdate]) -> list[dict[str, StateUpdate]]:
+        split: list[dict[str, StateUpdate]] = [{} for _ in self.shards]
+        for table, update in state.items():
+            update.check(table)
+            route = self._route(update.fids)
+            rows = update.rows[route.order]
+            for number, part in enumerate(split):
+                if route.has(number):
+                    part[table] = StateUpdate(route.fids[route.of(number)], rows[route.of(number)])
         return split
 
 

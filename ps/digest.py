@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
-from trilith.ps.event_order import unordered_width
+from trilith.ps.state.legacy import unordered_width
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, FilterDelta, TableDelta

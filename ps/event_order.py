@@ -16,16 +16,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.counted_ids import TICK_S
-from trilith.ps.features import ATTRIBUTES, HISTORIES, LIVE
-
 if TYPE_CHECKING:
     from trilith.base.arrays import I64
 
-# The same as in ps.kernels.event_order and ps.kernels.memories; a test compares them.
-SEQUENCE_BITS, RANK_BITS, ORDER_WORDS, ENTRY = 22, 17, 2, 3
-# The name under which a store records the merge rule of attributes, vectors and histories.
-LATEST = "latest by event order"
+# The kernels in ps.kernels define the same constants; a test compares them.
+TICK_S, SEQUENCE_BITS, RANK_BITS, ORDER_WORDS, ENTRY = 2, 22, 17, 2, 3
 
 
 def orders_of(event_ts_us: I64, ranks: I64 | None) -> I64:
@@ -34,16 +29,3 @@ def orders_of(event_ts_us: I64, ranks: I64 | None) -> I64:
     if ranks is None:
         return orders
     return orders | np.minimum(ranks, (1 << RANK_BITS) - 1) << SEQUENCE_BITS
-
-
-def ordered_width(table: str, width: int) -> int:
-    """Return the width of a table's rows with their orders, given their width without."""
-    entries = width // ENTRY if table in (HISTORIES, ATTRIBUTES) else int(table in LIVE)
-    return width + ORDER_WORDS * entries
-
-
-def unordered_width(table: str, width: int) -> int:
-    """Return the width of a table's rows without their orders; the inverse of ordered_width()."""
-    if table in (HISTORIES, ATTRIBUTES):
-        return width // (ENTRY + ORDER_WORDS) * ENTRY
-    return width - ORDER_WORDS * (table in LIVE)

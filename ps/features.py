@@ -14,20 +14,6 @@ from trilith.base.errors import SpecError
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-# The table that keeps the names of ids (ps.names), that of the events that were learned from (ps.learned_events), that of what
-# was counted of ids (ps.statistics), and those of what they acted on last and of what was last said of them (ps.memories); no table of a job may be called so.
-NAMES = "@names"
-# Long names continue in the others (ps.name_codec).
-NAME_TABLES = (NAMES, "@names-2", "@names-3", "@names-4")
-EVENTS = "@events"
-STATISTICS = "@statistics"
-HISTORIES = "@histories"
-ATTRIBUTES = "@attributes"
-VECTORS = "@vectors"
-# What the stream knows of ids, whether anything was learned or not.
-LIVE = frozenset({STATISTICS, HISTORIES, ATTRIBUTES, VECTORS})
-# Tables whose rows are no weights: they are written whole.
-BESIDE_WEIGHTS = LIVE | {*NAME_TABLES, EVENTS}
 # The slot is in the bits above these of a fid.
 _SLOT_BITS = 48
 

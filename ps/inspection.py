@@ -10,16 +10,17 @@ from trilith.base.errors import SpecError, UnknownTableError
 from trilith.base.units import format_duration
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.buckets import bucket_of, even_shard_map
-from trilith.ps.counted_ids import counted_ids
-from trilith.ps.features import BESIDE_WEIGHTS, NAMES, STATISTICS, named_settings
+from trilith.ps.features import named_settings
 from trilith.ps.kernels.layout import row_layout
-from trilith.ps.name_codec import decoded_names
 from trilith.ps.row_order import first_rows, order_key
+from trilith.ps.state.counters import WindowedCounters, decode_counters
+from trilith.ps.state.names import decoded_names, name_tables_in
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.ps.merge_rules import MergeRule
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.row_order import RowOrder
     from trilith.ps.shard import Shard
@@ -78,7 +79,7 @@ def _tables_of(shards: Sequence[Shard], slot: int, table: str | None) -> list[Ta
         if not found:
             raise UnknownTableError(table, sorted(spec.name for spec in specs))
         return found
-    specs = tuple(spec for spec in specs if spec.name not in BESIDE_WEIGHTS)
+    specs = tuple(spec for spec in specs if not spec.is_state)
     found = [spec for spec in specs if any(policy.slot == slot for policy in spec.slots)]
     if not found:
         known = sorted({policy.slot for spec in specs for policy in spec.slots})
@@ -96,7 +97,7 @@ def _table_status(spec: TableSpec, shards: Sequence[Shard]) -> TableStatus:
         name=spec.name,
         width=spec.width,
         state_width=spec.state_width,
-        optimizer=describe_optimizer(spec.optimizer),
+        optimizer=describe_optimizer(spec.rule),
         initializer=initializer.kind
         if initializer.kind == "zeros"
         else f"{initializer.kind} {initializer.scale:g}",
@@ -146,7 +147,7 @@ def _inspected_row(shards: Sequence[Shard], spec: TableSpec, fid: int) -> Inspec
 
 
 def _name_of(shard: Shard, fid: int) -> str | None:
-    if all(table.name != NAMES for table in shard.spec.tables):
+    if not name_tables_in(table.name for table in shard.spec.tables):
         return None
     [name], _ = decoded_names(
         np.array([fid], np.uint64), lambda table, fids: shard.table(table).pull(fids)
@@ -155,13 +156,12 @@ def _name_of(shard: Shard, fid: int) -> str | None:
 
 
 def _counted_of(shard: Shard, fid: int) -> str | None:
-    spec = next((table for table in shard.spec.tables if table.name == STATISTICS), None)
-    row = None if spec is None else shard.table(STATISTICS).inspect(fid)
-    if spec is None or row is None:
-        return None
-    now_s = shard.stats().event_ts_us // 1_000_000
-    found = counted_ids(row.weights[None, :], spec.optimizer.name, shard.spec.features, now_s)
-    return found.in_words(0, now_s)
+    for spec in shard.spec.tables:
+        if isinstance(spec.rule, WindowedCounters) and (row := shard.table(spec.name).inspect(fid)):
+            now_s = shard.stats().event_ts_us // 1_000_000
+            found = decode_counters(spec.rule, row.weights[None, :], shard.spec.features, now_s)
+            return found.in_words(0, now_s)
+    return None
 
 
 def _inspected_slot(
@@ -196,7 +196,7 @@ def _inspected_slot(
     )
 
 
-def describe_optimizer(optimizer: Optimizer) -> str:
+def describe_optimizer(optimizer: Optimizer | MergeRule) -> str:
     """Describe an optimizer and its settings, using its name in job files."""
     _, _, settings = repr(optimizer).partition("(")
     return f"{optimizer.name} ({settings}"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from trilith.base.errors import ShapeError
 from trilith.ps.kernels.losses import LOGISTIC
 from trilith.ps.optimizers.kalman import BASE_RATE
 
@@ -30,6 +31,18 @@ class RowGradients:
     projections: F32 | None = None
 
 
+class StateUpdate(NamedTuple):
+    """Rows to merge into a state table. fids: uint64[n], unique. rows: float32[n, width]."""
+
+    fids: U64
+    rows: F32
+
+    def check(self, table: str) -> None:
+        """Raise ShapeError unless there is one row for each feature ID."""
+        if self.rows.shape[:-1] != self.fids.shape or self.fids.ndim != 1:
+            raise ShapeError(f"table {table!r}: a state update needs one row for each feature ID")
+
+
 @dataclass(frozen=True, slots=True)
 class Origin:
     """The weights at which gradients were computed, if other pushes may have been applied since.
@@ -49,8 +62,8 @@ class Push:
     spans: where in the stream the batch came from, one a partition. generation: of the sender's
     ownership of those partitions. event_ts_us: the largest event time in the batch. ingest_us: wall time at which the
     batch's oldest example was read from the stream (what staleness is measured from), if known.
-    A shard that owns none of the batch's fids still gets the push, so that its positions move. rows may hold those of tables
-    beside the weights (ps.features.BESIDE_WEIGHTS), as these take them. origin: None: the gradients are not delayed.
+    A shard that owns none of the batch's fids still gets the push, so that its positions move.
+    rows: gradients by embedding table. state: updates by state table. origin: None: the gradients are not delayed.
     """
 
     spans: Spans
@@ -60,6 +73,7 @@ class Push:
     rows: Mapping[str, RowGradients] = field(default_factory=dict)
     dense: Mapping[str, F32] = field(default_factory=dict)
     origin: Origin | None = None
+    state: Mapping[str, StateUpdate] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +97,6 @@ class ExamplePush:
     where each has one fid. values: float32[m] by which the weights are multiplied, None where all are 1.
     distinct: no example has the same fid twice; what is known of the features, not looked for.
     inputs: float32[n, k] dense inputs of the variable `dense`, float32[1 + k], bias first.
-    names: of ids, by table; see ps.names. beside: rows of further tables, see Push.
     labels: float32[n], as loss (one of ps.kernels.losses) takes them. known: the dense variable of what is known of
     all labels, which is left out where there is none. importance: float32[n], how many examples each stands for; None: one.
     logits: float32[n], what something else adds to each logit, as the layers of a deep model; None: nothing.
@@ -91,7 +104,7 @@ class ExamplePush:
     statistics: gradients of other dense variables, applied with the examples. observed: gives more of them, by what was
     predicted of each example before it was learned from, float32[n]; None: there are none.
     slates: int64[n], equal for examples that are all predicted before any of them is learned from; None: each is alone.
-    spans to generation: as in Push. origin: of `vectors` and `statistics`, as in Push.
+    spans to generation, and state: as in Push. origin: of `vectors` and `statistics`, as in Push.
     """
 
     spans: Spans
@@ -108,8 +121,7 @@ class ExamplePush:
     loss: int = LOGISTIC
     known: str = BASE_RATE
     distinct: bool = False
-    names: Mapping[str, RowGradients] = field(default_factory=dict)
-    beside: Mapping[str, RowGradients] = field(default_factory=dict)
+    state: Mapping[str, StateUpdate] = field(default_factory=dict)
     fields: int = 0
     field_offsets: I64 | None = None
     importance: F32 | None = None

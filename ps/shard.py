@@ -18,16 +18,12 @@ from trilith.ps.delay import compensated
 from trilith.ps.dense import DenseStore
 from trilith.ps.digest import digest_of
 from trilith.ps.example_push import check_optimizer, learn_checked
-from trilith.ps.features import BESIDE_WEIGHTS, EVENTS, NAMES, STATISTICS
 from trilith.ps.gradients import check_gradient
 from trilith.ps.handle import Done
-from trilith.ps.learned_events import note_events
-from trilith.ps.memories import MERGES, note_memories
 from trilith.ps.messages import Pulled, PushReceipt, ShardStats
-from trilith.ps.names import IdNames
 from trilith.ps.progress import Progress
 from trilith.ps.shard_spec import ShardSpec
-from trilith.ps.statistics import note_statistics
+from trilith.ps.state.tables import StateTables
 from trilith.ps.table import Table
 from trilith.ps.weights import ShardWeights
 
@@ -47,12 +43,6 @@ _EXPIRY_FLOOR_ROWS = 1_024
 _EXPIRY_ROWS_PER_FID = 2
 _WHOLE_TABLE = 1 << 62
 _DELAY_RATE = 1 / 64
-# Tables beside the weights whose rows come with pushes.
-_NOTED = {
-    EVENTS: note_events,
-    STATISTICS: note_statistics,
-    **dict.fromkeys(MERGES, note_memories),
-}
 
 
 class Shard:
@@ -66,7 +56,7 @@ class Shard:
     def __init__(self, spec: ShardSpec, *, generation: int = 0) -> None:
         self.spec = spec
         self._tables = {table.name: Table(table, seed=spec.seed) for table in spec.tables}
-        self._names = IdNames(self._tables) if NAMES in self._tables else None
+        self._state = StateTables(self._tables)
         self._dense = DenseStore(spec.dense, spec.seed)
         self._progress = Progress(generation)
         self._sealing: Block | None = None
@@ -106,7 +96,7 @@ class Shard:
         return dict(self._progress.owners)
 
     def push(self, push: Push) -> PushReceipt:
-        """Apply one batch's gradients, unless their position was applied before.
+        """Apply one batch's gradients and state updates, unless their position was applied before.
 
         Raises StaleGenerationError, PositionGapError, UnknownTableError, ShapeError,
         NonFiniteGradientError, TableFullError; then nothing has changed.
@@ -118,22 +108,20 @@ class Shard:
             table = self.table(name)
             table.check(gradients, now_s=now_s)
             check_gradient(f"table {name!r}", gradients.grads)
+        for name, update in push.state.items():
+            self.table(name).check_update(update, now_s=now_s)
         self._dense.check(push.dense)
 
         salt = self._salt()
         created = refused = 0
-        learned = sorted(push.rows.keys() - BESIDE_WEIGHTS)
-        for name in learned:
+        for name in sorted(push.rows):
             gradients = self._current(name, push.rows[name], push.origin)
             made, turned_away = self._tables[name].push(gradients, now_s=now_s, salt=salt)
             created += made
             refused += turned_away
         self._dense.apply(push.dense, push.origin, self._progress.pushes_applied)
-        if self._names is not None:
-            self._names.note(push.rows, now_s)
-        self._note_beside(push.rows, now_s)
-        fids = sum(push.rows[name].fids.size for name in learned)
-        self._advance(push, fids)
+        self._state.apply(push.state, now_s)
+        self._advance(push, sum(gradients.fids.size for gradients in push.rows.values()))
         return PushReceipt(applied=True, rows_created=created, rows_refused=refused)
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Done[Pulled]:
@@ -159,8 +147,8 @@ class Shard:
         if self._is_repeat(examples):
             return None
         now_s = self._progress.now_s(examples.event_ts_us)
-        for name, rows in examples.beside.items():
-            self.table(name).check(rows, now_s=now_s)
+        for name, update in examples.state.items():
+            self.table(name).check_update(update, now_s=now_s)
         if examples.vectors is not None and examples.origin is not None:
             table.check(examples.vectors, now_s=now_s)
             vectors = self._current(examples.table, examples.vectors, examples.origin)
@@ -173,9 +161,7 @@ class Shard:
             salt=self._salt(),
             version=self._progress.pushes_applied,
         )
-        if self._names is not None:
-            self._names.note(examples.names, now_s)
-        self._note_beside(examples.beside, now_s)
+        self._state.apply(examples.state, now_s)
         self._advance(examples, examples.fids.size)
         return probabilities
 
@@ -188,12 +174,6 @@ class Shard:
     def _delay(self, origin: Origin | None) -> int:
         """Return how many pushes were applied since a pull."""
         return 0 if origin is None else max(self._progress.pushes_applied - origin.versions[0], 0)
-
-    def _note_beside(self, rows: Mapping[str, RowGradients], now_s: int) -> None:
-        """Take over what is no weight and no name: each table in its own way."""
-        for name, note in _NOTED.items():
-            if name in rows:
-                note(self._tables[name], rows[name], now_s)
 
     def _is_repeat(self, push: Push | ExamplePush) -> bool:
         """Whether a batch was applied before. A repeat is counted, and it shows who owns the stream."""
@@ -252,8 +232,7 @@ class Shard:
             )
         progress = self._progress
         after = progress.begin_epoch(epoch)
-        if self._names is not None:
-            self._names.drop_removed()
+        self._state.remove_orphans()
         self._sealing = replace(
             new_header(self.spec, progress, self._tables, sealed_us, base=False),
             after=after,
@@ -309,7 +288,7 @@ class Shard:
 
     def weights(self, most_rows: int) -> ShardWeights | None:
         """What it would answer now, copied; None, and no copy, where it has more rows than that."""
-        tables = {name: table for name, table in self._tables.items() if name not in _NOTED}
+        tables = {name: table for name, table in self._tables.items() if not table.spec.is_state}
         if sum(map(len, tables.values())) > most_rows:
             return None
         rows = {name: table.export() for name, table in tables.items()}
@@ -435,9 +414,7 @@ class Shard:
         pushes (evicting tables apart). Rows that are overdue are not there, whether freed or not.
         """
         whole = self._export(sealed_us=0, with_overdue=False)
-        if self._names is not None:
-            whole = replace(whole, tables=self._names.of_rows(whole.tables))
-        return digest_of(whole)
+        return digest_of(replace(whole, tables=self._state.without_orphans(whole.tables)))
 
     def _salt(self) -> int:
         """A number of the next batch's own, from its place in the stream: a replay draws the same."""

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.dense_slices import join_weights
-from trilith.ps.features import EVENTS, LIVE
 from trilith.ps.messages import Pulled
 from trilith.ps.table import Table
 
@@ -75,5 +74,5 @@ def empty_tables(spec: ShardSpec) -> dict[str, Table]:
     return {
         table.name: Table(table, seed=spec.seed, with_state=False)
         for table in spec.tables
-        if table.name not in LIVE | {EVENTS}
+        if not table.is_state
     }

@@ -40,13 +40,7 @@ class Known(NamedTuple):
 
     def columns(self) -> dict[str, Any]:
         """For impressions: those of FeatureSpec.logged."""
-        found: dict[str, Any] = {}
-        if (statistics := self.spec.statistics) is not None:
-            values = statistics.within(self.batch.dense).T.copy()
-            found |= zip(statistics.names, values, strict=True)
-        for memory in self.spec.memories:
-            found |= memory.logged(self.batch)
-        return found
+        return {n: c for one in self.spec.enrichers for n, c in one.logged(self.batch).items()}
 
 
 @dataclass(frozen=True, slots=True)

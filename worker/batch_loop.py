@@ -18,13 +18,11 @@ from trilith.worker.alignment import (
     Alignment,
     LeftBehindError,
 )
-from trilith.worker.counting import CountingLearner
-from trilith.worker.example_learners import ExampleLearner, example_learner, is_at_hand
+from trilith.worker.enrichment import EnrichingLearner
+from trilith.worker.example_learners import example_learner, is_at_hand
 from trilith.worker.heartbeat import BEAT_S
 from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
-from trilith.worker.once import OnceLearner
 from trilith.worker.pipeline import PipelinedLearner
-from trilith.worker.recalling import RecallingLearner
 from trilith.worker.step import Compensation
 
 if TYPE_CHECKING:
@@ -32,8 +30,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.model.features import FeatureLayout
-    from trilith.model.features.memories import Memory
-    from trilith.model.features.statistics import Statistics
+    from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
     from trilith.ps.store.manifest import Skips
@@ -74,21 +71,6 @@ class OpenStream(Protocol):
         ...
 
 
-def completing(
-    learner: Learner,
-    client: RoutingClient,
-    statistics: Statistics | None,
-    memories: Sequence[Memory],
-    looked_up: FeatureLayout | None,
-) -> Learner:
-    """The learner, given batches that are complete by what shards know of their ids. looked_up: see RecallingLearner."""
-    if statistics is not None:
-        learner = CountingLearner(learner, client, statistics)
-    if memories:
-        learner = RecallingLearner(learner, client, memories, looked_up)
-    return learner
-
-
 # batch: gradients of a mini-batch at once. example: each example sees the updates of those before. auto: by
 # example as long as the job's only shard is in this process.
 Grain = Literal["batch", "example", "auto"]
@@ -105,8 +87,8 @@ class WorkerSettings:
     heartbeats. state_every_s: how old what is reported of metrics may be. lateness_us: how far behind the
     event clock an example may come without being counted as late; None: nothing is. max_unusable: the
     share of records that may be of no use; None: any (worker.usability). guard: how the stream is observed for it;
-    None: there is none. learns_once: whether events that come again are left out, by the keys that batches have. statistics: what is
-    counted, and completes batches; None: nothing. memories: complete them besides. compensates: whether delayed
+    None: there is none. learns_once: whether events that come again are left out, by the keys that batches have. enrichers:
+    fill in features from state tables. compensates: whether delayed
     gradients are corrected (ADR 0070). batch_size, max_drift_s, max_wait_s: the rules of event-time alignment, as in the job's `train` section.
     """
 
@@ -122,8 +104,7 @@ class WorkerSettings:
     max_unusable: float | None = None
     guard: GuardSection | None = None
     learns_once: bool = False
-    statistics: Statistics | None = None
-    memories: Sequence[Memory] = ()
+    enrichers: Sequence[Enricher] = ()
     compensates: bool = False
     batch_size: int = 1
     max_drift_s: float | None = None
@@ -179,19 +160,18 @@ class BatchLoop:
         for number, batches in passes:
             # A second look at an example flatters the model.
             stream.ledger.validating = number == 0
-            learner, memories = self._learner(client, own), self._settings.memories
+            learner, enrichers = self._learner(client, own), self._settings.enrichers
             try:
-                looked_up = None if type(learner) is ExampleLearner else self._layout
-                inner = learner if alignment is None else AlignedLearner(learner, alignment)
-                learner = completing(inner, client, self._settings.statistics, memories, looked_up)
-                if self._settings.learns_once:
-                    learner = OnceLearner(learner, client, self._layout)
-                if looked_up is None and learner is inner:
-                    ready = flattened(batches, self._layout)
-                elif looked_up is None or memories:
-                    ready = without_lookups(batches)
+                if alignment is not None:
+                    learner = AlignedLearner(learner, alignment)
+                if enrichers or self._settings.learns_once:
+                    learner = EnrichingLearner(learner, client, self._layout, enrichers)
+                if any(one.id_columns for one in enrichers):
+                    ready = without_lookups(batches)  # the IDs are not known yet
                 else:
-                    ready = with_lookups(batches, looked_up)
+                    ready = (with_lookups if learner.needs_lookups else flattened)(
+                        batches, self._layout
+                    )
                 if alignment is not None:
                     ready = alignment.guarded(ready)
                 with Prefetcher(ready, depth=self._settings.prefetch_batches) as ahead:
@@ -223,14 +203,13 @@ class BatchLoop:
         ):
             return None
         settings, stage = self._settings, stage_of(own.partitions[0])
-        is_strict = settings.statistics is not None or bool(settings.memories)
         drift_s = MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
         membership = Membership(
             own.partitions,
             own.partitions_in_job,
             stage=int(stage is not None and stage[0] == "live"),
             batch_size=settings.batch_size,
-            drift_ticks=None if is_strict else int(drift_s // TICK_S),
+            drift_ticks=None if settings.enrichers else int(drift_s // TICK_S),
             timeout_s=settings.max_wait_s,
         )
         return Alignment(shard, own.generation, membership, self._stages.clock, is_over)

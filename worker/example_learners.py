@@ -19,12 +19,11 @@ from trilith.model.normalised import QUANTILES, Normaliser, initial_logit_of
 from trilith.model.platt import SCALING, log_odds, scaling_of
 from trilith.model.tiers import TieredModel
 from trilith.ps.handle import ExampleShard
-from trilith.ps.messages import ExamplePush, Push, RowGradients
+from trilith.ps.messages import ExamplePush, RowGradients
 from trilith.worker.learners import Ready, SynchronousLearner
 from trilith.worker.step import (
     Learned,
-    counted_of,
-    counted_until_us,
+    empty_step,
     errors_of,
     labels_of,
     names_of,
@@ -50,6 +49,8 @@ class ExampleLearner(SynchronousLearner):
 
     It needs the job's only shard in this process, as one call reads and writes its rows.
     """
+
+    needs_lookups = False
 
     def __init__(
         self,
@@ -100,9 +101,10 @@ class ExampleLearner(SynchronousLearner):
         clock = self._stages.clock
         began_s = clock.monotonic_s()
         examples = self._examples_of(ready)
-        if ready.beside:
-            event_ts_us = max(examples.event_ts_us, counted_until_us(ready.beside))
-            examples = replace(examples, beside=ready.beside, event_ts_us=event_ts_us)
+        if (state := ready.state).updates:
+            event_ts_us = max(examples.event_ts_us, state.event_ts_us)
+            updates = {**examples.state, **state.updates}
+            examples = replace(examples, state=updates, event_ts_us=event_ts_us)
         scaling, batch, known = self._scaling, ready.prepared.batch, None
         if scaling is not None and batch.size:
             known = self._shard.pull_dense()[SCALING]
@@ -114,16 +116,9 @@ class ExampleLearner(SynchronousLearner):
                 learned = scaling.scaled(batch, log_odds(learned), known)
             return Learned(learned, gradients=examples.statistics)
         except NonFiniteGradientError as error:
-            receipt = self._shard.push(
-                Push(
-                    examples.spans,
-                    examples.event_ts_us,
-                    examples.ingest_us,
-                    self._generation,
-                    counted_of(ready.beside),
-                )
-            )
             reason = f"{error.where} are not finite or too large"
+            step = empty_step(batch).without_gradients(reason)
+            receipt = self._shard.push(step.push(self._generation, state))
             return Learned(None, reason if receipt.applied else None)
         finally:
             self._stages.add("compute", clock.monotonic_s() - began_s)
@@ -162,7 +157,7 @@ class ExampleLearner(SynchronousLearner):
             loss=self._loss.kind,
             known=self._loss.variable,
             distinct=self._distinct,
-            names=names_of(batch),
+            state=names_of(batch),
             fields=len(self._fields),
             field_offsets=flat.field_offsets,
             importance=batch.weights,
@@ -195,6 +190,7 @@ class LayeredLearner(ExampleLearner):
     So it begins as the machine alone would, and loses nothing of what that learns from each example at once.
     """
 
+    needs_lookups = True
     _model: LayeredModel
 
     def _examples_of(self, ready: Ready) -> ExamplePush:

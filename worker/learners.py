@@ -9,7 +9,15 @@ from trilith.ingest.stream.events import close_stream
 from trilith.model.batch import Inputs
 from trilith.model.flatten import flatten
 from trilith.model.lookup import LookupBuilder
-from trilith.worker.step import NOTHING, Learned, empty_step, not_finite, spared_step, step_of
+from trilith.worker.step import (
+    NO_STATE,
+    BatchState,
+    Learned,
+    empty_step,
+    not_finite,
+    spared_step,
+    step_of,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -19,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.model.flatten import Flat
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import Pulled, PushReceipt, RowGradients
+    from trilith.ps.messages import Pulled, PushReceipt
     from trilith.worker.stages import Stages
     from trilith.worker.step import Compensation, Step
     from trilith.worker.stream.preparation import Prepared
@@ -28,12 +36,12 @@ if TYPE_CHECKING:
 class Ready(NamedTuple):
     """A batch, and which rows it needs (by table; empty where the learner looks rows up itself).
 
-    beside: rows of further tables, to be pushed with what it teaches. flat: its fids by example, where they were laid out ahead.
+    state: the updates that are pushed with its gradients. flat: its fids by example, where they were laid out ahead.
     """
 
     prepared: Prepared
     lookups: Mapping[str, Lookup]
-    beside: Mapping[str, RowGradients] = NOTHING
+    state: BatchState = NO_STATE
     flat: Flat | None = None
 
 
@@ -49,6 +57,9 @@ class Learner(Protocol):
 
     Whatever fails is raised by the method that meets it. After a failure only close() and sweep() work.
     """
+
+    # Whether batches must come with lookups. A learner that trains inside the shard needs none.
+    needs_lookups: bool
 
     @property
     def is_full(self) -> bool:
@@ -94,6 +105,7 @@ class ForwardingLearner:
 
     def __init__(self, learner: Learner) -> None:
         self._learner = learner
+        self.needs_lookups = learner.needs_lookups
 
     @property
     def is_full(self) -> bool:
@@ -124,6 +136,8 @@ class ForwardingLearner:
 
 class SynchronousLearner:
     """A Learner with one call at a time: rows are pulled after the push before was acknowledged."""
+
+    needs_lookups = True
 
     def __init__(self, generation: int, stages: Stages) -> None:
         """generation: of the stream's ownership, which every push carries."""
@@ -218,7 +232,7 @@ class BatchLearner(SynchronousLearner):
             step = self._compensation.applied_to(step, ready.prepared, pulled)
         # Where the call fails, some shard may have been reached all the same.
         self._in_doubt = Outcome(ready.prepared, step.learned(applied=True))
-        return self._client.push(step.push(self._generation, ready.beside))
+        return self._client.push(step.push(self._generation, ready.state))
 
 
 def with_lookups(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator[Ready]:

@@ -48,7 +48,7 @@ class Ledger:
     where a shard is younger than that, what it is sent again is learned by it and counted by nobody.
     event_ts_us: the largest event time so far. late: examples that came more than lateness_us after it.
     retimed: examples whose own event time was far ahead of those around them; see worker.stream.preparation.
-    repeated: records that were left out, as their events had been learned from (worker.once).
+    repeated: records that were left out, as their events had been learned from (worker.enrichment).
     max_unusable: see worker.usability. metrics and quarantine are written here and may be read by others
     between batches.
     """

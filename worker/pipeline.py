@@ -49,6 +49,8 @@ class PipelinedLearner:
     are under way to themselves.
     """
 
+    needs_lookups = True
+
     def __init__(
         self,
         model: Model,
@@ -192,7 +194,7 @@ class PipelinedLearner:
                 self._ahead.popleft()
                 # Before the call: where that fails, some shard may have been reached all the same.
                 self._flying.append(flight)
-            push = self._client.begin_push(step.push(self._generation, flight.ready.beside))
+            push = self._client.begin_push(step.push(self._generation, flight.ready.state))
             with self._changed:
                 self._uncollected.append((flight, step, push))
                 self._changed.notify_all()

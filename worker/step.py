@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -14,11 +14,9 @@ from trilith.model.batch import Inputs
 from trilith.model.loss import loss_of
 from trilith.model.platt import SCALING, scaling_of
 from trilith.ps.delay import projections
-from trilith.ps.features import LIVE, STATISTICS
 from trilith.ps.gradients import check_gradient
-from trilith.ps.kernels.tallies import LAST, TICK_S
-from trilith.ps.messages import Origin, Push, RowGradients
-from trilith.ps.name_codec import encoded_names
+from trilith.ps.messages import Origin, Push, RowGradients, StateUpdate
+from trilith.ps.state.names import encoded_names
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,7 +29,21 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Spans
     from trilith.worker.stream.preparation import Prepared
 
-NOTHING: Mapping[str, RowGradients] = MappingProxyType({})
+
+class BatchState(NamedTuple):
+    """The state updates that are pushed with a batch's gradients.
+
+    event_ts_us: The time of the newest counted event, which may be later than the trained examples.
+    survives_drop: Whether the updates are pushed even if the gradients are dropped. Counted events
+        happened either way, and their keys must keep duplicates from being counted.
+    """
+
+    updates: Mapping[str, StateUpdate] = MappingProxyType({})
+    event_ts_us: int = 0
+    survives_drop: bool = False
+
+
+NO_STATE = BatchState()
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,22 +89,18 @@ class Step:
     dropped: str | None = None
     spoilers: I64 | None = None
     origin: Origin | None = None
+    names: Mapping[str, StateUpdate] = field(default_factory=dict)
 
     def without_gradients(self, reason: str) -> Step:
         """The step that moves every shard's position past the batch and teaches nothing."""
-        return replace(self, rows={}, dense={}, dropped=reason, spoilers=None)
+        return replace(self, rows={}, dense={}, names={}, dropped=reason, spoilers=None)
 
-    def push(self, generation: int, beside: Mapping[str, RowGradients] = NOTHING) -> Push:
-        """What the shards are sent. generation: of the sender's ownership of the stream. beside: further rows, by table; where
-        nothing is learned, only what was counted is sent.
-        """
-        if self.dropped is not None:
-            beside = counted_of(beside)
-        rows = {**self.rows, **beside} if beside else self.rows
-        event_ts_us = max(self.event_ts_us, counted_until_us(beside))
-        return Push(
-            self.spans, event_ts_us, self.ingest_us, generation, rows, self.dense, self.origin
-        )
+    def push(self, generation: int, state: BatchState = NO_STATE) -> Push:
+        """Return the push for this step. `generation` is that of the sender's ownership of the stream."""
+        if self.dropped is not None and not state.survives_drop:
+            state = NO_STATE
+        head = self.spans, max(self.event_ts_us, state.event_ts_us), self.ingest_us, generation
+        return Push(*head, self.rows, self.dense, self.origin, {**self.names, **state.updates})
 
     def check(self) -> None:
         """Raise NonFiniteGradientError for what a shard would refuse."""
@@ -131,10 +139,7 @@ class Compensation:
 
     def applied_to(self, step: Step, prepared: Prepared, pulled: Pulled) -> Step:
         """Return the step with its origin and the projections of its rows."""
-        rows = {
-            table: projected(one, pulled.rows[table]) if table in pulled.rows else one
-            for table, one in step.rows.items()
-        }
+        rows = {table: projected(one, pulled.rows[table]) for table, one in step.rows.items()}
         return replace(step, rows=rows, origin=self.origin(prepared, pulled))
 
 
@@ -230,36 +235,16 @@ def _step(inputs: Inputs, probabilities: F32, gradients: Gradients) -> Step:
         rows={
             table: RowGradients(lookup.fids, gradients.rows[table], lookup.counts)
             for table, lookup in inputs.lookups.items()
-        }
-        | names_of(inputs.batch),
+        },
+        names=names_of(inputs.batch),
         dense=gradients.dense,
     )
 
 
-def counted_of(beside: Mapping[str, RowGradients]) -> Mapping[str, RowGradients]:
-    """What the stream knows of ids, among what is pushed beside: it happened, whether anything is learned from it or not.
-
-    With it go the keys of its events, so that a copy of one is not counted again.
-    """
-    return NOTHING if LIVE.isdisjoint(beside) else beside
-
-
-def counted_until_us(beside: Mapping[str, RowGradients]) -> int:
-    """The event time of the newest that is counted, to the tick; 0: nothing is. It may be later than what is learned from."""
-    counted = beside.get(STATISTICS)
-    if counted is None or not len(counted.fids):
-        return 0
-    last = np.ascontiguousarray(counted.grads[:, LAST]).view(np.uint32)
-    return (int(last.max()) - 1) * TICK_S * 1_000_000
-
-
-def names_of(batch: Batch) -> dict[str, RowGradients]:
-    """Return the names of the batch's ids by table, as shards take them."""
+def names_of(batch: Batch) -> dict[str, StateUpdate]:
+    """Return the updates that store the names of the batch's IDs."""
     encoded = {} if batch.names is None else encoded_names(*batch.names)
-    return {
-        table: RowGradients(fids, rows, np.ones(len(fids), dtype=np.uint32))
-        for table, (fids, rows) in encoded.items()
-    }
+    return {table: StateUpdate(*rows) for table, rows in encoded.items()}
 
 
 def not_finite(error: NonFiniteGradientError) -> str:

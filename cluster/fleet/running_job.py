@@ -26,7 +26,6 @@ from trilith.cluster.status_page.health import MISCALIBRATED, problems_of
 from trilith.cluster.status_page.learning_health import stalls
 from trilith.cluster.status_page.snapshot import JobSnapshot, Wanted
 from trilith.cluster.worker_skew import WorkerSkew
-from trilith.ps.features import BESIDE_WEIGHTS
 from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
@@ -73,6 +72,9 @@ class RunningJob:
         self._admin: AdminServer | None = None
         self._page: StatusPage | None = None
         self._tables: dict[int, list[TableStatus]] = {}
+        self._state_tables = {
+            one.name for one in coordinator.job.plan.shards[0].tables if one.is_state
+        }
         self._tables_due_s = float("-inf")
         self._compared: tuple[float, Underperformance | None] = float("-inf"), None
         state = coordinator.job.members.merged()
@@ -163,7 +165,7 @@ class RunningJob:
             else window.metrics.examples * (window.metrics.click_rate or 0.0),
             tables={
                 shard: [
-                    one for one in self._tables.get(shard, ()) if one.name not in BESIDE_WEIGHTS
+                    one for one in self._tables.get(shard, ()) if one.name not in self._state_tables
                 ]
                 for shard in range(job.shards)
             },
@@ -213,7 +215,7 @@ class RunningJob:
             one
             for shard in range(job.shards)
             for one in self._tables.get(shard, ())
-            if one.name not in BESIDE_WEIGHTS
+            if one.name not in self._state_tables
         ]
         replicas = [heartbeat.status for heartbeat in job.members.replicas()]
         live = job.ownership.live()

@@ -14,11 +14,11 @@ import pyarrow.compute as pc
 from trilith.model.arrow import take
 from trilith.model.errors import FeatureError
 from trilith.model.features import History, ValueFeature
-from trilith.model.features.memories import is_missing
+from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import Rows
 from trilith.model.missing import PLACEHOLDERS, USUAL
 from trilith.model.values import SHOWN_CHARS, texts
-from trilith.ps.name_codec import MOST_NAME_BYTES
+from trilith.ps.state.names import MOST_NAME_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

@@ -1,10 +1,12 @@
 """Features: how raw columns become fids and dense inputs, the same in training and serving."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
+from trilith.model.features.attributes import Attributes
 from trilith.model.features.categorical import Categorical, MultiValued
 from trilith.model.features.clock import DayOfWeek, HourOfDay
 from trilith.model.features.cross import Cross
+from trilith.model.features.enricher import Enricher
 from trilith.model.features.feature import (
     DenseFeature,
     Feature,
@@ -20,9 +22,10 @@ from trilith.model.features.spec import (
     FeatureSpec,
     describe_features,
 )
-from trilith.model.features.vector import EncodedText, Vector
+from trilith.model.features.vector import EncodedText, StoredVectors, Vector
 
 __all__ = [
+    "ENRICHERS",
     "KINDS",
     "Bucketised",
     "Categorical",
@@ -61,3 +64,7 @@ KINDS: Mapping[str, type[Feature]] = {
         EncodedText,
     )
 }
+
+# Each creates an enricher from (spec, expires=...), which is used if it has features. They run in this order.
+# Attributes come first, because the others may use them as keys.
+ENRICHERS: tuple[Callable[..., Enricher], ...] = (Attributes.of, StoredVectors.of, Histories.of)

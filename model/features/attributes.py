@@ -1,4 +1,4 @@
-"""Attributes: what was last said of an id, for examples that do not say it."""
+"""Attributes: the last known value of a feature for each ID, for examples that lack the value."""
 
 from __future__ import annotations
 
@@ -11,45 +11,47 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.model.batch import FidColumn
 from trilith.model.features.cross import Cross
-from trilith.model.features.exact_numbers import Exact, packed, unpacked
-from trilith.model.features.feature import DenseFeature, FidFeature
-from trilith.model.features.memories import (
+from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column
+from trilith.model.features.entries import (
+    ENTRY_WIDTH,
     Entries,
-    Recalled,
     identities,
     is_missing,
-    recalled,
-    rows_of,
-    served_column,
+    latest_entries,
 )
+from trilith.model.features.exact_numbers import Exact, packed, unpacked
+from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.fids import IDENTITY_MASK, slot_prefix
 from trilith.model.numbers import numbers_of
-from trilith.ps.features import ATTRIBUTES
+from trilith.ps.merge_rules import AppendLatest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from typing import Self
 
-    from trilith.base.arrays import F32, I64, U64, Bool
+    from trilith.base.arrays import F32
     from trilith.model.arrow import Column
     from trilith.model.batch import Batch
+    from trilith.model.features.enricher import Keys, Pull
     from trilith.model.features.feature import Feature
-    from trilith.model.features.memories import Read
     from trilith.model.features.numeric import Numeric
     from trilith.model.features.rows import Rows
+    from trilith.model.features.spec import FeatureSpec
 
-# What decides nothing of the value that is kept.
+# These settings do not affect the stored value.
 _BESIDE = ("name", "slot", "table", "missing", "attribute_of")
 # Arbitrary 48 bits each, which set the rows of an exact value apart.
 _PARTS = (0xA5C3_17E9_4B6D, 0x6F1B_D283_9C57)
 
 
-@dataclass(frozen=True, slots=True)
-class Attributes:
-    """The features of a job that have attribute_of, and the crosses of these; see model.features.memories.Memory. numbers: the names of all
-    dense inputs.
+@dataclass(frozen=True)
+class Attributes(Enricher):
+    """Fills in the features that have `attribute_of`, and their crosses.
 
-    What is kept is the id, or the input as the model has it: 32 bits of a float. filtered: the features whose exact
-    values are kept as well, in two more rows each (FeatureSpec.filtered_numbers).
+    A row stores an ID, or the 32 bits of a dense input.
+
+    numbers: The names of all dense inputs.
+    filtered: The features whose exact values are stored too, in two more rows each.
     """
 
     features: tuple[Feature, ...]
@@ -58,32 +60,39 @@ class Attributes:
     expires: bool = False
     filtered: tuple[Numeric, ...] = ()
 
-    @property
-    def table(self) -> str:
-        return ATTRIBUTES
+    table, rule, width = "@attributes", AppendLatest(), ENTRY_WIDTH
 
-    def complete(self, batch: Batch, pages: I64, read: Read, views: Bool | None = None) -> Recalled:
-        ids = [batch.columns[one.attribute_of or ""].fids for one in self.features]
-        keys = [fids ^ pattern_of(one) for one, fids in zip(self.features, ids, strict=True)]
-        exact: list[Entries] = []
-        for number, values in zip(
-            self.filtered, () if batch.exact is None else batch.exact.T, strict=False
-        ):
-            inputs, owners = (
-                batch.dense[:, self.numbers.index(number.name)],
-                batch.columns[number.attribute_of or ""].fids,
-            )
+    @classmethod
+    def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
+        found = tuple(one for one in spec.features if one.attribute_of and not one.is_vector)
+        names = {one.name for one in found}
+        crosses = (f for f in spec.features if isinstance(f, Cross) and not names.isdisjoint(f.of))
+        return cls(found, tuple(crosses), spec.layout.numbers, expires, spec.filtered_numbers)
+
+    @property
+    def key_features(self) -> list[str]:
+        return [one.attribute_of or "" for one in self.features]
+
+    @property
+    def id_columns(self) -> tuple[str, ...]:
+        return (*super().id_columns, *(one.name for one in self.crosses))
+
+    def keys(self, examples: Examples) -> Keys:
+        filtered = () if examples.batch.exact is None else self.filtered
+        exact = [key for one in filtered for key in _exact_keys(one)[1:]]
+        return examples.keys([*map(attribute_key_of, self.features), *exact])
+
+    def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
+        del pull
+        columns, dense, views = examples.columns, examples.writable_dense(), examples.views
+        updates, exact = np.zeros_like(rows), examples.batch.exact
+        parts = iter(keys.places[len(self.features) :])
+        for number, values in zip(self.filtered, () if exact is None else exact.T, strict=False):
             given = ~np.isnan(values) if views is None else ~np.isnan(values) & views
-            exact += [Entries(given, bits.view(np.int64)) for bits in packed(values, inputs)]
-            keys += _keys_of(number, owners)[1:]
-            ids += [owners, owners]
-        fids, places = rows_of(keys, ids)
-        known = read(fids)
-        noted = np.zeros_like(known)
-        for entries, own in zip(exact, places[len(self.features) :], strict=True):
-            recalled(batch, pages, own, entries, known.copy(), noted, 1)
-        columns, dense = dict(batch.columns), batch.dense.copy()
-        for one, own in zip(self.features, places, strict=False):
+            for bits in packed(values, dense[:, self.numbers.index(number.name)]):
+                entries = Entries(given, bits.view(np.int64))
+                latest_entries(examples, next(parts), entries, rows.copy(), updates, 1)
+        for one, places in zip(self.features, keys.places, strict=False):
             if isinstance(one, FidFeature):
                 values = columns[one.name].fids
                 lacks, bits = is_missing(values), values & np.uint64(IDENTITY_MASK)
@@ -91,8 +100,8 @@ class Attributes:
                 numbers = dense[:, self.numbers.index(one.name)]
                 lacks, bits = np.isnan(numbers), numbers.copy().view(np.uint32).astype(np.uint64)
             entries = Entries(~lacks if views is None else ~lacks & views, bits.view(np.int64))
-            found = recalled(batch, pages, own, entries, known.copy(), noted, 1)
-            assert found.offsets is not None  # noqa: S101  # as memories have it
+            found = latest_entries(examples, places, entries, rows.copy(), updates, 1)
+            assert found.offsets is not None  # noqa: S101  # latest_entries() sets them
             has_one = np.diff(found.offsets) > 0
             filled = np.flatnonzero(lacks & has_one)
             last = found.fids[found.offsets[filled]]
@@ -103,20 +112,21 @@ class Attributes:
             elif isinstance(one, DenseFeature):
                 numbers[filled] = last.astype(np.uint32).view(np.float32)
                 numbers[lacks & ~has_one] = one.without
-        return Recalled(self._with(batch, columns, dense), fids, noted, known)
+        self._cross(columns)
+        return Enriched(keys.fids, rows, updates)
 
-    def exact(self, feature: Numeric, batch: Batch, read: Read) -> Exact:
+    def exact(self, feature: Numeric, batch: Batch, pull: Pull) -> Exact:
         """Return the stored value of a filtered feature for each example; NaN if there is none.
 
         A store that was written without exact values has only the input, from which the value is estimated.
         """
-        owners = batch.columns[feature.attribute_of or ""].fids
-        fids, places = rows_of(_keys_of(feature, owners), [owners] * 3)
-        known, pages = read(fids), np.array([0, batch.size])
+        examples = Examples(batch)
+        fids, places = examples.keys(_exact_keys(feature))
+        rows = pull({self.table: fids})[self.table]
         nothing = Entries(np.zeros(batch.size, np.bool_), np.zeros(batch.size, np.int64))
         bits, there = np.zeros((3, batch.size), np.uint64), np.zeros((3, batch.size), np.bool_)
         for at, own in enumerate(places):
-            latest = recalled(batch, pages, own, nothing, known.copy(), np.zeros_like(known), 1)
+            latest = latest_entries(examples, own, nothing, rows, rows, 1)
             there[at] = latest.lengths > 0
             bits[at, there[at]] = latest.fids
         inputs = np.where(there[0], bits[0].astype(np.uint32).view(np.float32), np.float32(np.nan))
@@ -126,7 +136,7 @@ class Attributes:
         return found
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:
-        """Ids by their 48 bits, numbers by their 32: whole numbers stay the same in every format, and NaN is one of them."""
+        """Log IDs and numbers as integers of their bits, which every format preserves."""
         return {
             served_column(one): pa.array(
                 identities(batch.columns[one.name].fids)
@@ -151,35 +161,22 @@ class Attributes:
                 numbers = dense[:, self.numbers.index(one.name)]
                 numbers[there] = bits.astype(np.uint32).view(np.float32)
                 numbers[~np.isfinite(numbers)] = one.without
-        return self._with(batch, columns, dense)
-
-    def _with(self, batch: Batch, columns: dict[str, FidColumn], dense: F32) -> Batch:
-        for cross in self.crosses:
-            columns[cross.name] = cross.crossed(columns)
+        self._cross(columns)
         return replace(batch, columns=columns, dense=dense)
 
-
-def attributes_of(
-    features: tuple[Feature, ...],
-    numbers: tuple[str, ...],
-    *,
-    expires: bool,
-    filtered: tuple[Numeric, ...] = (),
-) -> Attributes | None:
-    """What completes features by attributes; None: none has any."""
-    found = tuple(one for one in features if one.attribute_of is not None and not one.is_vector)
-    names = {one.name for one in found}
-    crosses = (one for one in features if isinstance(one, Cross) and not names.isdisjoint(one.of))
-    return Attributes(found, tuple(crosses), numbers, expires, filtered) if found else None
+    def _cross(self, columns: dict[str, FidColumn]) -> None:
+        for cross in self.crosses:
+            columns[cross.name] = cross.crossed(columns)
 
 
-def _keys_of(feature: Numeric, owners: U64) -> list[U64]:
+def _exact_keys(feature: Numeric) -> list[tuple[str, np.uint64]]:
     """Return the keys of a filtered feature's rows: of the input, and of both parts of the exact value."""
-    keys = owners ^ pattern_of(feature)
-    return [keys, *(keys ^ np.uint64(pattern) for pattern in _PARTS)]
+    owner, salt = attribute_key_of(feature)
+    return [(owner, salt ^ np.uint64(part)) for part in (0, *_PARTS)]
 
 
-def pattern_of(feature: Feature) -> np.uint64:
-    """What is kept of an id lies apart for each column, and for each way to read it."""
-    said = sorted((k, str(v)) for k, v in feature.identity().items() if k not in _BESIDE)
-    return np.uint64(xxh3_64_intdigest(repr((feature.kind, said)).encode()) & IDENTITY_MASK)
+def attribute_key_of(feature: Feature) -> tuple[str, np.uint64]:
+    """Return the feature that owns an attribute, and a salt that depends on its column and settings."""
+    settings = sorted((k, str(v)) for k, v in feature.identity().items() if k not in _BESIDE)
+    salt = xxh3_64_intdigest(repr((feature.kind, settings)).encode()) & IDENTITY_MASK
+    return feature.attribute_of or "", np.uint64(salt)

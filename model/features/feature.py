@@ -110,7 +110,7 @@ class Feature:
 
     @property
     def is_remembered(self) -> bool:
-        """Whether the stream keeps its values (model.features.memories)."""
+        """Whether an enricher fills in its values from a state table."""
         return self.attribute_of is not None
 
     @property

@@ -12,34 +12,34 @@ from trilith.base.section import Name, key, section
 from trilith.model.arrow import Lists, nulls
 from trilith.model.batch import FidColumn
 from trilith.model.features.categorical import MultiValued
+from trilith.model.features.enricher import Enriched, Enricher, served_column
+from trilith.model.features.entries import (
+    ENTRY_WIDTH,
+    Entries,
+    identities,
+    is_missing,
+    latest_entries,
+)
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
     AnyPooling,
     FidFeature,
     with_one_id,
 )
-from trilith.model.features.memories import (
-    Entries,
-    Recalled,
-    identities,
-    is_missing,
-    recalled,
-    rows_of,
-    served_column,
-)
 from trilith.model.fids import IDENTITY_MASK, slot_prefix
-from trilith.ps.features import HISTORIES
+from trilith.ps.merge_rules import AppendLatest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
-    from trilith.base.arrays import I64, U64, Bool
+    from trilith.base.arrays import F32
     from trilith.model.arrow import Column
     from trilith.model.batch import Batch
+    from trilith.model.features.enricher import Examples, Keys, Pull
     from trilith.model.features.feature import Feature
-    from trilith.model.features.memories import Read
     from trilith.model.features.rows import Rows
+    from trilith.model.features.spec import FeatureSpec
 
 # An odd number: each slot has a pattern of its own.
 _PATTERN = 0x9E37_79B9_7F4B
@@ -94,45 +94,49 @@ class History(FidFeature):
         return replace(self, slot=thing.slot, table=thing.table)
 
     def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
-        """No ids yet: Histories.complete() puts them there."""
+        """Return no IDs. The Histories enricher fills them in."""
         del done
         return FidColumn.empty(rows.size)
 
-    def keys(self, who: U64) -> U64:
-        """Where the histories of ids are, uint64[n]: others of the same ids, of other things, lie elsewhere."""
-        return who ^ np.uint64(self.slot * _PATTERN & IDENTITY_MASK)
 
-
-@dataclass(frozen=True, slots=True)
-class Histories:
-    """The histories of a job; see model.features.memories.Memory."""
+@dataclass(frozen=True)
+class Histories(Enricher):
+    """Fills in the history features of a job."""
 
     features: tuple[History, ...]
     expires: bool = False
 
-    @property
-    def table(self) -> str:
-        return HISTORIES
+    table, rule = "@histories", AppendLatest()
 
-    def complete(self, batch: Batch, pages: I64, read: Read, views: Bool | None = None) -> Recalled:
-        del views  # an action is what counts
-        size = batch.size
-        who = [batch.columns[one.by].fids for one in self.features]
-        keys = [one.keys(fids) for one, fids in zip(self.features, who, strict=True)]
-        fids, places = rows_of(keys, who)
-        known = read(fids)
-        noted = np.zeros_like(known)
-        columns = dict(batch.columns)
-        for one, own in zip(self.features, places, strict=True):
-            things = batch.columns[one.of].fids
-            acted = np.zeros(size, np.bool_)
-            if batch.labels is not None:
-                acted = batch.labels.reshape(size, -1)[:, 0] > 0
-            entries = Entries(acted & ~is_missing(things), identities(things))
-            # A copy: two features may be of the same rows, and that of the second are as they were, too.
-            found = recalled(batch, pages, own, entries, known.copy(), noted, one.last)
-            columns[one.name] = replace(found, fids=found.fids | slot_prefix(one.name, one.slot))
-        return Recalled(replace(batch, columns=columns), fids, noted, known)
+    @classmethod
+    def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
+        return cls(tuple(one for one in spec.features if isinstance(one, History)), expires)
+
+    @property
+    def width(self) -> int:
+        return ENTRY_WIDTH * max(one.last for one in self.features)
+
+    @property
+    def key_features(self) -> list[str]:
+        return [one.by for one in self.features]
+
+    def keys(self, examples: Examples) -> Keys:
+        return examples.keys(
+            [(one.by, np.uint64(one.slot * _PATTERN & IDENTITY_MASK)) for one in self.features]
+        )
+
+    def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
+        del pull
+        size, labels, updates = examples.batch.size, examples.batch.labels, np.zeros_like(rows)
+        acted = np.zeros(size, np.bool_) if labels is None else labels.reshape(size, -1)[:, 0] > 0
+        for one, places in zip(self.features, keys.places, strict=True):
+            items = examples.columns[one.of].fids
+            entries = Entries(acted & ~is_missing(items), identities(items))
+            # Two features may share rows, so each one reads a copy.
+            found = latest_entries(examples, places, entries, rows.copy(), updates, one.last)
+            fids = found.fids | slot_prefix(one.name, one.slot)
+            examples.columns[one.name] = replace(found, fids=fids)
+        return Enriched(keys.fids, rows, updates)
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:
         found = {}

@@ -14,13 +14,13 @@ import pyarrow as pa
 from trilith.model.batch import FidColumn
 from trilith.model.computed import SUBJECT, with_computed
 from trilith.model.errors import FeatureError
+from trilith.model.features.enricher import Enricher, Enrichment
 from trilith.model.features.exact_numbers import Exact, exact_numbers
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.features.layout import FeatureLayout, FidField
-from trilith.model.features.memories import served_column
 from trilith.model.features.numeric import Numeric
 from trilith.model.features.rows import Rows
-from trilith.model.features.statistics import believed
+from trilith.model.features.statistics import Statistics, believed
 from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.model.slates import slate_keys
 from trilith.ps.features import FeatureDescription
@@ -31,9 +31,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.computed import ComputedColumn
     from trilith.model.features.feature import Feature
-    from trilith.model.features.memories import Memory
     from trilith.model.features.rows import Rejection
-    from trilith.model.features.statistics import Statistics
     from trilith.ps.features import Features
 
 # Part of every fingerprint: raise it when the same specification starts to give other fids.
@@ -66,13 +64,11 @@ class FeatureSpec:
     features: tuple[Feature, ...]
     missing: MissingTexts = USUAL_MISSING
     computed: tuple[ComputedColumn, ...] = ()
-    # What its last features are made of, which extract() leaves open; None: nothing is counted.
-    statistics: Statistics | None = None
-    # What completes examples besides, in this order, of features that extract() leaves open.
-    memories: tuple[Memory, ...] = ()
+    # These fill in the features that extract() leaves open, in this order.
+    enrichers: tuple[Enricher, ...] = ()
     # By feature, the value that it has where somebody asks for predictions, whatever the raw rows say.
     held: Mapping[str, float | str] = field(default_factory=dict)
-    # Whether the job's own joiner writes records to be counted, which then have all that memories are made of.
+    # Whether the job's own joiner writes records to be counted, with all columns that enrichers need.
     is_tallied: bool = False
     # The feature whose ids servers recommend; None: none.
     recommended: str | None = None
@@ -137,15 +133,25 @@ class FeatureSpec:
             for name, column in of.items()
         }
 
+    @cached_property
+    def enrichment(self) -> Enrichment:
+        """Runs the enrichers."""
+        return Enrichment(self.enrichers)
+
+    @cached_property
+    def statistics(self) -> Statistics | None:
+        """The enricher of the statistics features, which are the last features, if there are any."""
+        return next((one for one in self.enrichers if isinstance(one, Statistics)), None)
+
     @property
     def is_live(self) -> bool:
-        """Whether examples are completed by what the stream knows, slate by slate."""
-        return self.statistics is not None or bool(self.memories)
+        """Whether examples are enriched, which happens slate by slate."""
+        return bool(self.enrichers)
 
     @property
     def counts_tallies(self) -> bool:
         """Whether views and actions count as they come, where a stream has such records; else with their examples, as means do."""
-        return not self.counted_numbers and (self.is_tallied or not self.memories)
+        return not self.counted_numbers and (self.is_tallied or not self.served_columns)
 
     @property
     def logged(self) -> tuple[str, ...]:
@@ -154,8 +160,8 @@ class FeatureSpec:
 
     @property
     def served_columns(self) -> tuple[str, ...]:
-        """Those of them that memories read."""
-        return tuple(served_column(one) for memory in self.memories for one in memory.features)
+        """The logged columns that Enricher.as_served() reads."""
+        return tuple(name for one in self.enrichers for name in one.served_columns)
 
     def slate_keys(self, columns: pa.RecordBatch) -> U64:
         """Return a key for each row that is equal within a slate; see model.slates."""

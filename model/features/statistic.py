@@ -77,7 +77,7 @@ class Statistic(DenseFeature):
         return {"scale": "learned", "ids": ", ".join((*self.of.of, *after))}
 
     def extract(self, rows: Rows) -> F32:
-        """What the rows say. Where they say nothing it is NaN, and Statistics.completed() puts it there."""
+        """Return the values that the rows provide, and NaN for those that the Statistics enricher fills in."""
         column = rows.optional(self.name, self.name)
         if column is None:
             return np.full(rows.size, np.nan, np.float32)

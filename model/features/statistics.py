@@ -1,12 +1,12 @@
-"""Statistics of ids as inputs of a model: counts, rates and ages by window of event time, as they were just before each page.
+"""Statistics features: counts, rates and ages of IDs in windows of event time.
 
-A page is what somebody was shown at once. Its examples see nothing of what became of it, nor of each other. Training counts as it
-goes; serving reads the same rows (ps.statistics) by the same kernels, and counts nothing.
+An example sees the counters from just before its slate. Serving reads the same rows (ps.state.counters)
+with the same kernels, and counts nothing.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -14,26 +14,25 @@ import numpy as np
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.section import Duration, Name, Text, key, section
+from trilith.model.features.enricher import Enriched, Enricher, Keys
 from trilith.model.features.statistic import VIEW, Counted, Statistic
 from trilith.model.kernels import pages, tallies
 from trilith.model.kernels.fids import cross_fids
-from trilith.model.lookup import LookupBuilder
 from trilith.ps.event_order import orders_of
 from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
-from trilith.ps.statistics import LARGEST_NUMBER, Tally, parts_of
+from trilith.ps.merge_rules import words_of
+from trilith.ps.state.counters import LARGEST_NUMBER, LAST, WindowedCounters, parts_of
+from trilith.ps.state.tables import state_table
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Mapping
+    from typing import Any
 
-    from trilith.base.arrays import F32, F64, I64, U8, U32, U64, Bool
+    from trilith.base.arrays import F32, F64, I64, U8, U32, U64
     from trilith.model.batch import Batch
+    from trilith.model.features.enricher import Examples, Pull
     from trilith.model.features.rows import Rows
-    from trilith.ps.kernels.tallies import TallyLayout
-
-    # Rows of the table, float32[n, width], by id.
-    Read = Callable[[U64], F32]
-    # The ids of a feature by its name: one for each example, or a single one for all.
-    Ids = Callable[[str], U64]
+    from trilith.ps.table.spec import TableSpec
 
 SUBJECT = "statistics"
 # What a job file calls these.
@@ -52,6 +51,8 @@ ALL_SLOT, PAIR_SLOT, AFTER_SLOT = 65_533, 65_534, 65_535
 _IDENTITY = np.uint64((1 << 48) - 1)
 EVERY_ID = np.uint64(ALL_SLOT << 48 | 1)
 _TICK_US = 1_000_000 * TICK_S
+# A row is useful for two panes of the longest window after its last event. A third allows for late records.
+_WINDOWS_KEPT = 3
 _NO_PARTS = np.empty(0, np.uint32)
 _NO_MEASURES = np.empty((0, 4), np.int64)
 _NOTHING_COUNTED = np.empty((0, 0), np.float32)
@@ -92,42 +93,19 @@ class StatisticsSection:
     )
 
 
-class Completed(NamedTuple):
-    """inputs: float32[n, statistics]. fids: uint64[u], unique, and their rows as they are after the examples; counted: what these
-    added to them. Both float32[u, width].
-    """
-
-    inputs: F32
-    fids: U64
-    rows: F32
-    counted: F32
-
-
 class _Seen(NamedTuple):
-    """Examples in the order of the stream. pages: where they begin, and their end, int64[p + 1]. ticks, orders: int64[n]. happened:
-    uint8[1 + labels, n]. parts: uint32, of their numbers.
-    """
+    """Examples as the kernels take them. happened: uint8[1 + labels, n]. items: the low 48 bits of each item."""
 
     pages: I64
     ticks: I64
     orders: I64
     happened: U8
     parts: U32
-
-
-class _Known(NamedTuple):
-    """Rows of what is counted of examples. places: int64[1 + counted, n], that of each id; -1: it has none. items: int64[n], 48 bits
-    of what is shown, where that matters. fids: uint64[u], and rows: float32[u, width].
-    """
-
-    places: I64
     items: I64
-    fids: U64
-    rows: F32
 
 
 @dataclass(frozen=True)
-class Statistics:
+class Statistics(Enricher):
     """The IDs that a job counts, and the model inputs that it derives from the counts.
 
     labels: the names of the counted labels. numbers: the columns whose means are taken.
@@ -139,10 +117,26 @@ class Statistics:
     windows_s: tuple[int, ...]
     numbers: tuple[str, ...] = ()
 
+    table, expires, served_columns = "@statistics", False, ()
+
     @cached_property
-    def tally(self) -> Tally:
-        """How rows add up."""
-        return Tally(1 + len(self.labels), self.windows_s, self.numbers)
+    def rule(self) -> WindowedCounters:
+        return WindowedCounters(1 + len(self.labels), self.windows_s, self.numbers)
+
+    @property
+    def features(self) -> tuple[Statistic, ...]:
+        return self.inputs
+
+    @cached_property
+    def key_features(self) -> list[str]:
+        return [*dict.fromkeys(name for one in self.counted for name in one.of)]
+
+    def table_spec(self, slots: Mapping[str, int]) -> TableSpec:
+        """Return the table of counters. `slots` has the slot of each feature."""
+        own = {slots[one.of[0]] for one in self.counted if len(one.of) == 1}
+        ttl_s = _WINDOWS_KEPT * max(self.windows_s)
+        each = dict.fromkeys({*own, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
+        return state_table(self.table, self.rule.width, self.rule, each)
 
     @cached_property
     def depend_on_slate(self) -> bool:
@@ -161,163 +155,108 @@ class Statistics:
             rows.reject(beyond, SUBJECT, name, f"is beyond {LARGEST_NUMBER:g}")
         return found
 
-    def complete(
-        self,
-        batch: Batch,
-        groups: I64 | U64,
-        read: Read,
-        numbers: F64 | None = None,
-        *,
-        views: Bool | None = None,
-        measures: bool = True,
-    ) -> Completed:
-        """The inputs of examples, and what they add to the rows. groups: n numbers, equal within a page. numbers: by numbers_of();
-        None: there are none. views: bool[n], those that count as shown; None: all. measures: whether there are to be inputs.
-        """
-        n = batch.size
-        begins, ticks = np.empty(n + 1, np.int64), np.empty(n, np.int64)
-        # One kernel: numpy would let another thread have the interpreter at each step, and wait to get it back.
-        count = tallies.outline(groups.view(np.uint64), batch.event_ts_us, begins, ticks)
-        has_marks = any(one.after for one in self.counted)
-        seen = _Seen(
-            begins[:count],
-            ticks,
-            orders_of(batch.event_ts_us, batch.ranks) if has_marks else np.zeros(n, np.int64),
-            self._happened(batch, views),
-            _NO_PARTS if numbers is None else parts_of(numbers).reshape(-1),
-        )
-        known = self._look_up(
-            n, lambda: seen, lambda name: batch.columns[name].fids, read, LookupBuilder({})
-        )
-        counted = np.zeros_like(known.rows)
-        inputs = self._measure(seen, known, counted, self._measures if measures else _NO_MEASURES)
-        return Completed(inputs, known.fids, known.rows, counted)
-
-    def write_slates(
-        self,
-        out: F32,
-        ids: Ids,
-        now_us: int,
-        read: Read,
-        lookups: LookupBuilder,
-        bounds: I64 | None = None,
-    ) -> None:
-        """Write the inputs of candidates into the last columns of out, float32[n, width]. Nothing is counted.
-
-        bounds: where each slate begins, and the end of the last: int64[slates + 1]. None: all candidates are one slate.
-        """
-        n, tick = len(out), min(max(now_us // _TICK_US + 1, 1), MOST_TICK)
-
-        def seen() -> _Seen:
-            happened = np.zeros((1 + len(self.labels), n), np.uint8)
-            slates = np.array([0, n]) if bounds is None else bounds
-            return _Seen(slates, np.full(n, tick), np.zeros(n, np.int64), happened, _NO_PARTS)
-
-        known = self._look_up(n, seen, ids, read, lookups)
-        if out.size > BRIEF or bounds is not None:
-            self.within(out)[:] = self._measure(seen(), known, _NOTHING_COUNTED, self._measures)
-            return
-        tallies.inputs_of_few(
-            known.places,
-            tick,
-            _words(known.rows),
-            self._layout,
-            self._panes,
-            self._measures,
-            np.zeros(1 + len(self.labels) + len(self.numbers)),
-            np.empty((len(self._measures), n), np.float32),
-            self._contexts,
-            np.empty(n, np.float32),
-            out,
-        )
-
-    def _look_up(
-        self, n: int, look: Callable[[], _Seen], ids: Ids, read: Read, lookups: LookupBuilder
-    ) -> _Known:
-        """The rows of all that is counted of n examples. look: says what is seen of these, where that matters."""
-        plain = [one for one in self.counted if not one.after]
-        fids = np.empty((1 + len(plain), n), np.uint64)
+    def keys(self, examples: Examples) -> Keys:
+        fids = np.empty((1 + len(self._plain), examples.batch.size), np.uint64)
         fids[0] = EVERY_ID
-        for at, one in enumerate(plain, 1):
-            _write_fids(one, ids, fids[at])
-        known, flat = lookups.unique(fids.reshape(-1))
-        places, rows = flat.reshape(-1, n), read(known)
-        after = next((one for one in self.counted if one.after), None)
-        if after is None:
-            return _Known(places, np.zeros(n, np.int64), known, rows)
-        seen, (who, what) = look(), after.of
-        shown = np.empty(n, np.uint64)
-        shown[:] = ids(what)
-        items = (shown & _IDENTITY).view(np.int64)
-        last = np.empty(n, np.int64)
-        marks, times, orders, lasts = np.empty((4, len(known)), np.int64)
-        tallies.acted_on_last(
-            places[1 + plain.index(Counted((who,)))],
-            seen.pages,
-            seen.ticks,
-            seen.orders,
-            seen.happened[1],
-            items,
-            _words(rows),
-            self._layout,
-            self._panes[-1],
-            marks,
-            times,
-            orders,
-            lasts,
-            last,
-        )
-        pairs = np.empty(n, np.uint64)
-        cross_fids(last.view(np.uint64), shown, np.uint64(AFTER_SLOT << 48), pairs)
-        more, own = lookups.unique(pairs)
-        own += len(known)
-        own[last == 0] = -1
-        return _Known(
-            np.concatenate([places, own[None]]),
-            items,
-            np.concatenate([known, more]),
-            np.concatenate([rows, read(more)]),
-        )
+        for out, one in zip(fids[1:], self._plain, strict=True):
+            # In serving, a column may have a single ID for all candidates.
+            out[:] = examples.columns[one.of[0]].fids
+            for name in one.of[1:]:
+                other = np.empty_like(out)
+                other[:] = examples.columns[name].fids
+                cross_fids(out, other, np.uint64(PAIR_SLOT << 48), out)
+        unique, places = examples.lookups.unique(fids.reshape(-1))
+        return Keys(unique, places.reshape(fids.shape))
 
-    def _measure(self, seen: _Seen, known: _Known, counted: F32, measures: I64) -> F32:
-        """The inputs, by some measures; the rows are moved on, and what that adds to them is noted in `counted`, if that has any."""
-        measured = np.empty((len(measures), len(seen.ticks)), np.float32)
-        tallies.measure(
-            known.places,
-            seen.pages,
-            seen.ticks,
-            seen.orders,
-            seen.happened,
-            seen.parts,
-            known.items,
-            _words(known.rows),
-            _words(counted),
-            self._layout,
-            self._panes,
-            measures,
-            np.zeros(1 + len(self.labels) + len(self.numbers)),
-            measured,
-        )
-        inputs = np.empty((measured.shape[1], len(self.inputs) if len(measures) else 0), np.float32)
+    def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:
+        seen = None
+        if self._after is not None:
+            seen = self._seen(examples)
+            keys, more = self._with_pairs(examples, self._after, seen, keys, rows)
+            rows = np.concatenate([rows, pull({self.table: more})[self.table]])
+        updates = _NOTHING_COUNTED if examples.ticks is None else np.zeros_like(rows)
+        inputs = self._measure(examples, seen, keys.places, words_of(rows), updates)
+        if examples.needs_inputs and inputs is not examples.dense:
+            # Values that a record or request provides take precedence.
+            own = self.within(examples.writable_dense())
+            np.copyto(own, inputs, where=examples.is_scratch or np.isnan(own))
+        if examples.ticks is None:
+            return None
+        newest = int(updates.view(np.uint32)[:, LAST].max())
+        return Enriched(keys.fids, rows, updates, (newest - 1) * _TICK_US)
+
+    def _measure(
+        self, examples: Examples, seen: _Seen | None, places: I64, words: U32, updates: F32
+    ) -> F32:
+        """Return the inputs in the last columns of an array. In training, also count into `words` and `updates`."""
+        n, measures = examples.batch.size, self._measures if examples.needs_inputs else _NO_MEASURES
+        measured, ordered = np.empty((len(measures), n), np.float32), np.empty(n, np.float32)
+        outcomes = np.zeros(1 + len(self.labels) + len(self.numbers))
+        settings = self.rule.layout, self.rule.panes, measures, outcomes, measured
+        is_small = examples.slates is None and examples.dense.size <= BRIEF
+        in_place = is_small and examples.is_scratch
+        out = examples.dense if in_place else np.empty((n, len(self.inputs)), np.float32)
+        if is_small:
+            tick = _tick(examples.now_us)
+            tallies.inputs_of_few(places, tick, words, *settings, self._contexts, ordered, out)
+            return out
+        seen = seen or self._seen(examples)
+        tallies.measure(places, *seen, words, words_of(updates), *settings)
         if len(measures):
-            ordered = np.empty(measured.shape[1], np.float32)
-            pages.within_pages(measured, seen.pages, self._contexts, ordered, inputs)
-        return inputs
+            pages.within_pages(measured, seen.pages, self._contexts, ordered, out)
+        return out
+
+    def logged(self, batch: Batch) -> Mapping[str, Any]:
+        return dict(zip(self.names, self.within(batch.dense).T.copy(), strict=True))
+
+    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+        """Return the batch as it is, because Statistic.extract() has read the logged values."""
+        del rows
+        return batch
 
     @cached_property
-    def _layout(self) -> TallyLayout:
-        return self.tally.layout
+    def _plain(self) -> list[Counted]:
+        return [one for one in self.counted if not one.after]
 
     @cached_property
-    def _panes(self) -> I64:
-        return self.tally.panes
+    def _after(self) -> Counted | None:
+        return next((one for one in self.counted if one.after), None)
 
-    def completed(self, batch: Batch, inputs: F32) -> Batch:
-        """The batch with these for those of its statistics that nobody gave it."""
-        dense = batch.dense.copy()
-        own = self.within(dense)
-        np.copyto(own, inputs, where=np.isnan(own))
-        return replace(batch, dense=dense)
+    def _seen(self, examples: Examples) -> _Seen:
+        batch, n, after = examples.batch, examples.batch.size, self._after
+        slates = np.array([0, n]) if examples.slates is None else examples.slates
+        happened = np.zeros((1 + len(self.labels), n), np.uint8)
+        orders, items = np.zeros((2, n), np.int64)
+        if after is not None:
+            items[:] = (examples.columns[after.of[1]].fids & _IDENTITY).view(np.int64)
+        if examples.ticks is None:
+            ticks = np.full(n, _tick(examples.now_us))
+            return _Seen(slates, ticks, orders, happened, _NO_PARTS, items)
+        happened[0] = 1 if examples.views is None else examples.views
+        if batch.labels is not None:
+            happened[1:] = (batch.labels.reshape(n, -1) > 0).T
+        if after is not None:
+            orders = orders_of(batch.event_ts_us, batch.ranks)
+        parts = _NO_PARTS if examples.numbers is None else parts_of(examples.numbers).reshape(-1)
+        return _Seen(slates, examples.ticks, orders, happened, parts, items)
+
+    def _with_pairs(
+        self, examples: Examples, after: Counted, seen: _Seen, keys: Keys, rows: F32
+    ) -> tuple[Keys, U64]:
+        """Add the pair of each item and its user's last acted-on item. Also return the added keys."""
+        (user, item), n = after.of, examples.batch.size
+        last, (shown, pairs) = np.empty(n, np.int64), np.empty((2, n), np.uint64)
+        shown[:] = examples.columns[item].fids
+        users = keys.places[1 + self._plain.index(Counted((user,)))]
+        events = seen.pages, seen.ticks, seen.orders, seen.happened[1], seen.items
+        counters = words_of(rows), self.rule.layout, self.rule.panes[-1]
+        marks, times, orders, lasts = np.empty((4, len(rows)), np.int64)
+        tallies.acted_on_last(users, *events, *counters, marks, times, orders, lasts, last)
+        cross_fids(last.view(np.uint64), shown, np.uint64(AFTER_SLOT << 48), pairs)
+        more, own = examples.lookups.unique(pairs)
+        own += len(rows)
+        own[last == 0] = -1
+        return Keys(np.append(keys.fids, more), np.concatenate([keys.places, own[None]])), more
 
     def within(self, dense: F32) -> F32:
         """The statistics among dense inputs, whose last ones they are: float32[n, k], a view."""
@@ -327,14 +266,6 @@ class Statistics:
     def names(self) -> tuple[str, ...]:
         """Of the inputs."""
         return tuple(one.name for one in self.inputs)
-
-    def _happened(self, batch: Batch, views: Bool | None) -> U8:
-        """uint8[1 + labels, n], whether each example was shown, and has each outcome."""
-        happened = np.zeros((1 + len(self.labels), batch.size), np.uint8)
-        happened[0] = 1 if views is None else views
-        if batch.labels is not None:
-            happened[1:] = (batch.labels.reshape(batch.size, -1) > 0).T
-        return happened
 
     @cached_property
     def _measured(self) -> list[tuple[int, int, int, int]]:
@@ -352,7 +283,7 @@ class Statistics:
         return np.array(pairs, np.int64).reshape(-1, 2)
 
     def _measure_of(self, one: Statistic) -> tuple[int, int, int, int]:
-        ordered = [*(c for c in self.counted if not c.after), *(c for c in self.counted if c.after)]
+        ordered = [*self._plain, *(c for c in self.counted if c.after)]
         outcomes = (VIEW, *self.labels)
         if one.measure == "mean":
             outcome = len(outcomes) + self.numbers.index(one.outcome)
@@ -371,22 +302,5 @@ def believed(statistics: Statistics | None) -> tuple[str, ...]:
     return () if statistics is None else statistics.names
 
 
-def _write_fids(one: Counted, ids: Ids, out: U64) -> None:
-    """out: the ids of one counted thing, uint64[n]."""
-    first, *others = one.of
-    out[:] = ids(first)
-    for name in others:
-        other = np.empty_like(out)
-        other[:] = ids(name)
-        cross_fids(out, other, np.uint64(PAIR_SLOT << 48), out)
-
-
-def _words(rows: F32) -> U32:
-    """Rows as kernels take them; a view."""
-    return rows.reshape(-1).view(np.uint32)
-
-
-def slots_of(counted: Sequence[Counted], slots: dict[str, int]) -> set[int]:
-    """The slots of the table. slots: of features, by name."""
-    single = {slots[one.of[0]] for one in counted if len(one.of) == 1}
-    return {*single, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}
+def _tick(now_us: int) -> int:
+    return min(max(now_us // _TICK_US + 1, 1), MOST_TICK)

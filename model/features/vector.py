@@ -17,26 +17,28 @@ from trilith.model.encoder.files import DEFAULT_ENCODER, EncoderSpec, encoder_fi
 from trilith.model.encoder.recipe import FALLBACK_TOKENS
 from trilith.model.encoder.text_encoder import TextEncoder, text_encoder
 from trilith.model.errors import FeatureError, ModelError
-from trilith.model.features.attributes import pattern_of
+from trilith.model.features.attributes import attribute_key_of
+from trilith.model.features.enricher import Enriched, Enricher, served_column
+from trilith.model.features.entries import ENTRY_WIDTH, Entries, latest_entries
 from trilith.model.features.feature import DenseFeature, attribute_key
-from trilith.model.features.memories import Entries, Recalled, recalled, rows_of, served_column
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.rows import NOT_TEXT
 from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
 from trilith.ps.event_order import ENTRY, ORDER_WORDS
-from trilith.ps.features import VECTORS
+from trilith.ps.merge_rules import KeepLatest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
     from typing import Self
 
-    from trilith.base.arrays import F32, I64, Bool
+    from trilith.base.arrays import F32, I64
     from trilith.model.arrow import Column
     from trilith.model.batch import Batch
-    from trilith.model.features.memories import Read
+    from trilith.model.features.enricher import Examples, Keys, Pull
     from trilith.model.features.rows import Rows
+    from trilith.model.features.spec import FeatureSpec
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +71,7 @@ class _VectorFeature(DenseFeature):
 
     def extract(self, rows: Rows) -> F32:
         found = self.given(rows)
-        # What is not said of an id is filled in by KeptVectors.
+        # The StoredVectors enricher fills in missing attributes.
         return np.nan_to_num(found, copy=False) if self.attribute_of is None else found
 
     def given(self, rows: Rows) -> F32:
@@ -315,41 +317,52 @@ class EncodedText(_VectorFeature):
         return found
 
 
-@dataclass(frozen=True, slots=True)
-class KeptVectors:
-    """The vectors of a job that have attribute_of; see model.features.memories.Memory. begins: where each lies among the dense inputs."""
+@dataclass(frozen=True)
+class StoredVectors(Enricher):
+    """Fills in the vectors that have `attribute_of`. `begins` has the first dense input of each."""
 
     features: tuple[DenseFeature, ...]
     begins: tuple[int, ...]
     expires: bool = False
 
-    @property
-    def table(self) -> str:
-        return VECTORS
+    table, rule = "@vectors", KeepLatest()
 
-    def complete(self, batch: Batch, pages: I64, read: Read, views: Bool | None = None) -> Recalled:
-        ids = [batch.columns[one.attribute_of or ""].fids for one in self.features]
-        keys = [fids ^ pattern_of(one) for one, fids in zip(self.features, ids, strict=True)]
-        fids, places = rows_of(keys, ids)
-        known, dense = read(fids), batch.dense.copy()
-        noted = np.zeros_like(known)
-        for vectors, own in zip(self._within(dense), places, strict=True):
+    @classmethod
+    def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
+        found = tuple(one for one in spec.dense if one.is_vector and one.attribute_of)
+        return cls(found, tuple(spec.layout.spans[one.name].start for one in found), expires)
+
+    @property
+    def width(self) -> int:
+        return 1 + max(one.size for one in self.features) + ORDER_WORDS
+
+    @property
+    def key_features(self) -> list[str]:
+        return [one.attribute_of or "" for one in self.features]
+
+    def keys(self, examples: Examples) -> Keys:
+        return examples.keys([*map(attribute_key_of, self.features)])
+
+    def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
+        del pull
+        size, views, updates = examples.batch.size, examples.views, np.zeros_like(rows)
+        for vectors, own in zip(self._within(examples.writable_dense()), keys.places, strict=True):
             lacks, values = np.isnan(vectors[:, 0]), slice(1, 1 + vectors.shape[1])
-            # As a memory of who said it last: the number of the example, from 1; 0: the row.
-            last, said = np.zeros((2, len(fids), ENTRY + ORDER_WORDS), np.float32)
-            last[:, 0], last[:, ENTRY:] = known[:, 0], known[:, -ORDER_WORDS:]
-            says = Entries(~lacks if views is None else ~lacks & views, 1 + np.arange(batch.size))
-            found = recalled(batch, pages, own, says, last, said, 1)
-            who = np.full(batch.size, -1)
-            who[found.lengths > 0] = found.fids
-            vectors[lacks & (who < 0)] = 0
-            vectors[lacks & (who == 0)] = known[own[lacks & (who == 0)], values]
-            vectors[lacks & (who > 0)] = vectors[who[lacks & (who > 0)] - 1]
-            ticks, low, high = said.view(np.uint32).T[:ENTRY]
+            # An entry records the source of the latest vector: 0 for the row, i + 1 for example i.
+            last, added = np.zeros((2, len(rows), ENTRY_WIDTH), np.float32)
+            last[:, 0], last[:, ENTRY:] = rows[:, 0], rows[:, -ORDER_WORDS:]
+            given = Entries(~lacks if views is None else ~lacks & views, 1 + np.arange(size))
+            found = latest_entries(examples, own, given, last, added, 1)
+            source = np.full(size, -1)
+            source[found.lengths > 0] = found.fids
+            vectors[lacks & (source < 0)] = 0
+            vectors[lacks & (source == 0)] = rows[own[lacks & (source == 0)], values]
+            vectors[lacks & (source > 0)] = vectors[source[lacks & (source > 0)] - 1]
+            ticks, low, high = added.view(np.uint32).T[:ENTRY]
             new = np.flatnonzero(ticks)
-            noted[new, 0], noted[new, -ORDER_WORDS:] = said[new, 0], said[new, ENTRY:]
-            noted[new, values] = vectors[(high[new] << 24 | low[new]) - 1]
-        return Recalled(replace(batch, dense=dense), fids, noted, known)
+            updates[new, 0], updates[new, -ORDER_WORDS:] = added[new, 0], added[new, ENTRY:]
+            updates[new, values] = vectors[(high[new] << 24 | low[new]) - 1]
+        return Enriched(keys.fids, rows, updates)
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:
         each = zip(self.features, self._within(batch.dense), strict=True)
@@ -370,6 +383,6 @@ class KeptVectors:
         return replace(batch, dense=dense)
 
     def _within(self, dense: F32) -> list[F32]:
-        """Those of each feature: views."""
+        """Return a view of each feature's columns."""
         each = zip(self.features, self.begins, strict=True)
         return [dense[:, begin : begin + one.size] for one, begin in each]

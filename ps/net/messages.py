@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast, get_args
 from trilith.base.errors import CorruptMessageError, ShapeError
 from trilith.ps.alignment import Membership, Report, State, Window
 from trilith.ps.faults import error_of, facts_of
-from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients
+from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.net.selection import Selection
 from trilith.ps.net.wire import F32, U32, U64, Kind, Message, little, seal_message
 from trilith.ps.store.rows import BUCKETS, BucketRange
@@ -116,6 +116,12 @@ def push_request(asked: Asked, push: Push) -> bytes:
     for name, grad in push.dense.items():
         dense.append([name, list(grad.shape)])
         arrays.append(little(grad, F32, f"gradient of dense variable {name!r}"))
+    for table, update in push.state.items():
+        update.check(table)
+        arrays += [
+            little(update.fids, U64, f"fids of table {table!r}"),
+            little(update.rows, F32, f"state update of table {table!r}"),
+        ]
     head = [
         *asked,
         [[span.partition, span.begin, span.end] for span in push.spans],
@@ -125,13 +131,14 @@ def push_request(asked: Asked, push: Push) -> bytes:
         tables,
         dense,
         push.origin and [push.origin.versions[0], push.origin.weight, push.origin.fields],
+        [[table, *update.rows.shape] for table, update in push.state.items()],
     ]
     return seal_message(Kind.PUSH, head, arrays)
 
 
 def read_push_request(data: bytes) -> tuple[Asked, Push]:
     message = Message(data, Kind.PUSH)
-    with message.reading(10) as head:
+    with message.reading(11) as head:
         asked = _asked(head)
         spans = tuple(
             Span(at.text(), at.integer(), at.integer()) for at in head.entries("spans", 3)
@@ -149,8 +156,12 @@ def read_push_request(data: bytes) -> tuple[Asked, Push]:
                 message.array(U32, n),
                 message.array(F32, n) if entry.flag() else None,
             )
-        dense = _read_dense(message, head)
-        return asked, Push(spans, event_ts_us, ingest_us, generation, rows, dense, _origin(head))
+        dense, origin = _read_dense(message, head), _origin(head)
+        state: dict[str, StateUpdate] = {}
+        for entry in head.entries("state tables", 3):
+            table, n, width = _new_name(entry, state), entry.integer(), entry.integer()
+            state[table] = StateUpdate(message.array(U64, n), message.array(F32, n, width))
+        return asked, Push(spans, event_ts_us, ingest_us, generation, rows, dense, origin, state)
 
 
 def receipt_answer(receipt: PushReceipt) -> bytes:

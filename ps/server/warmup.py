@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.messages import Push, RowGradients
+from trilith.ps.messages import Push, RowGradients, StateUpdate
 from trilith.ps.shard import Shard
 from trilith.ps.stream import Span
 
@@ -55,16 +55,18 @@ def _fids(table: TableSpec) -> U64:
 
 
 def _made_up(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
+    rows, state = {}, {}
+    for table in shard.spec.tables:
+        own = fids[table.name]
+        zeros = np.zeros((own.size, table.width), np.float32)
+        if table.is_state:
+            state[table.name] = StateUpdate(own, zeros)
+        else:
+            rows[table.name] = RowGradients(own, zeros, np.ones(own.size, np.uint32))
     return Push(
         (Span("warm-up", step, step + 1),),
         event_ts_us=0,
-        rows={
-            table.name: RowGradients(
-                fids[table.name],
-                np.zeros((fids[table.name].size, table.width), dtype=np.float32),
-                np.ones(fids[table.name].size, dtype=np.uint32),
-            )
-            for table in shard.spec.tables
-        },
+        rows=rows,
+        state=state,
         dense={name: np.zeros_like(value) for name, value in shard.pull_dense().items()},
     )

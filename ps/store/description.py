@@ -24,7 +24,7 @@ _TTL = re.compile(r"\bkept (\d+) s\b")
 
 @dataclass(frozen=True, slots=True)
 class TableDescription:
-    """The meaning of a table's rows. optimizer: its kind. initializer: kind and scale, in words.
+    """The meaning of a table's rows. optimizer: its kind, or MergeRule.stored_as. initializer: kind and scale, in words.
 
     slots: by number, ttl and admission in words; they may change between runs.
     """
@@ -62,6 +62,12 @@ class ModelDescription:
     tables: Mapping[str, TableDescription]
     dense: Mapping[str, DenseDescription]
     features: Features | None = None
+
+    @property
+    def state_tables(self) -> set[str]:
+        """The state tables. Their names start with "@", and no feature has its embeddings in them."""
+        embeddings = {one.table for one in self.features or ()}
+        return {name for name in self.tables if name.startswith("@") and name not in embeddings}
 
 
 def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
@@ -108,7 +114,7 @@ def _describe_table(table: TableSpec) -> TableDescription:
     return TableDescription(
         width=table.width,
         state_width=table.state_width,
-        optimizer=table.optimizer.name,
+        optimizer=table.stored_rule,
         initializer=_initializer_in_words(table.initializer),
         slots={policy.slot: _slot_in_words(policy) for policy in table.slots},
     )

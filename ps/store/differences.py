@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.features import NAME_TABLES, NAMES, feature_differences
+from trilith.ps.features import feature_differences
+from trilith.ps.state.names import name_tables_in
 from trilith.ps.store.dense_fit import PartNames, can_fit
 from trilith.ps.store.migration import migrated
 
@@ -37,9 +38,7 @@ def differences(
     without_changed = {*reset, *changed}
     dropped = rows_reset(stored, without_changed)
     for name, table in sorted(stored.tables.items()):
-        if (
-            name in reset or name in NAME_TABLES
-        ):  # names that are no longer kept are dropped: names_dropped()
+        if name in reset or name_tables_in([name]):  # see names_dropped()
             continue
         if name not in job.tables:
             found.append(f"table {name} is in the store, not in the job")
@@ -80,19 +79,17 @@ def names_dropped(
 
     reset: as rows_reset() returns it. kept: slots whose names the job keeps.
     """
-    names = stored.tables.get(NAMES)
-    if names is None:
-        return frozenset()
+    names = name_tables_in(stored.tables)
     rows = {
         slot: {name, f"{name}.{slot}"}
         for name, table in stored.tables.items()
-        if name not in NAME_TABLES
+        if name not in names
         for slot in table.slots
     }
     return frozenset(
         f"{table}.{slot}"
-        for table in stored.tables.keys() & NAME_TABLES
-        for slot in names.slots
+        for table in names
+        for slot in stored.tables[table].slots
         if slot not in kept or not rows.get(slot, set()).isdisjoint(reset)
     )
 

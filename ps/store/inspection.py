@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import UnknownTableError
-from trilith.ps.counted_ids import counted_ids
-from trilith.ps.features import BESIDE_WEIGHTS, NAME_TABLES, STATISTICS, named_settings
-from trilith.ps.name_codec import stored_names
+from trilith.ps.features import named_settings
 from trilith.ps.row_order import first_rows, order_key
+from trilith.ps.state.counters import WindowedCounters, decode_counters
+from trilith.ps.state.names import name_tables_in, stored_names
 from trilith.ps.status import InspectedRow, InspectedSlot
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
 from trilith.ps.store.description import ttl_in
@@ -80,13 +80,13 @@ def inspect_fid(
     reader = CheckpointReader(location, manifest)
     bucket = int(buckets_of(np.array([fid], dtype=np.uint64))[0])
     names = _tables_of(manifest, fid >> _SLOT_BITS, table)
-    rows = reader.rows(bucket, bucket + 1, (*names, *NAME_TABLES, STATISTICS))
+    rows = reader.rows(bucket, bucket + 1, (*names, *readable_state(manifest)))
     found = []
     for name in names:
         places = np.flatnonzero(rows[name].fids == fid).tolist() if name in rows else []
         place = places[0] if places else None
         found.append(_row(reader, manifest, name, fid, rows.get(name), place))
-    return _with_counts(manifest, _with_names(found, rows), rows.get(STATISTICS))
+    return _with_state(manifest, found, rows)
 
 
 def inspect_slot(
@@ -109,9 +109,10 @@ def inspect_slot(
     seen: dict[str, list[int]] = {name: [] for name in names}
     first: dict[str, list[InspectedRow]] = {name: [] for name in names}
     for window in bucket_windows(3 * reader.size_bytes(), memory_bytes):
-        window_rows = reader.rows(*window, (*names, *NAME_TABLES, STATISTICS))
-        texts = {name: window_rows.pop(name) for name in NAME_TABLES if name in window_rows}
-        counts_of = window_rows.pop(STATISTICS, None)
+        window_rows = reader.rows(*window, (*names, *readable_state(manifest)))
+        state = {
+            name: window_rows.pop(name) for name in {*readable_state(manifest)} & {*window_rows}
+        }
         for name, stored in window_rows.items():
             places = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
             alive = places[alive_rows(reader, manifest, name, slot, stored)[places]]
@@ -124,7 +125,7 @@ def inspect_slot(
                 _row(reader, manifest, name, int(stored.fids[at]), stored, int(at))
                 for at in first_rows(stored, alive, order, rows).tolist()
             ]
-            first[name] += _with_counts(manifest, _with_names(found, texts), counts_of)
+            first[name] += _with_state(manifest, found, state)
             first[name].sort(key=lambda row: order_key(row, order))
             del first[name][rows:]
     return [
@@ -154,7 +155,7 @@ def count_expired(
     Raises what ps.store.checkpoint_reader raises.
     """
     reader = CheckpointReader(location, manifest)
-    found = {name: 0 for name in sorted(manifest.description.tables) if name not in BESIDE_WEIGHTS}
+    found = dict.fromkeys(embedding_tables(manifest), 0)
     for window in bucket_windows(3 * reader.size_bytes(), memory_bytes):
         for name, stored in reader.rows(*window, tuple(found)).items():
             slots = stored.fids >> np.uint64(_SLOT_BITS)
@@ -164,40 +165,43 @@ def count_expired(
     return found
 
 
-def _with_names(rows: list[InspectedRow], tables: Mapping[str, TableDelta]) -> list[InspectedRow]:
-    """Return rows with the names of their ids. tables: the rows of the same buckets."""
-    names = stored_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
-    return [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
+def embedding_tables(manifest: Manifest) -> list[str]:
+    """Return the names of a checkpoint's embedding tables, sorted."""
+    return sorted(manifest.description.tables.keys() - manifest.description.state_tables)
 
 
-def _with_counts(
-    manifest: Manifest, rows: list[InspectedRow], counted: TableDelta | None
+def counter_tables(manifest: Manifest) -> dict[str, WindowedCounters]:
+    """Return the merge rule of each table of counters in a checkpoint."""
+    tables = manifest.description.tables.items()
+    return {
+        name: rule for name, one in tables if (rule := WindowedCounters.from_stored(one.optimizer))
+    }
+
+
+def readable_state(manifest: Manifest) -> list[str]:
+    """Return the state tables that inspection and export show: names and counters."""
+    return [*name_tables_in(manifest.description.tables), *counter_tables(manifest)]
+
+
+def _with_state(
+    manifest: Manifest, rows: list[InspectedRow], tables: Mapping[str, TableDelta]
 ) -> list[InspectedRow]:
-    """Rows with what was counted of their ids. counted: rows of the same buckets; None: there are no statistics."""
-    if counted is None or not counted.fids.size:
-        return rows
-    places = {fid: place for place, fid in enumerate(counted.fids.tolist())}
-    now_s, described = manifest.event_ts_us // _MICROSECONDS, manifest.description
-    found = []
-    for row in rows:
-        place = places.get(row.fid)
-        if place is not None:
-            own = counted.weights[place : place + 1]
-            optimizer = described.tables[STATISTICS].optimizer
-            each = counted_ids(own, optimizer, described.features, now_s)
-            row = replace(row, counted=each.in_words(0, now_s))
-        found.append(row)
-    return found
+    """Add the name and the counters of each ID. `tables` has the state of the same buckets."""
+    names = stored_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
+    rows = [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
+    now_s, features = manifest.event_ts_us // _MICROSECONDS, manifest.description.features
+    for table, rule in counter_tables(manifest).items():
+        for at, row in enumerate(rows if table in tables else ()):
+            if len(own := tables[table].weights[tables[table].fids == row.fid]):
+                counters = decode_counters(rule, own, features, now_s)
+                rows[at] = replace(row, counted=counters.in_words(0, now_s))
+    return rows
 
 
 def _tables_of(manifest: Manifest, slot: int, table: str | None) -> list[str]:
     tables = manifest.description.tables
     if table is None:
-        return sorted(
-            name
-            for name, described in tables.items()
-            if slot in described.slots and name not in BESIDE_WEIGHTS
-        )
+        return [name for name in embedding_tables(manifest) if slot in tables[name].slots]
     if table not in tables:
         raise UnknownTableError(table, sorted(tables))
     return [table]

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.counted_ids import counts_end
-from trilith.ps.event_order import LATEST, ordered_width
-from trilith.ps.features import LIVE, STATISTICS
+from trilith.ps.merge_rules import LATEST
+from trilith.ps.state.counters import WindowedCounters
+from trilith.ps.state.legacy import ordered_width
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
@@ -21,14 +21,12 @@ if TYPE_CHECKING:
 
 
 def migrated(name: str, table: TableDescription) -> TableDescription:
-    """Return the description that a stored table has after its migration; `table` itself if it needs none."""
-    if name == STATISTICS:
-        is_old, optimizer = table.width == counts_end(table.optimizer), table.optimizer
-    else:
-        is_old, optimizer = name in LIVE and table.optimizer == "sgd", LATEST
-    if not is_old:
-        return table
-    return replace(table, width=ordered_width(name, table.width), optimizer=optimizer)
+    """Return the description that a stored table has after its migration, if it needs one."""
+    if (counters := WindowedCounters.from_stored(table.optimizer)) is not None:
+        return replace(table, width=counters.width, optimizer=counters.stored_as)
+    if table.optimizer == "sgd" and (width := ordered_width(name, table.width)) > table.width:
+        return replace(table, width=width, optimizer=LATEST)
+    return table
 
 
 def padded(rows: TableDelta, width: int) -> TableDelta:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.dense_slices import join_deltas, name_of, split_deltas
-from trilith.ps.features import NAME_TABLES, NAMES
+from trilith.ps.state.names import name_tables_in
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.differences import names_dropped, rows_reset
 from trilith.ps.store.migration import migrated, padded
@@ -134,10 +134,12 @@ def filter_for(
         return ResetFilter(rows_reset(stored, reset))
     names = PartNames(stored.features, specs[0].features, reset)
     dropped = rows_reset(stored, reset)
-    kept = {one.slot for table in specs[0].tables if table.name == NAMES for one in table.slots}
+    kept = {
+        one.slot for table in specs[0].tables if name_tables_in([table.name]) for one in table.slots
+    }
     dropped |= names_dropped(stored, dropped, kept)
     if not kept:
-        dropped |= stored.tables.keys() & NAME_TABLES
+        dropped |= {*name_tables_in(stored.tables)}
     fit = DenseFit(stored, specs, names)
     before = _sliced_in(stored)
     now = {one.name for spec in specs for one in spec.dense if one.held is not None}
@@ -146,7 +148,7 @@ def filter_for(
     widths = {
         name: new.width
         for name, table in stored.tables.items()
-        if (new := migrated(name, table)) is not table
+        if (new := migrated(name, table)).width != table.width
     }
     return ResetFilter(dropped, fit, sliced=now, reslices=reslices, widths=widths)
 

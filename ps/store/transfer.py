@@ -12,13 +12,11 @@ from typing import TYPE_CHECKING
 
 from trilith.ps.block.block import DenseDelta
 from trilith.ps.features import (
-    BESIDE_WEIGHTS,
-    EVENTS,
-    LIVE,
     feature_differences,
     named_settings,
     renamed_features,
 )
+from trilith.ps.state.names import name_tables_in
 from trilith.ps.store.dense_fit import PartNames, can_fit
 from trilith.ps.store.description import describe
 from trilith.ps.store.differences import rows_reset
@@ -83,7 +81,7 @@ def misfits(stored: ModelDescription, job: ModelDescription, reset: Collection[s
             if one.name not in in_job and (one.rows is None or one.rows not in rows)
         ]
     for name, table in stored.tables.items():
-        if name in BESIDE_WEIGHTS:
+        if name in stored.state_tables:
             continue
         now = job.tables.get(name)
         if now is None:
@@ -122,7 +120,7 @@ def _with_new_state(
         name: (one.optimizer, of[name].optimizer)
         for before, of in ((stored.tables, job.tables), (stored.dense, job.dense))
         for name, one in before.items()
-        if name in of and name not in reset and name not in BESIDE_WEIGHTS
+        if name in of and name not in reset and name not in stored.state_tables
     }
     return {
         name: f"it is learned by {now} in the job, by {before} in the store"
@@ -138,7 +136,7 @@ def _changed_slots(
         f"other settings for {named_settings(job.features, name, slot, job.tables[name].slots[slot])}"
         f"; {settings} before"
         for name, table in sorted(stored.tables.items())
-        if name in job.tables and name not in BESIDE_WEIGHTS and name not in reset
+        if name in job.tables and name not in stored.state_tables and name not in reset
         for slot, settings in sorted(table.slots.items())
         if f"{name}.{slot}" not in reset and job.tables[name].slots.get(slot, settings) != settings
     )
@@ -153,6 +151,8 @@ class TransferFilter(ResetFilter):
         super().__init__(sliced={one.name for one in specs[0].dense if one.held is not None})
         self._kept = filter_for(manifest, specs, reset)
         self._model = specs[0].model
+        state = manifest.description.state_tables
+        self._left_out = state.difference(name_tables_in(state))
         renewed = misfits(manifest.description, describe(specs), reset).new_state
         self._optimizers: dict[str, Optimizer] = {}
         for spec in specs:
@@ -160,8 +160,8 @@ class TransferFilter(ResetFilter):
             self._optimizers |= {d.name: d.optimizer for d in spec.dense if d.name in renewed}
 
     def __contains__(self, name: object) -> bool:
-        """What was learned from, and what is known of ids, goes by the other model's stream."""
-        return name == EVENTS or name in LIVE or name in self._kept
+        """Return whether a table or variable is left out. State belongs to the other stream, except names."""
+        return name in self._left_out or name in self._kept
 
     def shape(self, table: str, width: int, state_width: int) -> tuple[int, int]:
         optimizer = self._optimizers.get(table)

@@ -12,13 +12,15 @@ from trilith.ps.table.arrays import as_fids
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U32, U64
     from trilith.ps.kernels.layout import RowLayout
-    from trilith.ps.messages import ExamplePush, RowGradients
+    from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate
     from trilith.ps.table.spec import TableSpec
 
 
 def check_gradients(spec: TableSpec, gradients: RowGradients) -> None:
     """Refuse gradients of another shape or type: ShapeError."""
     n = gradients.fids.size
+    if spec.is_state:
+        raise ShapeError(f"table {spec.name!r} is a state table and takes no gradients")
     if gradients.fids.dtype != np.uint64 or gradients.fids.ndim != 1:
         raise ShapeError(f"table {spec.name!r}: fids must be uint64[n]")
     if gradients.grads.shape != (n, spec.width) or gradients.grads.dtype != np.float32:
@@ -31,6 +33,15 @@ def check_gradients(spec: TableSpec, gradients: RowGradients) -> None:
     projections = gradients.projections
     if projections is not None and (projections.shape != (n,) or projections.dtype != np.float32):
         raise ShapeError(f"table {spec.name!r}: projections must be float32[{n}]")
+
+
+def check_update(spec: TableSpec, update: StateUpdate) -> None:
+    """Raise ShapeError if a state update does not fit the table."""
+    shape = (as_fids(update.fids).size, spec.width)
+    if not spec.is_state:
+        raise ShapeError(f"table {spec.name!r} is an embedding table and takes no state updates")
+    if update.rows.shape != shape or update.rows.dtype != np.float32:
+        raise ShapeError(f"table {spec.name!r}: the state update must be float32{list(shape)}")
 
 
 def check_examples(spec: TableSpec, examples: ExamplePush) -> None:

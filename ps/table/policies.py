@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ps.kernels.optimize import HYPER_WIDTH
 from trilith.ps.kernels.policy import NEVER_S, SlotPolicies
 
 if TYPE_CHECKING:
@@ -21,7 +22,9 @@ def slot_policies(spec: TableSpec, seed: int, admission: AdmissionFilter) -> Slo
         key = (policy.ttl_s, policy.learning_rate)
         slot_policy[policy.slot] = known.setdefault(key, len(known))
     hypers = [
-        (spec.optimizer if rate is None else spec.optimizer.with_learning_rate(rate)).hyper()
+        np.zeros(HYPER_WIDTH, np.float32)
+        if spec.is_state
+        else (spec.optimizer if rate is None else spec.optimizer.with_learning_rate(rate)).hyper()
         for _, rate in known
     ]
     return SlotPolicies(
@@ -29,7 +32,7 @@ def slot_policies(spec: TableSpec, seed: int, admission: AdmissionFilter) -> Slo
         np.array([NEVER_S if ttl_s is None else ttl_s for ttl_s, _ in known], dtype=np.int64),
         int(spec.expires),
         np.concatenate(hypers),
-        spec.optimizer.kind,
+        0 if spec.is_state else spec.optimizer.kind,
         spec.initializer.code,
         spec.initializer.leading_zeros,
         np.float32(spec.initializer.scale),

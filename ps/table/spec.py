@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 from trilith.base.errors import SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS, AdmitAll
 from trilith.ps.initializers import Initializer
+from trilith.ps.merge_rules import MergeRule
 
 if TYPE_CHECKING:
     from trilith.ps.admission import Admission
@@ -51,8 +52,10 @@ class SlotPolicy:
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:
-    """Rows of `width` weights under one optimizer, shared by the given slots.
+    """A table with rows of `width` words, shared by the given slots.
 
+    rule: The optimizer of an embedding table, or the merge rule of a state table.
+    is_served: Whether replicas hold the table.
     capacity_rows: rows it may hold; None: as many as memory allows, up to 2^28.
     on_full: at capacity, "error" refuses the push, "evict" frees the longest unseen rows.
     remembered_fids, admission_window_s: memory of the admission filter (ps.admission).
@@ -62,7 +65,7 @@ class TableSpec:
 
     name: str
     width: int
-    optimizer: Optimizer
+    rule: Optimizer | MergeRule
     initializer: Initializer = field(default_factory=Initializer)
     slots: tuple[SlotPolicy, ...] = ()
     capacity_rows: int | None = None
@@ -71,6 +74,7 @@ class TableSpec:
     admission_window_s: int | None = None
     served_as: ServedAs = "float32"
     serves_evidence: bool = False
+    is_served: bool = True
 
     def __post_init__(self) -> None:
         if not 1 <= self.width <= _MAX_WIDTH:
@@ -96,9 +100,26 @@ class TableSpec:
             )
 
     @property
+    def is_state(self) -> bool:
+        """Whether rows are merged instead of trained."""
+        return isinstance(self.rule, MergeRule)
+
+    @property
+    def optimizer(self) -> Optimizer:
+        """The optimizer. Raises SpecError for a state table."""
+        if isinstance(self.rule, MergeRule):
+            raise SpecError(f"table {self.name!r} is a state table and has no optimizer")
+        return self.rule
+
+    @property
+    def stored_rule(self) -> str:
+        """The string that identifies the optimizer or merge rule in a checkpoint store."""
+        return self.rule.stored_as if isinstance(self.rule, MergeRule) else self.rule.name
+
+    @property
     def state_width(self) -> int:
         """Floats of optimizer state per row."""
-        return self.optimizer.state_width(self.width)
+        return 0 if self.is_state else self.optimizer.state_width(self.width)
 
     @property
     def expires(self) -> bool:

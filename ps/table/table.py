@@ -8,10 +8,11 @@ import numpy as np
 
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.kernels import index, pull, push
-from trilith.ps.kernels.optimize import FTRL_PROXIMAL, HYPER_WIDTH, KALMAN
+from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN
+from trilith.ps.optimizers import FtrlProximal
 from trilith.ps.table import bulk, counts
 from trilith.ps.table.arrays import as_fids, for_kernel, scratch
-from trilith.ps.table.checks import check_examples, check_gradients
+from trilith.ps.table.checks import check_examples, check_gradients, check_update
 from trilith.ps.table.examples import NOTHING_BESIDE, learn_filtered, learn_stepwise
 from trilith.ps.table.policies import slot_policies
 from trilith.ps.table.room import make_room, rows_too_many
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U32, U64, Bool
     from trilith.ps.block.block import TableDelta, TableTally
     from trilith.ps.dense import DenseSpec
-    from trilith.ps.messages import ExamplePush, RowGradients, TableStats
+    from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate, TableStats
     from trilith.ps.table.examples import Beside
     from trilith.ps.table.rows import Row
     from trilith.ps.table.spec import TableSpec
@@ -50,7 +51,7 @@ class Table:
         policies = slot_policies(spec, seed, self.admission)
         settings = policies.hyper.reshape(-1, HYPER_WIDTH)
         # What ps.kernels.logistic asks of a table for its faster path; examples must fit it too.
-        self._can_step_side_by_side = spec.optimizer.kind == FTRL_PROXIMAL and bool(
+        self._can_step_side_by_side = isinstance(spec.rule, FtrlProximal) and bool(
             (settings == settings[0]).all()
         )
         self._rows = Rows(spec, policies, with_state=with_state)
@@ -85,6 +86,11 @@ class Table:
         """
         check_gradients(self.spec, gradients)
         self.check_room(gradients.fids, now_s=now_s)
+
+    def check_update(self, update: StateUpdate, *, now_s: int = 0) -> None:
+        """Raise ShapeError or TableFullError if a state update cannot be applied at now_s."""
+        check_update(self.spec, update)
+        self.check_room(update.fids, now_s=now_s)
 
     def check_room(self, fids: U64, *, now_s: int = 0) -> None:
         """Raise TableFullError where fids may need more rows than there are, and none may go.

@@ -95,11 +95,10 @@ class DirectReader:
         """Whether there is a direct way for these features: each of one value, ids of one table, nothing computed or held."""
         return (
             not spec.computed
-            and not spec.memories
             and not spec.held
             and spec.missing == USUAL_MISSING
             and len(spec.tables) == 1
-            and not any(feature.reads == "values" for feature in spec.given)
+            and not any(one.reads == "values" or one.is_remembered for one in spec.given)
         )
 
     def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:

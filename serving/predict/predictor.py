@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
 
 from trilith.model.assemble import select
-from trilith.model.batch import Batch, Inputs
+from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.candidates import Candidates, forward_candidates
 from trilith.model.computed import SUBJECT as COMPUTED
 from trilith.model.errors import ModelError
 from trilith.model.explanation import explain
+from trilith.model.features.enricher import Examples
 from trilith.model.heads import OneHead
 from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import finite_predictions, loss_of
 from trilith.model.model import prepare_to_serve
 from trilith.model.platt import log_odds
 from trilith.model.values import shown
-from trilith.ps.features import STATISTICS
 from trilith.serving.errors import BadRequestError, FeatureValueError, ServingError
 from trilith.serving.exploration.policies import Explore, Thompson, choose
 from trilith.serving.exploration.uncertainty import uncertainty
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
 # Of a matrix that fills the memory of OpenBLAS: 400 are enough.
 _BLAS_SIDE = 512
+_NO_TIMES = np.empty(0, np.int64)
 
 
 class Predictor:
@@ -80,7 +81,8 @@ class Predictor:
         self._idle: list[tuple[Model, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")
         self.depends_on_slate = spec.statistics is not None and spec.statistics.depend_on_slate
-        self._number = {field.name: at for at, field in enumerate(spec.layout.fields)}
+        keys = {name for one in spec.enrichers for name in one.key_features}
+        self._key_fields = {f.name: at for at, f in enumerate(spec.layout.fields) if f.name in keys}
 
     def predict(self, query: Query) -> Prediction:
         """The probability of each candidate.
@@ -176,34 +178,18 @@ class Predictor:
 
         slates: where each slate begins, and the end of the last. None: the batch is one slate.
         """
-        # Memories read the whole batch as one slate, so that no candidate's attributes reach another.
-        page = np.array([0, batch.size])
-        for memory in self.spec.memories:
-            batch = memory.complete(batch, page, partial(self._rows, memory.table)).batch
-        return self._counted(batch, slates)
-
-    def _counted(self, batch: Batch, slates: I64 | None) -> Batch:
-        """With what the stream counted of the ids, where the request does not say it. Raises NotReadyError.
-
-        It is read at the event clock of the weights: by that of the wall, all windows would be empty after the stream stood still.
-        """
-        statistics = self.spec.statistics
-        if statistics is None:
+        if not self.spec.enrichers:
             return batch
-        found = np.empty((batch.size, len(statistics.inputs)), np.float32)
+        # By the wall clock, all windows of statistics would be empty after a pause in the stream.
+        now_us = self.weights.read({}).version.newest_event_ts_us
         with self._tools() as (_, lookups):
-            statistics.write_slates(
-                found,
-                lambda name: batch.columns[name].fids,
-                self.weights.read({}).version.newest_event_ts_us,
-                partial(self._rows, STATISTICS),
-                lookups,
-                slates,
-            )
-        return statistics.completed(batch, found)
+            examples = Examples(batch, lookups, slates, now_us=now_us)
+            self.spec.enrichment.run(examples, self.pull)
+        return examples.enriched()
 
-    def _rows(self, table: str, fids: U64) -> F32:
-        return self.weights.read({table: fids}).rows[table]
+    def pull(self, fids: Mapping[str, U64]) -> Mapping[str, F32]:
+        """Read rows by table. Raises NotReadyError."""
+        return self.weights.read(fids).rows
 
     def with_known(self, found: Prediction, batch: Batch) -> Prediction:
         """The prediction, with what the stream knew of its candidates, for whoever learns from them."""
@@ -238,14 +224,12 @@ class Predictor:
             model, lookups = tools
             fids, places = lookups.unique(features.fids)
             weights = self.weights.read({table: fids})
-            if self.spec.statistics is not None:
-                self.spec.statistics.write_slates(
-                    features.numbers,
-                    lambda name: features.ids(self._number[name]),
-                    weights.version.newest_event_ts_us,
-                    partial(self._rows, STATISTICS),
-                    lookups,
-                )
+            if self.spec.enrichers:
+                ids = {name: FidColumn(features.ids(at)) for name, at in self._key_fields.items()}
+                batch = Batch(features.size, ids, features.numbers, _NO_TIMES)
+                now_us = weights.version.newest_event_ts_us
+                examples = Examples(batch, lookups, now_us=now_us, is_scratch=True)
+                self.spec.enrichment.run(examples, self.pull)
             candidates = Candidates(
                 self.spec.layout,
                 features.size,

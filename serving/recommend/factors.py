@@ -17,12 +17,11 @@ from trilith.model.assemble import select
 from trilith.model.batch import Batch, FidColumn, Lookup
 from trilith.model.features import Cross, FidFeature
 from trilith.model.features.attributes import Attributes
-from trilith.model.features.memories import identities
+from trilith.model.features.entries import identities
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.derived import projection_of
 from trilith.model.platt import ScaledModel
-from trilith.ps.features import ATTRIBUTES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -67,14 +66,10 @@ def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
         for name, one in attributes_of_items(spec).items()
         if isinstance(one, FidFeature)
     }
-
-    def read(fids: U64) -> F32:
-        return predictor.weights.read({ATTRIBUTES: fids}).rows[ATTRIBUTES]
-
-    for memory in spec.memories:
-        if isinstance(memory, Attributes):
-            for one in memory.filtered:
-                numbers = memory.exact(one, batch, read)
+    for enricher in spec.enrichers:
+        if isinstance(enricher, Attributes):
+            for one in enricher.filtered:
+                numbers = enricher.exact(one, batch, predictor.pull)
                 found |= {one.name: numbers.real, remainder_of(one.name): numbers.imag}
     return found
 

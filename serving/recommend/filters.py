@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.features import FidFeature
+from trilith.model.features.entries import identities
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, exact_numbers
-from trilith.model.features.memories import identities
 from trilith.model.features.rows import Rows
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.recommend.factors import attributes_of_items, remainder_of

@@ -15,8 +15,12 @@ import numpy as np
 
 from trilith.model.errors import MissingExtraError
 from trilith.model.fids import identify_nothing
-from trilith.ps.features import NAME_TABLES
-from trilith.ps.name_codec import MOST_NAME_BYTES, have_whole_names
+from trilith.ps.state.names import (
+    MOST_NAME_BYTES,
+    has_overlong_name,
+    have_whole_names,
+    name_tables_in,
+)
 from trilith.serving.recommend.approximate import Groups
 from trilith.serving.recommend.catalog import Catalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names
@@ -69,9 +73,8 @@ class CatalogKeeper:
     def look(self) -> None:
         """Find out what has changed in the replica."""
         item, catalog = self._factoriser.item, self.catalog
-        readers = [
-            one for name in (*NAME_TABLES, item.table) for one in self._replica.readers(name)
-        ]
+        tables = (*name_tables_in(self._replica.stores), item.table)
+        readers = [one for name in tables for one in self._replica.readers(name)]
         self._watched = {
             one: self._watched.get(one) or RowChanges(one, item.slot) for one in readers
         }
@@ -150,9 +153,8 @@ class CatalogKeeper:
         places = self.catalog.places(fids)
         self._waits[places[(places >= 0) & (places < len(self._waits))]] = False
         there = are_items(fids, self._replica)
-        if (
-            not self._has_warned
-            and read_rows(self._replica, NAME_TABLES[-1], fids[~there])[:, -1].any()
+        if not self._has_warned and has_overlong_name(
+            fids[~there], partial(read_rows, self._replica)
         ):
             self._has_warned = True
             logger.warning(

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from trilith.model.assemble import select
 from trilith.model.fids import slot_prefix
-from trilith.ps.name_codec import decoded_names
+from trilith.ps.state.names import decoded_names
 from trilith.serving.errors import BadRequestError, FeatureValueError, NotReadyError
 from trilith.serving.recommend.catalog import Catalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names, attributes_in

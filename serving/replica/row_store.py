@@ -12,7 +12,6 @@ import numpy as np
 from trilith.base.errors import TableFullError
 from trilith.base.jit.decorators import BRIEF
 from trilith.ps.admission import AdmissionFilter
-from trilith.ps.features import EVENTS
 from trilith.ps.table.arrays import as_fids, for_kernel
 from trilith.ps.table.policies import slot_policies
 from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
@@ -287,7 +286,7 @@ def shared_stores(stores: Mapping[str, StoreFactory]) -> dict[str, TableStores]:
 def stores_of(specs: Sequence[ShardSpec], *, shared: bool = False) -> dict[str, TableStores]:
     """Makes the store of each table, sized for one of these shards, and those of evidence. shared: see TableStores."""
     tables: dict[str, TableSpec] = {
-        table.name: table for s in specs for table in s.tables if table.name != EVENTS
+        table.name: table for s in specs for table in s.tables if table.is_served
     }
     beside = [evidence_table(table) for table in tables.values() if table.serves_evidence]
     tables |= {table.name: table for table in beside}

@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.model.tiers import TieredModel
-from trilith.ps.features import EVENTS, LIVE
 from trilith.ps.net.selection import Selection
 from trilith.ps.store.migration import padded
 from trilith.ps.store.rows import ALL_BUCKETS, in_buckets
@@ -61,7 +60,7 @@ def served_selection(specs: Sequence[ShardSpec], buckets: BucketRange | None = N
         one.name: (one.optimizer.evidence_column(one.state_width),) if one.serves_evidence else ()
         for spec in specs
         for one in spec.tables
-        if one.name != EVENTS
+        if one.is_served
     }
     return Selection(tuple(sorted(columns.items())), buckets or ALL_BUCKETS)
 
@@ -77,16 +76,16 @@ def served_blocks(
     tiers = model if isinstance(model, TieredModel) else None
     uncertain = {one.name: one for spec in specs for one in spec.tables if one.serves_evidence}
     # A store that is followed may not have been migrated yet.
-    widths = {one.name: one.width for spec in specs for one in spec.tables if one.name in LIVE}
+    widths = {one.name: one.width for spec in specs for one in spec.tables if one.is_state}
+    unserved = {one.name for spec in specs for one in spec.tables if not one.is_served}
 
     def served(block: Block) -> Block:
         if tiers is not None:
             tiers.prepare({name: delta.weights for name, delta in block.dense.items()})
-        # What was learned from is no business of those who predict.
         tables = {
             name: padded(rows, widths.get(name, 0))
             for name, rows in block.tables.items()
-            if name != EVENTS
+            if name not in unserved
         }
         if buckets is not None:
             tables = {name: in_buckets(rows, *buckets) for name, rows in tables.items()}

@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.features.statistics import ALL_SLOT
-from trilith.ps.features import STATISTICS
+from trilith.model.features.statistics import ALL_SLOT, Statistics
 
 if TYPE_CHECKING:
     from trilith.serving.predict.predictor import Predictor
@@ -18,8 +17,12 @@ def counted(predictor: Predictor) -> tuple[int, int]:
     statistics = predictor.spec.statistics
     assert statistics is not None
     everything = np.array([ALL_SLOT << 48 | 1], np.uint64)
-    [row] = predictor.weights.read({STATISTICS: everything}).rows[STATISTICS].view(np.uint32)
-    layout = statistics.tally.layout
+    [row] = (
+        predictor.weights.read({Statistics.table: everything})
+        .rows[Statistics.table]
+        .view(np.uint32)
+    )
+    layout = statistics.rule.layout
     views, clicks = (
         row[layout.counts_at : layout.order_at]
         .reshape(-1, layout.outcomes, 2)[-1]

@@ -25,7 +25,7 @@ from trilith.model.fids import fid
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.predictor import Predictor
 from trilith.worker import batch_loop
-from trilith.worker.counting import CountingLearner
+from trilith.worker.enrichment import EnrichingLearner
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -74,11 +74,11 @@ def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
     names, answered = list[str](), answered_batches(monkeypatch)
     served, learned = Bits(), Bits()
 
-    def counting(learner: Learner, client: Any, statistics: Any) -> CountingLearner:
-        names[:] = statistics.names
-        return CountingLearner(Watched(learner, learned, len(names)), client, statistics)  # type: ignore[arg-type]
+    def counting(learner: Learner, client: Any, layout: Any, enrichers: Any) -> EnrichingLearner:
+        names[:] = enrichers[-1].names
+        return EnrichingLearner(Watched(learner, learned, len(names)), client, layout, enrichers)
 
-    monkeypatch.setattr(batch_loop, "CountingLearner", counting)
+    monkeypatch.setattr(batch_loop, "EnrichingLearner", counting)
     serve = {**LOOP["serve"], "impressions": {"item": "item_id", "top": SHOWN}}
     with looping(tmp_path, statistics="auto", serve=serve) as (run, wait_learned):
         assert run.events_address is not None

@@ -13,8 +13,8 @@ from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job, resolve
+from trilith.model.features.statistics import Statistics
 from trilith.model.fids import fid
-from trilith.ps.features import STATISTICS
 from trilith.tools.stored_model import load_stored_model
 
 if TYPE_CHECKING:
@@ -89,8 +89,10 @@ def assert_latest(plan: Plan, stream: list[Click]) -> None:
 
     statistics = examples.features.statistics
     assert statistics is not None
-    rows = stored.replica.read({STATISTICS: batch.columns["user"].fids}).rows[STATISTICS]
-    marks = rows.view(np.uint32)[:, statistics.tally.layout.mark_at]
+    rows = stored.replica.read({Statistics.table: batch.columns["user"].fids}).rows[
+        Statistics.table
+    ]
+    marks = rows.view(np.uint32)[:, statistics.rule.layout.mark_at]
     assert marks.tolist() == [own[0] for own in histories]
 
 

@@ -13,7 +13,7 @@ from trilith.cli.outcome import outcome
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.job.errors import JobFileError
-from trilith.worker.counting import CountingLearner
+from trilith.worker.enrichment import EnrichingLearner
 
 COUNT = "user view count 1w"
 HISTORY = {"name": "seen", "kind": "history", "of": "item", "by": "user", "last": 1}
@@ -122,7 +122,7 @@ def test_statistics_read_after_the_others_moved_on_are_discarded(monkeypatch):
     stream, seconds = shared_user([300, 300], "impression")
     plan = stream.plan(64, workers=2, shards=2, max_wait="1s")
     inputs, other_ended, hung = Inputs(plan), threading.Event(), []
-    prepare = CountingLearner._prepare
+    prepare = EnrichingLearner.offer
 
     def hang_before_reading(learner, ready):
         [span] = ready.prepared.batch.spans
@@ -136,7 +136,7 @@ def test_statistics_read_after_the_others_moved_on_are_discarded(monkeypatch):
         if span.partition == "p1" and span.end == 600:
             other_ended.set()
 
-    monkeypatch.setattr(CountingLearner, "_prepare", hang_before_reading)
+    monkeypatch.setattr(EnrichingLearner, "offer", hang_before_reading)
     progress, _, _ = trained(plan, on_batch)
     assert (hung, progress.examples) == ([True], 2 * len(seconds))
     assert np.isnan(inputs.check_none_is_from_the_future(seconds)).any()

@@ -21,7 +21,7 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.job import load_job, resolve
 from trilith.job.warmup import warm_up
-from trilith.ps.features import STATISTICS
+from trilith.model.features.statistics import Statistics
 from trilith.ps.store.upkeep import UpkeepPolicy
 from trilith.ps.stream import title_of
 
@@ -96,7 +96,7 @@ def outcome_of(run: LocalRun) -> dict[str, Any]:
     counts: dict[str, float] = {}
     tables = [spec.name for spec in run.coordinator.job.layout.specs[0].tables]
     for name in tables:
-        for rows in [] if name == STATISTICS else rows_of(run, name):
+        for rows in [] if name == Statistics.table else rows_of(run, name):
             for fid, weight in zip(rows.fids.tolist(), rows.weights[:, 0].tolist(), strict=True):
                 counts[str(fid)] = counts.get(str(fid), 0.0) + weight
     return {
@@ -104,7 +104,7 @@ def outcome_of(run: LocalRun) -> dict[str, Any]:
         "counts": counts,
         "statistics": {
             str(fid): words.tolist()
-            for rows in (rows_of(run, STATISTICS) if STATISTICS in tables else [])
+            for rows in (rows_of(run, Statistics.table) if Statistics.table in tables else [])
             for fid, words in zip(rows.fids.tolist(), rows.weights.view(np.uint32), strict=True)
         },
         "examples": progress.examples,

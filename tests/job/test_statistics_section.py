@@ -50,7 +50,7 @@ def test_each_outcome_has_inputs_of_its_own_and_a_store_counts_all() -> None:
     for names in chain.from_iterable(combinations(OUTCOMES, n) for n in (1, 2, 3)):
         found = measured(count=names)
         assert {*found.inputs} == {one for name in names for one in each[name].inputs}
-        assert found.tally == whole.tally
+        assert found.rule == whole.rule
     assert found.inputs == whole.inputs
 
 

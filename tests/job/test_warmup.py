@@ -44,13 +44,13 @@ def test_completing_examples_is_tried_out_before_any_are_learned(
     completed: list[str] = []
 
     def noting(kind: Any) -> None:
-        complete = kind.complete
+        complete = kind.fill
 
         def noted(self: Any, *args: Any, **options: Any) -> Any:
             completed.append(kind.__name__)
             return complete(self, *args, **options)
 
-        monkeypatch.setattr(kind, "complete", noted)
+        monkeypatch.setattr(kind, "fill", noted)
 
     noting(Statistics)
     noting(Histories)

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from trilith.model.batch import Batch, FidColumn
+from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.statistic import Counted, Statistic
 from trilith.model.features.statistics import ALL_SLOT, Statistics
 from trilith.ps.kernels.tallies import LAST, MOST_COUNT
@@ -22,7 +23,7 @@ def rate_of_a_new_id(minute: tuple[int, int], hour: tuple[int, int]) -> float:
     """Where all ids together have so many views and clicks."""
     inputs = (Statistic(Counted(("item",)), "rate", "click", 60),)
     statistics = Statistics((Counted(("item",)),), inputs, ("click",), (60, 3_600))
-    layout = statistics.tally.layout
+    layout = statistics.rule.layout
     whole = np.zeros(layout.width, np.uint32)
     whole[LAST] = TICK
     whole[layout.counts_at : layout.order_at : 2] = [*minute, *hour]
@@ -33,9 +34,12 @@ def rate_of_a_new_id(minute: tuple[int, int], hour: tuple[int, int]) -> float:
         return rows
 
     item = FidColumn(np.array([5], np.uint64))
-    batch = Batch(1, {"item": item}, np.empty((1, 0), np.float32), np.array([TICK * 2_000_000]))
-    found = statistics.complete(batch, np.zeros(1, np.int64), read)
-    return float(found.inputs[0, 0])
+    batch = Batch(
+        1, {"item": item}, np.full((1, 1), np.nan, np.float32), np.array([TICK * 2_000_000])
+    )
+    examples = Examples.for_training(batch, np.zeros(1, np.int64))
+    Enrichment([statistics]).run(examples, lambda keys: {n: read(one) for n, one in keys.items()})
+    return float(examples.dense[0, 0])
 
 
 def test_a_new_id_has_the_usual_rate_also_after_more_views_than_a_row_can_tell() -> None:

@@ -12,7 +12,7 @@ from trilith.ps.kernels.tallies import TICK_S
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U32
-    from trilith.ps.statistics import Tally
+    from trilith.ps.state.counters import WindowedCounters
 
 NEVER_S = 1 << 24
 UNITS = 1 << 40
@@ -35,7 +35,7 @@ class Event:
 class Events:
     """All that ever happened to one id."""
 
-    tally: Tally
+    tally: WindowedCounters
     events: list[Event] = field(default_factory=list)
 
     def now(self, tick: int) -> int:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.ps import counted_ids as read
-from trilith.ps.counted_ids import counted_ids, tally_settings
 from trilith.ps.features import FeatureDescription
 from trilith.ps.kernels import tallies
-from trilith.ps.statistics import Tally, parts_of
+from trilith.ps.state import counters as read
+from trilith.ps.state.counters import WindowedCounters, decode_counters, parts_of
 from trilith.worker.kernels.popularity import BINS, score_by_clicks
 
-HOUR = Tally(2, (3_600,))
+HOUR = WindowedCounters(2, (3_600,))
 
 
 def rows_of(times_s: list[int], clicked: list[bool]) -> np.ndarray:
@@ -38,7 +37,7 @@ def rows_of(times_s: list[int], clicked: list[bool]) -> np.ndarray:
 def test_words_of_a_row_are_its_counts() -> None:
     rows = rows_of([0, 10, 1_800, 3_600, 5_400], [True, False, False, True, False])
     # Half of the pane before, and the two of this one.
-    found = counted_ids(rows, HOUR.name, None, 5_400)
+    found = decode_counters(HOUR, rows, None, 5_400)
     assert found.counts[0, 0].tolist() == [2 + 3 / 2, 1 + 1 / 2]
     assert found.first_s.tolist() == [0]
     assert found.last_s.tolist() == [[5_400, 3_600]]
@@ -55,12 +54,12 @@ def test_labels_are_called_by_their_names() -> None:
             ("item age", "item"),
         ]
     )
-    found = counted_ids(rows_of([0], [True]), HOUR.name, inputs, 0)
+    found = decode_counters(HOUR, rows_of([0], [True]), inputs, 0)
     assert found.outcomes == ("views", "add to cart")
 
 
 def test_means_are_those_of_the_numbers_that_were_added_up() -> None:
-    tally, numbers = Tally(1, (3_600,), ("stars",)), np.array([-2.5, 1e9, -7.25, 4.0])
+    tally, numbers = WindowedCounters(1, (3_600,), ("stars",)), np.array([-2.5, 1e9, -7.25, 4.0])
     rows = np.zeros((2, tally.layout.width), np.uint32)
     at = tally.layout.counts_at + 2 * tally.layout.outcomes
     rows[:, tallies.LAST] = 1
@@ -69,7 +68,7 @@ def test_means_are_those_of_the_numbers_that_were_added_up() -> None:
         one[0, tallies.LAST] = 1
         one[0, at : at + 2 * tallies.PARTS : 2] = parts_of(np.array([value]))[0]
         tallies.add_tallies(rows[row], one[0], tally.layout, tally.panes)
-    found = counted_ids(rows.view(np.float32), tally.name, None, 0)
+    found = decode_counters(tally, rows.view(np.float32), None, 0)
     assert found.means[:, 0, 0].tolist() == [numbers[:3].mean(), 4.0]
     assert "mean stars 4 in 1h" in found.in_words(1, 0)
 
@@ -80,6 +79,5 @@ def test_constants_are_those_of_the_kernels() -> None:
         *("PART_BITS", "FRACTION_BITS", "COUNT_PARTS", "PARTS"),
     ):
         assert getattr(tallies, name) == getattr(read, name)
-    tally = Tally(3, (600, 86_400))
-    assert tally_settings(tally.name) == (3, (600, 86_400), ())
+    tally = WindowedCounters(3, (600, 86_400))
     assert tally.layout.counts_at == tallies.TIMES + 3 + 2

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from trilith.ps import event_order
 from trilith.ps.kernels import event_order as kernels
 from trilith.ps.kernels.memories import ENTRY
-from trilith.ps.memories import added, latest
+from trilith.ps.merge_rules import AppendLatest, KeepLatest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -33,6 +33,13 @@ def row(entries: Iterable[Entry], most: int = MOST) -> F32:
         words[at] = tick, VALUES[order] & 0xFFFFFF, VALUES[order] >> 24
         orders[at] = order & 0x3FFFFFFF, order >> 30
     return np.append(words, orders)[None].view(np.float32)
+
+
+latest = KeepLatest().merge
+
+
+def added(rows: F32, more: F32) -> F32:
+    return AppendLatest().merge(rows.copy(), more)
 
 
 def together(*rows: F32) -> bytes:

@@ -9,18 +9,17 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.ps.features import NAME_TABLES, NAMES
-from trilith.ps.messages import Push, RowGradients
-from trilith.ps.name_codec import (
+from trilith.ps.messages import Push, RowGradients, StateUpdate
+from trilith.ps.optimizers import Sgd
+from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.state.names import (
+    _WIDTHS,
     MOST_NAME_BYTES,
-    NAME_WIDTHS,
     decoded_names,
     encoded_names,
     have_whole_names,
+    name_tables,
 )
-from trilith.ps.names import names_tables
-from trilith.ps.optimizers import Sgd
-from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 
@@ -29,15 +28,12 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
 
 PLAIN = TableSpec("rows", 1, Sgd(), slots=(SlotPolicy(1, ttl_s=10), SlotPolicy(2)))
-SPEC = ShardSpec("m", (PLAIN, *names_tables([1])))
+SPEC = ShardSpec("m", (PLAIN, *name_tables({1: None})))
 
 
-def encoded(fids: U64, texts: list[str]) -> dict[str, RowGradients]:
+def encoded(fids: U64, texts: list[str]) -> dict[str, StateUpdate]:
     found = encoded_names(fids, np.array([text.encode() for text in texts], dtype=object))
-    return {
-        table: RowGradients(own, rows, np.ones(len(own), np.uint32))
-        for table, (own, rows) in found.items()
-    }
+    return {table: StateUpdate(own, rows) for table, (own, rows) in found.items()}
 
 
 def name_of(fid: int) -> str:
@@ -45,9 +41,11 @@ def name_of(fid: int) -> str:
     return f"id {fid}" * (1, 4, 30, 100)[fid % 4]
 
 
-def push_of(offset: int, fids: U64, names: dict[str, RowGradients], now_s: int = 0) -> Push:
+def push_of(offset: int, fids: U64, names: dict[str, StateUpdate], now_s: int = 0) -> Push:
     rows = RowGradients(fids, np.ones((len(fids), 1), np.float32), np.ones(len(fids), np.uint32))
-    return Push((Span("p", offset, offset + 1),), now_s * 1_000_000, rows={"rows": rows, **names})
+    return Push(
+        (Span("p", offset, offset + 1),), now_s * 1_000_000, rows={"rows": rows}, state=names
+    )
 
 
 def read(shard: Shard, fids: U64) -> tuple[list[str], list[bool]]:
@@ -68,7 +66,7 @@ def pushed(shard: Shard, offset: int, ids: list[int], now_s: int) -> None:
 
 def named(shard: Shard) -> dict[int, str]:
     """Return the name of each fid that has a row in any table of names."""
-    fids = np.unique(np.concatenate([shard.table(name).export().fids for name in NAME_TABLES]))
+    fids = np.unique(np.concatenate([shard.table(name).export().fids for name in _WIDTHS]))
     return dict(zip(fids.tolist(), read(shard, fids)[0], strict=True))
 
 
@@ -77,7 +75,7 @@ def rows_of(shard: Shard, slot: int) -> set[int]:
 
 
 def test_names_of_any_length_survive_as_rows() -> None:
-    edges = np.cumsum([3 * width for width in NAME_WIDTHS.values()]).tolist()
+    edges = np.cumsum([3 * width for width in _WIDTHS.values()]).tolist()
     texts = [
         "x" * (edge + more - len(end.encode())) + end
         for edge in (9, *edges)
@@ -94,7 +92,7 @@ def test_names_of_any_length_survive_as_rows() -> None:
 def test_a_name_that_an_earlier_release_cut_off_is_completed_when_it_is_seen_again() -> None:
     fids, texts, shard = np.array([1 << 48], np.uint64), ["abc" * 20], Shard(SPEC)
     row = np.full((1, 16), int.from_bytes(b"abc", "little"), np.float32)
-    shard.push(push_of(0, fids, {NAMES: RowGradients(fids, row, np.ones(1, np.uint32))}))
+    shard.push(push_of(0, fids, {"@names": StateUpdate(fids, row)}))
     assert read(shard, fids) == (["abc" * 16 + "…"], [False])
     shard.push(push_of(1, fids, encoded(fids, texts)))
     assert read(shard, fids) == (texts, [True])
@@ -128,7 +126,7 @@ def test_a_name_is_there_as_long_as_its_row(steps: list[tuple[list[int], int, bo
 
 def test_a_row_that_is_evicted_takes_its_name_along() -> None:
     table = replace(PLAIN, capacity_rows=6, on_full="evict")
-    shard = Shard(ShardSpec("m", (table, *names_tables([1]))))
+    shard = Shard(ShardSpec("m", (table, *name_tables({1: None}))))
     for offset in range(40):
         pushed(shard, offset, [offset, offset + 100], offset)
     shard.seal(sealed_us=0)
@@ -139,5 +137,5 @@ def test_a_row_that_is_evicted_takes_its_name_along() -> None:
 def test_names_of_ids_without_a_row_are_not_kept() -> None:
     shard = Shard(SPEC)
     names = encoded(np.array([1 << 48 | 5], dtype=np.uint64), ["x" * 100])
-    assert shard.push(Push((Span("p", 0, 1),), 0, rows=names)).applied
+    assert shard.push(Push((Span("p", 0, 1),), 0, state=names)).applied
     assert named(shard) == {}

@@ -15,21 +15,23 @@ from hypothesis import strategies as st
 from tests.ps.tally_reference import Event, Events
 from trilith.base.errors import SpecError
 from trilith.ps.kernels.tallies import add_tallies
-from trilith.ps.statistics import LARGEST_NUMBER, Tally, parts_of, unused_table
+from trilith.ps.state.counters import LARGEST_NUMBER, WindowedCounters, parts_of
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U32
 
 WINDOWS = ((10,), (10, 60), (12, 30, 3_600))
 COLUMNS = ((), ("rating",), ("rating", "price"))
-tallies = st.builds(Tally, st.integers(1, 3), st.sampled_from(WINDOWS), st.sampled_from(COLUMNS))
+tallies = st.builds(
+    WindowedCounters, st.integers(1, 3), st.sampled_from(WINDOWS), st.sampled_from(COLUMNS)
+)
 numbers = st.floats(-LARGEST_NUMBER, LARGEST_NUMBER)
 # Close together, some panes apart, and long after.
 ticks = st.one_of(st.integers(1, 60), st.integers(1, 8_000), st.integers(2**30, 2**30 + 9))
 
 
 @st.composite
-def histories(draw: st.DrawFn, parts: int) -> tuple[Tally, list[list[Event]]]:
+def histories(draw: st.DrawFn, parts: int) -> tuple[WindowedCounters, list[list[Event]]]:
     """What happened to an id, by who counted it."""
     tally = draw(tallies)
     outcomes = st.tuples(*[st.booleans()] * (tally.outcomes - 1))
@@ -47,26 +49,30 @@ def histories(draw: st.DrawFn, parts: int) -> tuple[Tally, list[list[Event]]]:
     ]
 
 
-def added(tally: Tally, row: U32, more: U32) -> U32:
+def added(tally: WindowedCounters, row: U32, more: U32) -> U32:
     """The sum of two rows."""
     row = row.copy()
     add_tallies(row, more.copy(), tally.layout, tally.panes)
     return row
 
 
-def row_of(tally: Tally, events: list[Event]) -> U32:
+def row_of(tally: WindowedCounters, events: list[Event]) -> U32:
     return Events(tally, events).row()
 
 
 @given(histories(2))
-def test_adding_what_was_counted_equals_counting_on(told: tuple[Tally, list[list[Event]]]) -> None:
+def test_adding_what_was_counted_equals_counting_on(
+    told: tuple[WindowedCounters, list[list[Event]]],
+) -> None:
     tally, (before, after) = told
     found = added(tally, row_of(tally, before), row_of(tally, after))
     assert found.tolist() == row_of(tally, before + after).tolist()
 
 
 @given(histories(3))
-def test_rows_add_up_in_any_order_and_grouping(told: tuple[Tally, list[list[Event]]]) -> None:
+def test_rows_add_up_in_any_order_and_grouping(
+    told: tuple[WindowedCounters, list[list[Event]]],
+) -> None:
     tally, parts = told
     one, two, three = (row_of(tally, part) for part in parts)
     assert added(tally, one, two).tolist() == added(tally, two, one).tolist()
@@ -75,7 +81,7 @@ def test_rows_add_up_in_any_order_and_grouping(told: tuple[Tally, list[list[Even
 
 
 @given(histories(5))
-def test_nothing_is_the_sum_of_no_rows(told: tuple[Tally, list[list[Event]]]) -> None:
+def test_nothing_is_the_sum_of_no_rows(told: tuple[WindowedCounters, list[list[Event]]]) -> None:
     tally, parts = told
     nothing = np.zeros(tally.layout.width, np.uint32)
     rows = [row_of(tally, part) for part in parts]
@@ -85,7 +91,7 @@ def test_nothing_is_the_sum_of_no_rows(told: tuple[Tally, list[list[Event]]]) ->
 
 
 def test_counts_stop_where_a_push_would_refuse_them() -> None:
-    tally = Tally(2, (10, 60))
+    tally = WindowedCounters(2, (10, 60))
     row = row_of(tally, [Event(7, (True,), 5)] * 3)
     for _ in range(40):
         row = added(tally, row, row)
@@ -95,7 +101,7 @@ def test_counts_stop_where_a_push_would_refuse_them() -> None:
 
 @given(st.lists(numbers | st.just(math.nan), min_size=1))
 def test_a_number_is_counted_as_a_row_of_it_alone(given: list[float]) -> None:
-    tally = Tally(1, (10,), ("rating",))
+    tally = WindowedCounters(1, (10,), ("rating",))
     for number, parts in zip(given, parts_of(np.array(given)), strict=True):
         event = Event(1, numbers=(None if math.isnan(number) else number,))
         assert (
@@ -105,7 +111,7 @@ def test_a_number_is_counted_as_a_row_of_it_alone(given: list[float]) -> None:
 
 
 def test_sums_neither_overflow_nor_leave_what_a_push_takes() -> None:
-    tally = Tally(1, (10,), ("rating",))
+    tally = WindowedCounters(1, (10,), ("rating",))
     for number in (LARGEST_NUMBER, -LARGEST_NUMBER):
         row = row_of(tally, [Event(7, numbers=(number,))])
         for _ in range(32):
@@ -117,12 +123,21 @@ def test_sums_neither_overflow_nor_leave_what_a_push_takes() -> None:
         assert max(parts) < 1 << 30
 
 
-def test_the_rows_of_a_job_that_counts_no_more_are_known_by_the_name_of_their_tally() -> None:
-    for tally in (Tally(2, (10, 60)), Tally(2, (10,), ("a, b s", 'c"]'))):
-        assert unused_table(tally.name, [3]).optimizer == tally
+def test_a_rule_is_read_back_from_a_store_of_this_release_or_an_earlier_one() -> None:
+    for rule, released in (
+        (WindowedCounters(2, (10, 60)), "tally of 2 over 10, 60 s"),
+        (
+            WindowedCounters(2, (10,), ("a, b s", 'c"]')),
+            r'tally of 2 over 10 s with sums of ["a, b s", "c\"]"]',
+        ),
+    ):
+        assert WindowedCounters.from_stored(rule.stored_as) == rule
+        assert WindowedCounters.from_stored(released) == rule
+        assert rule.width == rule.layout.width
+    assert WindowedCounters.from_stored("sgd") is None
 
 
 @pytest.mark.parametrize("window_s", [8, 11])
 def test_a_window_that_no_tick_divides_is_refused(window_s: int) -> None:
     with pytest.raises(SpecError, match="give an even number of seconds, 10 or more"):
-        Tally(2, (window_s,))
+        WindowedCounters(2, (window_s,))

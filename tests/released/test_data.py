@@ -22,7 +22,6 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.log.streams import LogStreams
 from trilith.job import load_job, resolve
 from trilith.job.plan import Learned
-from trilith.ps.features import LIVE
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
@@ -133,7 +132,7 @@ def test_rows_without_event_orders_are_migrated_whole(tmp_path: Path) -> None:
     stored = read_whole_shard(location, manifest, manifest.shards[0], with_state=False)
     [restored] = restore_shards(location, manifest, plan.shard_specs(1))
     followed = served_blocks(plan.shard_specs(1))(stored)
-    for name in LIVE:
+    for name in ("@statistics", "@histories", "@attributes", "@vectors"):
         old = stored.tables[name]
         alive = restored.table(name).contains(old.fids)
         for new in (restored.pull({name: old.fids})[name], followed.tables[name].weights):

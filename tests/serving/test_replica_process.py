@@ -65,7 +65,7 @@ def test_a_process_knows_how_much_each_weight_has_seen(tmp_path: Path) -> None:
     """From the store, and from blocks."""
 
     def specs(shards: int) -> list[ShardSpec]:
-        tables = (replace(TABLE_SPEC, optimizer=AdaGrad(), serves_evidence=True),)
+        tables = (replace(TABLE_SPEC, rule=AdaGrad(), serves_evidence=True),)
         return [replace(spec, tables=tables) for spec in make_specs(shards)]
 
     leaders = Leaders(tmp_path, 2, make_specs=specs, learn=learn)

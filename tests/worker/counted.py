@@ -20,7 +20,6 @@ from trilith.ingest.stream.events import EventChunk
 from trilith.job import parse_job, resolve
 from trilith.job.stream import open_stream
 from trilith.model.features.statistics import Statistics
-from trilith.ps.features import STATISTICS
 from trilith.ps.shard import Shard
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.stream.reader import StreamReader
@@ -175,11 +174,10 @@ class Stream:
 class Watched(Statistics):
     """Remembers what all examples saw, also those that nothing is learned from."""
 
-    def complete(self, *args: Any, **options: Any) -> Any:
-        found = super().complete(*args, **options)
-        inputs = found.inputs
-        if not inputs.shape[1]:  # nothing is learned from this batch
-            inputs = np.full((len(inputs), len(self.inputs)), np.nan, np.float32)
+    def fill(self, examples: Any, *args: Any) -> Any:
+        found = super().fill(examples, *args)
+        # They stay NaN if nothing is learned from this batch.
+        inputs = self.within(examples.dense).copy()
         self.__dict__.setdefault("seen", []).append(inputs)
         return found
 
@@ -237,7 +235,7 @@ def replay_of(plan: Plan) -> Replay:
 
 def counted(shards: Sequence[Shard]) -> dict[int, U32]:
     """The rows that shards have, by fid."""
-    rows = [shard.table(STATISTICS).export() for shard in shards]
+    rows = [shard.table(Statistics.table).export() for shard in shards]
     return {
         fid: words
         for each in rows

@@ -183,7 +183,7 @@ class LonelyWorker:
             passes=passes,
             staleness=staleness,
             learns_once=learns_once,
-            statistics=statistics,
+            enrichers=() if statistics is None else (statistics,),
         )
         self.stream = AssignedStream(
             Assignment(generation, tuple(partitions), skips or {}, state, continues=True),

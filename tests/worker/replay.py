@@ -54,7 +54,7 @@ class Replay:
     known: dict[int, Events] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.known = defaultdict(lambda: Events(self.statistics.tally))
+        self.known = defaultdict(lambda: Events(self.statistics.rule))
 
     def learn(self, examples: Iterable[Example]) -> F32:
         """Count all examples of a stream, and return the inputs that each sees: float32[n, inputs]."""
@@ -117,7 +117,7 @@ class Replay:
     def _measure(self, one: Statistic, ids: dict[Counted, int], tick: int) -> float:
         events = self.known[ids[one.of]] if one.of.of else self.known[ALL]
         if one.of.of and ids[one.of] == 0:
-            events = Events(self.statistics.tally)
+            events = Events(self.statistics.rule)
         if one.measure == "mean":
             return self._mean(events, one, tick)
         outcome = [VIEW, *self.statistics.labels].index(one.outcome or VIEW)

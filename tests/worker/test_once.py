@@ -21,8 +21,6 @@ from trilith.base.errors import ShardUnavailableError
 from trilith.ingest.sources.passes import name_in_source
 from trilith.ingest.stream.events import EventChunk
 from trilith.model.models.registry import build_model
-from trilith.ps.features import EVENTS
-from trilith.ps.learned_events import events_table
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.stream.event_keys import UniqueEvents
@@ -84,7 +82,7 @@ class Dying(Shard):
 
 
 def new_shard(number: int = 0, base: Block | None = None, ttl_s: int | None = DAY_S) -> Dying:
-    shard = Dying(ShardSpec("m", (COUNT, events_table(ttl_s)), shard=number))
+    shard = Dying(ShardSpec("m", (COUNT, UniqueEvents("event", ttl_s).table_spec()), shard=number))
     if base is not None:
         shard.apply(base)
     return shard
@@ -218,7 +216,7 @@ def test_an_event_is_remembered_for_its_window() -> None:
         shard = new_shard(ttl_s=60)
         unique = replace(UNIQUE, within_s=60)
         assert learn([shard], source, batch_size, unique=unique).ledger.repeated == repeats
-        assert len(shard.table(EVENTS)) <= (61 if seconds == 1 else batch_size)
+        assert len(shard.table(UNIQUE.table_spec().name)) <= (61 if seconds == 1 else batch_size)
 
 
 def test_examples_of_one_record_are_one_event() -> None:

@@ -1,8 +1,13 @@
-"""By what each record of a batch is known, so that an event which comes again is learned from once."""
+"""Detect duplicate events with a state table of seen events (ADR 0057).
+
+A row has three integers, each exact as a float32: a nonzero 24-bit hash of the event's position in the
+stream, and the two 16-bit halves of its time in seconds.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -12,26 +17,32 @@ from trilith.ingest.stream.hashing import mixed
 from trilith.model.fids import column_fids, identify_nothing
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.values import identifiers
-from trilith.ps.learned_events import MARK_BITS, encoded_events
+from trilith.ps.merge_rules import Overwrite
+from trilith.ps.messages import StateUpdate
+from trilith.ps.state.tables import state_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.base.arrays import F32, I64, U32, U64
+    from trilith.base.arrays import F32, I64, U32, U64, Bool
+    from trilith.model.features.enricher import Pull
     from trilith.model.missing import MissingTexts
+    from trilith.ps.table.spec import TableSpec
     from trilith.worker.stream.micro_batch import MicroBatch
 
+_TABLE, _WIDTH, _MARK_BITS = "@events", 3, 24
 _US = 1_000_000
 _NO_SLOT = np.uint64(0)
 
 
 @dataclass(frozen=True, slots=True)
 class EventKeys:
-    """The keys of records that can be learned from; those without a value for it have none.
+    """The keys of the usable records that have a value in the unique column.
 
-    places: int64[k], ascending, of the records. fids: uint64[k], equal for equal values. rows: float32[k, width], what is
-    remembered of each (ps.learned_events). within_s: how far the times of two events may be apart that are the same.
-    are_distinct: no two have one fid; False: perhaps some do.
+    places: int64[k], the ascending places of the records.
+    rows: float32[k, 3], the row to store for each.
+    within_s: The largest time difference at which equal keys are the same event.
+    are_distinct: True if the keys are known to differ from each other.
     """
 
     places: I64
@@ -41,22 +52,45 @@ class EventKeys:
     are_distinct: bool
 
     def between(self, begin: int, end: int) -> EventKeys:
-        """Those of the places [begin, end): views."""
-        first, last = np.searchsorted(self.places, (begin, end)).tolist()
-        return self._part(slice(first, last))
+        """Return a view of the keys of the places [begin, end)."""
+        return self.chosen(slice(*np.searchsorted(self.places, (begin, end)).tolist()))
 
-    def chosen(self, chosen: I64) -> EventKeys:
-        """Some of them, by number."""
-        return self._part(chosen)
+    def chosen(self, part: slice | I64) -> EventKeys:
+        """Return the keys at some indexes."""
+        own = self.places[part], self.fids[part], self.rows[part]
+        return EventKeys(*own, self.within_s, self.are_distinct)
 
-    def _part(self, part: slice | I64) -> EventKeys:
-        return EventKeys(
-            self.places[part],
-            self.fids[part],
-            self.rows[part],
-            self.within_s,
-            self.are_distinct,
-        )
+    def duplicates(self, pull: Pull) -> Bool | None:
+        """Return which events were seen before, or None if none was.
+
+        An event at its stored position is being read again, and is not a duplicate.
+        """
+        stored = pull({_TABLE: self.fids})[_TABLE]
+        # Compared as bytes, because NumPy would release the GIL and wait to get it back.
+        if self.are_distinct and stored.tobytes() == bytes(stored.nbytes):
+            return None
+        marks, times_s = self.rows[:, 0], _times_of(self.rows)
+        is_near = np.abs(times_s - _times_of(stored)) <= self.within_s
+        found: Bool = (stored[:, 0] != 0) & (stored[:, 0] != marks) & is_near
+        if not self.are_distinct:
+            latest: dict[int, tuple[float, int]] = {}
+            events = zip(self.fids.tolist(), marks.tolist(), times_s.tolist(), strict=True)
+            for at, (fid, mark, time_s) in enumerate(events):
+                last_mark, last_s = latest.get(fid, (mark, time_s))
+                if found[at] or (last_mark != mark and abs(time_s - last_s) <= self.within_s):
+                    found[at] = True
+                else:
+                    latest[fid] = mark, time_s
+        return found if found.any() else None
+
+    def updates(self) -> dict[str, StateUpdate]:
+        """Return the update that records these events. Of equal keys, the last one counts."""
+        keys = self
+        if not self.are_distinct:
+            keys = self.chosen(
+                len(self.fids) - 1 - np.unique(self.fids[::-1], return_index=True)[1]
+            )
+        return {_TABLE: StateUpdate(keys.fids, keys.rows)} if len(keys.fids) else {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +106,11 @@ class UniqueEvents:
     missing: MissingTexts = USUAL_MISSING
     name_in_source: Callable[[str], str] = str
 
+    def table_spec(self) -> TableSpec:
+        """Return the table of seen events. All keys are in slot 0, and replicas do not need them."""
+        ttl_s = None if self.within_s is None else math.ceil(self.within_s)
+        return replace(state_table(_TABLE, _WIDTH, Overwrite(), {0: ttl_s}), is_served=False)
+
     def keys(self, raw: MicroBatch, places: I64, event_ts_us: I64) -> EventKeys:
         """The keys of some records. raw: with all of them. places: int64[n], ascending, and event_ts_us: int64[n], of the
         examples that they came to, of which a record may have several.
@@ -80,9 +119,11 @@ class UniqueEvents:
         rows = np.searchsorted(raw.places, own)
         column, _ = identifiers(raw.columns.column(self.column))
         fids = column_fids(_NO_SLOT, column, self.missing)[rows]
-        learned = encoded_events(self._marks(raw, own), event_ts_us[first] // _US)
+        stored = np.empty((len(own), _WIDTH), np.float32)
+        stored[:, 0] = self._marks(raw, own)
+        stored[:, 1], stored[:, 2] = np.divmod(event_ts_us[first] // _US, 1 << 16)
         within_s = np.inf if self.within_s is None else self.within_s
-        keys = EventKeys(own, fids, learned, within_s, len(np.unique(fids)) == len(fids))
+        keys = EventKeys(own, fids, stored, within_s, len(np.unique(fids)) == len(fids))
         present = ~identify_nothing(fids)
         return keys if present.all() else keys.chosen(np.flatnonzero(present))
 
@@ -94,5 +135,11 @@ class UniqueEvents:
         numbers = 0 if raw.origins is None else raw.origins[at]
         events = (raw.offsets_of(at) // self.each).view(np.uint64)
         hashes = mixed(np.broadcast_to(salts[numbers], len(at)), events)
-        marks: U32 = np.maximum(hashes >> np.uint64(64 - MARK_BITS), 1).astype(np.uint32)
+        marks: U32 = np.maximum(hashes >> np.uint64(64 - _MARK_BITS), 1).astype(np.uint32)
         return marks
+
+
+def _times_of(rows: F32) -> I64:
+    halves = rows[:, 1:].astype(np.int64)
+    times_s: I64 = (halves[:, 0] << 16) + halves[:, 1]
+    return times_s

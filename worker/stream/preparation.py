@@ -82,8 +82,8 @@ class Prepared:
     from it and one has made them for all; None: whoever needs them makes them. replayed: how many examples at the
     end of the batch are none of these records, and were learned from before (worker.stream.replay). keys: by what the
     records are known that could be learned from, whether they are in the batch or not; None: nobody asks. repeated: how
-    many were left out, since they came before (worker.once). seen: what is counted of the records, and not in the batch yet
-    (worker.counting); None: nothing.
+    many were left out, since they came before (worker.enrichment). seen: what is counted of the records, and not in the batch yet
+    (worker.enrichment); None: nothing.
     """
 
     records: MicroBatch

@@ -23,17 +23,17 @@ import pyarrow.parquet as pq
 
 from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
-from trilith.ps.counted_ids import counted_ids
-from trilith.ps.features import BESIDE_WEIGHTS, NAME_TABLES, STATISTICS
-from trilith.ps.name_codec import stored_names
+from trilith.ps.state.counters import decode_counters
+from trilith.ps.state.names import name_tables_in, stored_names
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
-from trilith.ps.store.inspection import alive_rows
+from trilith.ps.store.inspection import alive_rows, counter_tables, embedding_tables, readable_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from trilith.base.arrays import I64, U64, Bool
     from trilith.ps.block.block import TableDelta
+    from trilith.ps.state.counters import WindowedCounters
     from trilith.ps.store.location import FileWriter, Location
     from trilith.ps.store.manifest import Manifest
 
@@ -96,7 +96,7 @@ def export_parquet(
         )
     reader = CheckpointReader(source, manifest)
     files = file_names(manifest)
-    read = [*files, *NAME_TABLES, STATISTICS]
+    read = [*files, *readable_state(manifest)]
     counts = dict.fromkeys(files, 0)
     with ExitStack() as stack:
         writers = {
@@ -112,10 +112,10 @@ def export_parquet(
         windows = list(bucket_windows(3 * reader.size_bytes(), memory_bytes))
         for done, window in enumerate(windows, start=1):
             tables = reader.rows(*window, read)
-            names = {name: tables.pop(name) for name in NAME_TABLES if name in tables}
-            counted = tables.pop(STATISTICS, None)
-            if counted is not None:
-                counted_file.write(counted, _alive(reader, manifest, STATISTICS, counted), names)
+            names = {name: tables.pop(name) for name in name_tables_in(tables)}
+            for table, rule in counter_tables(manifest).items():
+                if (rows := tables.pop(table, None)) is not None:
+                    counted_file.write(rule, rows, _alive(reader, manifest, table, rows), names)
             for table, rows in tables.items():
                 alive = _alive(reader, manifest, table, rows)
                 counts[table] += int(alive.sum())
@@ -140,11 +140,12 @@ class _CountedFile:
         self._stack = stack
         self._writer: pq.ParquetWriter | None = None
 
-    def write(self, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]) -> None:
+    def write(
+        self, rule: WindowedCounters, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]
+    ) -> None:
         described, now_s = self._manifest.description, self._manifest.event_ts_us // 1_000_000
         fids = rows.fids[alive]
-        optimizer = described.tables[STATISTICS].optimizer
-        found = counted_ids(rows.weights[alive], optimizer, described.features, now_s)
+        found = decode_counters(rule, rows.weights[alive], described.features, now_s)
         slots = fids >> np.uint64(_SLOT_BITS)
         titles = {one.slot: one.name for one in described.features or ()} | _SHARED_SLOTS
         last = dict(zip(found.outcomes, found.last_s.T, strict=True))
@@ -178,7 +179,7 @@ def _instants(seconds: I64) -> Any:
 def file_names(manifest: Manifest) -> dict[str, str]:
     """Return a file name for each table, adding a number if two names would collide."""
     files: dict[str, str] = {}
-    for table in sorted(manifest.description.tables.keys() - BESIDE_WEIGHTS):
+    for table in embedding_tables(manifest):
         plain = _STRANGE.sub("-", table)[:100] or "table"
         name = f"rows-{plain}.parquet"
         files[table] = name if name not in files.values() else f"rows-{plain}-{len(files)}.parquet"
@@ -271,7 +272,7 @@ def _description(
             for name, table in described.tables.items()
             if name in files
         },
-        **({"statistics": {"file": _COUNTED}} if STATISTICS in described.tables else {}),
+        **({"statistics": {"file": _COUNTED}} if counter_tables(manifest) else {}),
         "dense": {
             "file": _DENSE,
             "variables": {

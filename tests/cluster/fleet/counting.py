@@ -10,7 +10,6 @@ import numpy as np
 
 from trilith.ingest.stream.offset_ranges import union
 from trilith.model.fids import integer_fids, slot_prefix
-from trilith.ps.features import BESIDE_WEIGHTS, STATISTICS
 from trilith.ps.store.catalog import Catalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
@@ -77,7 +76,7 @@ def counts(folder: Path, plan: Plan, manifest: Manifest, store: str | None = Non
     """The weights of a checkpoint, by fid. store: see newest()."""
     found: Counter[int] = Counter()
     for name, rows in _tables(folder, plan, manifest, store):
-        if name not in BESIDE_WEIGHTS:
+        if name not in manifest.description.state_tables:
             _add(found, rows.fids, rows.weights[:, 0])
     return +found
 
@@ -90,9 +89,9 @@ def counted(
     clicks: Counter[int] = Counter()
     statistics = plan.examples.features.statistics
     assert statistics is not None
-    begin = statistics.tally.layout.counts_at
+    begin = statistics.rule.layout.counts_at
     for name, rows in _tables(folder, plan, manifest, store):
-        if name == STATISTICS:
+        if name == statistics.table:
             of_items = rows.fids >> 48 == ITEM_SLOT
             fids, words = rows.fids[of_items], rows.weights[of_items].view(np.uint32)
             for outcome, found in enumerate((views, clicks)):

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 import trilith.base.errors as ps_errors
 from trilith.base.errors import CorruptMessageError, PsError, ShapeError, StaleGenerationError
 from trilith.ps.block.block import Cursor
-from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients
+from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.net import messages
 from trilith.ps.net.messages import Asked
 from trilith.ps.net.wire import MAGIC, VERSION, Kind, seal_message
@@ -71,6 +71,10 @@ def pushes(draw: st.DrawFn) -> Push:
         draw(numbers),
         rows=rows,
         dense=dense_of(draw),
+        state={
+            f"@{table}": StateUpdate(one.fids[::-1], floats(draw, len(one.fids), draw(sizes)))
+            for table, one in rows.items()
+        },
     )
 
 
@@ -88,6 +92,8 @@ def same(found: Any, expected: Any) -> bool:
     if isinstance(expected, np.ndarray):
         shaped = (found.dtype, found.shape) == (expected.dtype, expected.shape)
         return bool(shaped and found.tobytes() == expected.tobytes())
+    if isinstance(expected, StateUpdate):
+        return all(map(same, found, expected))
     if hasattr(expected, "__slots__"):
         return all(same(getattr(found, k), getattr(expected, k)) for k in expected.__slots__)
     return bool(found == expected)
@@ -241,7 +247,7 @@ def test_a_span_that_ends_before_it_begins_is_refused() -> None:
 def test_another_version_is_refused_by_name() -> None:
     other = bytearray(PUSH)
     other[2] = VERSION + 1
-    with pytest.raises(CorruptMessageError, match="one release"):
+    with pytest.raises(CorruptMessageError, match="the same release"):
         messages.read_push_request(bytes(other))
 
 

@@ -72,7 +72,7 @@ def test_shards_are_described_together() -> None:
         users(slots=(*USERS.slots, SlotPolicy(9))),
         users(slots=(SlotPolicy(1, learning_rate=0.5), SlotPolicy(2, ttl_s=5))),
         users(slots=(SlotPolicy(1, admission=AdmitWithProbability(0.5)), SlotPolicy(2))),
-        users(optimizer=AdaGrad(learning_rate=0.5), capacity_rows=10, on_full="evict"),
+        users(rule=AdaGrad(learning_rate=0.5), capacity_rows=10, on_full="evict"),
     ],
 )
 def test_allowed_changes_are_no_differences(job: ShardSpec) -> None:
@@ -84,7 +84,7 @@ def test_allowed_changes_are_no_differences(job: ShardSpec) -> None:
     [
         (users(width=16), ["table users: width is 16 in the job, 8 in the store"]),
         (
-            users(optimizer=Sgd()),
+            users(rule=Sgd()),
             ["table users: optimizer is sgd in the job, adagrad in the store"],
         ),
         (

@@ -19,17 +19,18 @@ from trilith.base.errors import CorruptMessageError, ShapeError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.features import ATTRIBUTES, EVENTS, HISTORIES, NAMES, STATISTICS, VECTORS
 from trilith.ps.net import messages
 from trilith.ps.net.messages import Asked
 from trilith.ps.net.selection import Selection, SelectionCache
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, GroupLassoFtrl, Kalman, RowwiseAdaGrad
 from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.state.names import name_tables
 from trilith.ps.store.rows import BucketRange, buckets_of
 from trilith.serving.replica.evidence import evidence_of
 from trilith.serving.replica.row_store import stores_of
 from trilith.serving.replica.served_blocks import replica_of, served_selection
 from trilith.serving.sharded.part import NO_BUCKETS, Part
+from trilith.worker.stream.event_keys import UniqueEvents
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -65,7 +66,7 @@ def test_a_replica_serves_the_same_bytes_from_selections_as_from_whole_blocks(
     optimizer: Optimizer, explores: bool, served_as: ServedAs, buckets: BucketRange | None
 ) -> None:
     """Rows expire and are admitted. Blocks come singly, merged, as a base, or alternately from the store."""
-    table = replace(TABLES[0], optimizer=optimizer, serves_evidence=explores, served_as=served_as)
+    table = replace(TABLES[0], rule=optimizer, serves_evidence=explores, served_as=served_as)
     spec = ShardSpec("m", (table, *TABLES[1:]), DENSE, seed=5)
     shard, selection = Shard(spec), served_selection([spec], buckets)
 
@@ -95,10 +96,10 @@ def test_a_replica_serves_the_same_bytes_from_selections_as_from_whole_blocks(
 
 
 def test_a_selection_has_every_table_that_a_replica_holds() -> None:
-    names = (NAMES, EVENTS, STATISTICS, HISTORIES, ATTRIBUTES, VECTORS, "default")
-    spec = ShardSpec("m", tuple(replace(TABLES[1], name=name) for name in names))
+    events = UniqueEvents("event", None).table_spec()
+    spec = ShardSpec("m", (TABLES[1], events, *name_tables({1: None})))
     assert dict(served_selection([spec]).tables) == dict.fromkeys(stores_of([spec]), ())
-    assert EVENTS not in stores_of([spec])
+    assert {one.name for one in spec.tables} - stores_of([spec]).keys() == {events.name}
 
 
 def test_a_selected_block_has_nothing_else() -> None:
@@ -184,7 +185,7 @@ def test_a_replica_process_receives_no_optimizer_state(
 ) -> None:
     def specs(shards: int) -> list[ShardSpec]:
         return [
-            replace(spec, tables=tuple(replace(one, optimizer=AdaGrad()) for one in spec.tables))
+            replace(spec, tables=tuple(replace(one, rule=AdaGrad()) for one in spec.tables))
             for spec in make_specs(shards)
         ]
 

@@ -1,36 +1,59 @@
-"""Encode the names of IDs as rows of floats, and decode them (ADR 0024).
+"""Store the original string of each ID in state tables (ADR 0024).
 
-A name begins in the first of the tables NAME_TABLES, and continues under the same fid in as many others as it needs.
+A name begins in the first table, and continues under the same feature ID in as many others as it needs.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.features import NAME_TABLES, NAMES
+from trilith.ps.merge_rules import AttachToEmbedding
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     import numpy.typing as npt
 
     from trilith.base.arrays import F32, I64, U8, U64, Bool
     from trilith.ps.block.block import TableDelta
+    from trilith.ps.table.spec import TableSpec
 
     # Returns the rows of some fids in a table of names; zeros for a fid without a row.
     ReadRows = Callable[[str, U64], F32]
 
-NAME_WIDTHS = dict(zip(NAME_TABLES, (16, 64, 320, 2_368), strict=True))
-# Three bytes fit into a float32 as an integer, which passes every check for finite values.
+_WIDTHS = {"@names": 16, "@names-2": 64, "@names-3": 320, "@names-4": 2_368}
+_FIRST, *_CONTINUATIONS = _WIDTHS
+# A float32 holds three bytes exactly, as an integer.
 _FLOAT_BYTES = 3
 # UTF-8 has neither byte. One ends each name that fills the first table, and the other stands for NUL, which pads rows.
 _END, _NUL = b"\xff", b"\xfe"
-_FIRST_BYTES = NAME_WIDTHS[NAMES] * _FLOAT_BYTES
+_FIRST_BYTES = _WIDTHS[_FIRST] * _FLOAT_BYTES
 # Longer names are cut off.
-MOST_NAME_BYTES = sum(NAME_WIDTHS.values()) * _FLOAT_BYTES - len(_END)
+MOST_NAME_BYTES = sum(_WIDTHS.values()) * _FLOAT_BYTES - len(_END)
 _CUT = "…"
+
+
+def name_tables(ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
+    """Return the tables for the names of some slots.
+
+    ttl_s: For each slot, how long a name stays after its ID was last seen, or None to keep it as long
+        as the embedding. Histories can keep an embedding alive after its item is gone.
+    """
+    from trilith.ps.state.tables import state_table
+    from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
+
+    first, *others = (state_table(*one, AttachToEmbedding(), ttl_s) for one in _WIDTHS.items())
+    # Each table reserves as much address space as the first.
+    floats = DEFAULT_CAPACITY_ROWS * first.width
+    return [first, *(replace(t, capacity_rows=floats // t.width, on_full="evict") for t in others)]
+
+
+def name_tables_in(tables: Iterable[str]) -> list[str]:
+    """Return the tables that hold names, among the given ones."""
+    return [table for table in tables if table in _WIDTHS]
 
 
 def encoded_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[U64, F32]]:
@@ -38,14 +61,14 @@ def encoded_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[
     texts: list[bytes] = names.tolist()
     if b"\0" in b"".join(texts):
         texts = [text.replace(b"\0", _NUL) for text in texts]
-    found = {NAMES: (fids, _rows(texts, NAME_WIDTHS[NAMES]))}
-    places = np.flatnonzero(_bytes(found[NAMES][1][:, -1:])[:, -1])
+    found = {_FIRST: (fids, _rows(texts, _WIDTHS[_FIRST]))}
+    places = np.flatnonzero(_bytes(found[_FIRST][1][:, -1:])[:, -1])
     rests = {at: texts[at][_FIRST_BYTES:] + _END for at in places.tolist()}
-    for table in NAME_TABLES[1:]:
+    for table in _CONTINUATIONS:
         if not rests:
             break
-        found[table] = fids[[*rests]], _rows([*rests.values()], NAME_WIDTHS[table])
-        size = NAME_WIDTHS[table] * _FLOAT_BYTES
+        found[table] = fids[[*rests]], _rows([*rests.values()], _WIDTHS[table])
+        size = _WIDTHS[table] * _FLOAT_BYTES
         rests = {at: rest[size:] for at, rest in rests.items() if len(rest) > size}
     return found
 
@@ -54,11 +77,16 @@ def have_whole_names(fids: U64, read: ReadRows) -> Bool:
     """Return which fids have a name that is not cut off."""
     whole = np.zeros(len(fids), np.bool_)
     for table, places, raw in _parts(fids, read):
-        if table == NAMES:
+        if table == _FIRST:
             whole = (raw[:, 0] != 0) & (raw[:, -1] == 0)
         else:
             whole[places] = (raw == _END[0]).any(axis=1)
     return whole
+
+
+def has_overlong_name(fids: U64, read: ReadRows) -> bool:
+    """Return whether any of the names fills the last table."""
+    return bool(read(_CONTINUATIONS[-1], fids)[:, -1].any())
 
 
 def decoded_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
@@ -81,14 +109,14 @@ def stored_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None
     """Return the name of each fid, or None. tables: rows of a checkpoint, sorted by fid."""
 
     def read(table: str, wanted: U64) -> F32:
-        rows, stored = np.zeros((len(wanted), NAME_WIDTHS[table]), np.float32), tables.get(table)
+        rows, stored = np.zeros((len(wanted), _WIDTHS[table]), np.float32), tables.get(table)
         if stored is not None and stored.fids.size:
             places = np.minimum(np.searchsorted(stored.fids, wanted), stored.fids.size - 1)
             there = stored.fids[places] == wanted
             rows[there] = stored.weights[places[there]]
         return rows
 
-    if NAMES not in tables:
+    if _FIRST not in tables:
         return [None] * len(fids)
     return [name or None for name in decoded_names(fids, read)[0]]
 
@@ -96,7 +124,7 @@ def stored_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None
 def _parts(fids: U64, read: ReadRows) -> Iterator[tuple[str, I64, U8]]:
     """Yield for each table the indexes of the names that reach it, and their bytes in it."""
     places = np.arange(len(fids))
-    for table in NAME_TABLES:
+    for table in _WIDTHS:
         if not len(places):
             return
         raw = _bytes(read(table, fids[places]))

@@ -1,0 +1,92 @@
+"""Choose the enrichers of a job, and add their state tables to its shards."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.job.open_join import tallied_columns
+from trilith.job.resolve_examples import has_clock
+from trilith.model.features import ENRICHERS
+from trilith.ps.merge_rules import Overwrite
+from trilith.ps.state.names import name_tables_in
+from trilith.ps.state.tables import state_table
+from trilith.ps.store.migration import migrated
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.job.document import ErrorLocations
+    from trilith.job.job_file import Job
+    from trilith.job.plan import Learned
+    from trilith.model.features import FeatureSpec
+    from trilith.ps.shard_spec import ShardSpec
+    from trilith.worker.stream.event_keys import UniqueEvents
+
+
+def with_enrichers(job: Job, features: FeatureSpec, errors: ErrorLocations) -> FeatureSpec:
+    """Add the enrichers that the features need, ahead of the statistics. Raises JobFileError."""
+    expires = any(getattr(one, "ttl", None) for one in job.settings.features)
+    enrichers = [one for make in ENRICHERS if (one := make(features, expires=expires)).features]
+    if not enrichers:
+        return features
+    for feature in (feature for one in enrichers for feature in one.features):
+        _check(job, feature.name, errors)
+    is_tallied = tallied_columns(job) is not None
+    return replace(features, enrichers=(*enrichers, *features.enrichers), is_tallied=is_tallied)
+
+
+def with_state_tables(
+    shards: Sequence[ShardSpec],
+    features: FeatureSpec,
+    unique: UniqueEvents | None,
+    learned: Learned | None,
+) -> tuple[ShardSpec, ...]:
+    """Add the tables of seen events and of enrichers.
+
+    Stored rows may be wider than the job needs. Stored slots and tables that it no longer needs expire.
+    """
+    stored = {}
+    if learned is not None:
+        names = learned.description.state_tables.difference(learned.reset)
+        names.difference_update(name_tables_in(names))
+        stored = {name: migrated(name, learned.description.tables[name]) for name in sorted(names)}
+    slots = {one.name: one.slot for one in features.with_fids}
+    tables = [*shards[0].tables, *([] if unique is None else [unique.table_spec()])]
+    if features.statistics is not None:
+        tables.append(features.statistics.table_spec(slots))
+    # If several tables have a slot, the TTL of the last one applies.
+    ttl_s = {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
+    for one in features.enrichers:
+        if one is not features.statistics:
+            width, own = one.width, {slots[name]: ttl_s[slots[name]] for name in one.key_features}
+            if (before := stored.get(one.table)) is not None:
+                width, own = max(width, before.width), {**dict.fromkeys(before.slots, 1), **own}
+            tables.append(state_table(one.table, width, one.rule, own))
+    for name, before in stored.items():
+        if all(table.name != name for table in tables):
+            unused = Overwrite(before.optimizer), dict.fromkeys(before.slots, 1)
+            tables.append(replace(state_table(name, before.width, *unused), is_served=False))
+    return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
+
+
+def _check(job: Job, name: str, errors: ErrorLocations) -> None:
+    """Reject settings under which a feature would not have the value that it had at event time."""
+    train = job.settings.train
+    path = ("features", [one.name for one in job.settings.features].index(name))
+    if not has_clock(job):
+        errors.refuse(
+            path,
+            f"{name} goes by event time, but events have none; add event_time: {{column: ..., unit: s}}, or leave it out",
+        )
+    if train.passes > 1:
+        errors.refuse(
+            path,
+            f"{name} is of the moment, and train.passes: {train.passes} reads the stream again when it is over; leave passes out, or "
+            f"{name}",
+        )
+    if train.replay is not None:
+        errors.refuse(
+            path,
+            f"{name} is of the moment, and train.replay brings back examples of earlier ones; leave replay out, or {name}",
+        )

@@ -1,0 +1,195 @@
+"""Enrichers fill in features from state tables, by the same code in training and serving (ADR 0085)."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from trilith.model.features.feature import FidFeature
+from trilith.model.fids import identify_nothing
+from trilith.model.kernels.tallies import outline
+from trilith.model.lookup import LookupBuilder
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.arrays import F32, F64, I64, U64, Bool
+    from trilith.model.arrow import Column
+    from trilith.model.batch import Batch, FidColumn
+    from trilith.model.features.feature import Feature
+    from trilith.model.features.rows import Rows
+    from trilith.ps.merge_rules import MergeRule
+
+    # Reads rows by table and key, into new arrays. A missing row reads as zeros.
+    Pull = Callable[[Mapping[str, U64]], Mapping[str, F32]]
+
+
+class Keys(NamedTuple):
+    """The rows that a batch needs.
+
+    fids: uint64[u], unique.
+    places: int64[k, n], the index in `fids` of each example's k keys, or -1 for no key.
+    """
+
+    fids: U64
+    places: I64
+
+
+class Enriched(NamedTuple):
+    """A batch's changes to a state table. A row or update whose first word is 0 counts as empty.
+
+    rows: The rows of `fids` after the updates. If the merge rule is idempotent, the rows as read will do.
+    updates: What the batch adds to each row.
+    event_ts_us: The shards' clock advances at least to this time.
+    """
+
+    fids: U64
+    rows: F32
+    updates: F32
+    event_ts_us: int = 0
+
+
+@dataclass(slots=True)
+class Examples:
+    """A batch while it is enriched. Enrichers write to `columns` and `writable_dense()`, not to `batch`.
+
+    slates: The index at which each slate begins, and the end of the last. None means one slate.
+    ticks: The tick of each example in training, or None in serving.
+    now_us: In serving, the event time at which state is read.
+    views: Which examples are impressions; the others are actions on earlier ones. None means all.
+    numbers: The values of FeatureSpec.counted_numbers, if there are any.
+    needs_inputs: False if no example is trained on, so that only the updates matter.
+    is_scratch: Whether `batch.dense` may be overwritten, and is uninitialized where enrichers write.
+    """
+
+    batch: Batch
+    lookups: LookupBuilder = field(default_factory=lambda: LookupBuilder({}))
+    slates: I64 | None = None
+    ticks: I64 | None = None
+    now_us: int = 0
+    views: Bool | None = None
+    numbers: F64 | None = None
+    needs_inputs: bool = True
+    is_scratch: bool = False
+    columns: dict[str, FidColumn] = field(init=False)
+    dense: F32 = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.columns, self.dense = dict(self.batch.columns), self.batch.dense
+
+    @classmethod
+    def for_training(cls, batch: Batch, groups: I64 | U64, **options: Any) -> Examples:
+        """Wrap a batch in stream order. `groups` has a number for each example, equal within a slate."""
+        slates, ticks = np.empty(batch.size + 1, np.int64), np.empty(batch.size, np.int64)
+        # One kernel, because NumPy would release the GIL at each step and wait to get it back.
+        count = outline(groups.view(np.uint64), batch.event_ts_us, slates, ticks)
+        return cls(batch, slates=slates[:count], ticks=ticks, **options)
+
+    def writable_dense(self) -> F32:
+        """Return the dense inputs for writing. The first call copies them."""
+        if self.dense is self.batch.dense and not self.is_scratch:
+            self.dense = self.dense.copy()
+        return self.dense
+
+    def keys(self, keys: Sequence[tuple[str, np.uint64]]) -> Keys:
+        """Return a key for each ID of some features, skipping missing IDs and placeholders.
+
+        keys: Pairs of a feature name and a 48-bit salt. The salt keeps apart several rows of one ID.
+        """
+        ids = [self.columns[name].fids for name, _ in keys]
+        salted = [fids ^ salt for fids, (_, salt) in zip(ids, keys, strict=True)]
+        fids, places = self.lookups.unique(np.concatenate(salted))
+        places[identify_nothing(np.concatenate(ids))] = -1
+        return Keys(fids, places.reshape(len(keys), -1))
+
+    def enriched(self) -> Batch:
+        """Return the batch with all that was filled in."""
+        return replace(self.batch, columns=self.columns, dense=self.dense)
+
+
+class Enricher(ABC):
+    """Fills in features from one state table. Subclasses are frozen dataclasses; see ENRICHERS.
+
+    table: The name of the state table, which starts with "@". width: The words in each row.
+    features: The features that it fills in. key_features: The features whose IDs form its keys.
+    expires: Whether rows have a TTL. Each read in training then renews it.
+    """
+
+    if TYPE_CHECKING:
+
+        @property
+        def table(self) -> str: ...
+        @property
+        def rule(self) -> MergeRule: ...
+        @property
+        def width(self) -> int: ...
+        @property
+        def features(self) -> Sequence[Feature]: ...
+        @property
+        def key_features(self) -> Sequence[str]: ...
+        @property
+        def expires(self) -> bool: ...
+
+    @property
+    def id_columns(self) -> tuple[str, ...]:
+        """The ID features that it changes."""
+        return tuple(one.name for one in self.features if isinstance(one, FidFeature))
+
+    @property
+    def served_columns(self) -> tuple[str, ...]:
+        """The columns that as_served() reads."""
+        return tuple(map(served_column, self.features))
+
+    @abstractmethod
+    def keys(self, examples: Examples) -> Keys:
+        """List the rows that the examples need."""
+
+    @abstractmethod
+    def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:
+        """Give each example the state from just before its slate, and return the updates.
+
+        `rows` are those of `keys`, and may be modified. Use `pull` only for keys that depend on them.
+        The result is ignored in serving.
+        """
+
+    @abstractmethod
+    def logged(self, batch: Batch) -> Mapping[str, Column]:
+        """Return the filled-in values of a batch as columns for the impression log."""
+
+    @abstractmethod
+    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+        """Return the batch with the logged values of its records, and defaults for values still missing."""
+
+
+class Enrichment:
+    """Runs enrichers in order. Enrichers whose keys are known at the same point share one pull."""
+
+    def __init__(self, enrichers: Sequence[Enricher]) -> None:
+        # Each enricher, with those whose rows are pulled just before it runs.
+        self._steps: list[tuple[Enricher, list[Enricher]]] = [(one, []) for one in enrichers]
+        known_at: dict[str, int] = {}
+        for at, one in enumerate(enrichers):
+            self._steps[max([0, *(known_at.get(n, 0) for n in one.key_features)])][1].append(one)
+            known_at |= dict.fromkeys(one.id_columns, at + 1)
+
+    def run(self, examples: Examples, pull: Pull) -> list[tuple[Enricher, Enriched]]:
+        """Fill in the examples, and return the updates of each enricher."""
+        keys: dict[str, Keys] = {}
+        rows: dict[str, F32] = {}
+        results = []
+        for enricher, due in self._steps:
+            if due:
+                keys |= {one.table: one.keys(examples) for one in due}
+                rows |= pull({one.table: keys[one.table].fids for one in due})
+            found = enricher.fill(examples, keys[enricher.table], rows[enricher.table], pull)
+            if found is not None:
+                results.append((enricher, found))
+        return results
+
+
+def served_column(feature: Feature) -> str:
+    """Return the name of the impression column with the value that the model was given."""
+    return f"{feature.name} as served"

@@ -1,0 +1,56 @@
+"""Read and append the entries of AppendLatest rows, for histories, attributes and vectors."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.batch import FidColumn
+from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
+from trilith.model.kernels.memories import recall
+from trilith.ps.event_order import ENTRY, ORDER_WORDS, orders_of
+from trilith.ps.merge_rules import words_of
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64, U64, Bool
+    from trilith.model.features.enricher import Examples
+
+# The words that one entry takes in a row, with its event order.
+ENTRY_WIDTH = ENTRY + ORDER_WORDS
+
+
+class Entries(NamedTuple):
+    """Which of n examples append an entry, and the 48-bit value of each."""
+
+    happened: Bool
+    bits: I64
+
+
+def latest_entries(
+    examples: Examples, places: I64, entries: Entries, rows: F32, updates: F32, most: int
+) -> FidColumn:
+    """Return for each example up to `most` entries from before its slate, latest first.
+
+    Appends `entries` to both `rows` and `updates`. `places` has each example's row, or -1.
+    """
+    batch, slates, ticks = examples.batch, examples.slates, examples.ticks
+    if slates is None or ticks is None:
+        # Serving reads the batch as one slate, so that no candidate's values reach another.
+        slates, ticks = np.array([0, batch.size]), np.ones(batch.size, np.int64)
+    out, offsets = np.empty(batch.size * most, np.uint64), np.empty(batch.size + 1, np.int64)
+    times = slates, ticks, orders_of(batch.event_ts_us, batch.ranks)
+    words = words_of(rows), words_of(updates)
+    recall(places, *times, *entries, *words, rows.shape[1], most, out, offsets)
+    return FidColumn(out[: offsets[-1]], offsets)
+
+
+def is_missing(fids: U64) -> Bool:
+    """Return which feature IDs stand for a missing value."""
+    missing: Bool = (fids & np.uint64(IDENTITY_MASK)) == np.uint64(MISSING_IDENTITY)
+    return missing
+
+
+def identities(fids: U64) -> I64:
+    """Return the low 48 bits of feature IDs. As feature values, they give the same IDs again."""
+    return (fids & np.uint64(IDENTITY_MASK)).view(np.int64)

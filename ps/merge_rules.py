@@ -1,0 +1,97 @@
+"""Merge rules, which define how a shard applies an update to a row of a state table (ADR 0085).
+
+Rows are arrays of 32-bit words with the dtype float32. A rule may read the words as any type.
+Importing this module loads no kernels, so offline commands can use it.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, U32
+
+# Stores record AppendLatest and KeepLatest under this name.
+LATEST = "latest by event order"
+
+
+class MergeRule(ABC):
+    """The base class of merge rules. Subclasses are frozen dataclasses.
+
+    A missing row reads as zeros. The result should not depend on the order of updates, because
+    workers push concurrently. `is_idempotent` means that merging an update twice has no further effect.
+    """
+
+    name: ClassVar[str]
+    is_idempotent: ClassVar[bool] = True
+
+    @property
+    def stored_as(self) -> str:
+        """The string that identifies the rule and its settings in a checkpoint store."""
+        return self.name
+
+    @abstractmethod
+    def merge(self, rows: F32, updates: F32) -> F32:
+        """Return `rows` merged with `updates`, both float32[n, width]. May modify `rows`."""
+
+    def last_seen_s(self, rows: F32, now_s: int) -> U32:
+        """Return the event time from which the TTL of each merged row runs."""
+        return np.full(len(rows), now_s, np.uint32)
+
+
+@dataclass(frozen=True)
+class Overwrite(MergeRule):
+    """Replace the row with the update. Released stores record such tables as "sgd"."""
+
+    stored_as: str = "sgd"
+    name = "overwrite"
+
+    def merge(self, rows: F32, updates: F32) -> F32:
+        del rows
+        return updates
+
+
+class AttachToEmbedding(Overwrite):
+    """Write a row only while its ID has an embedding, and remove it with the embedding.
+
+    An existing row is rewritten only if its slot has a TTL, to renew that TTL.
+    """
+
+    name = "attach to embedding"
+
+
+@dataclass(frozen=True)
+class AppendLatest(MergeRule):
+    """Keep the latest entries that fit into the row. See ps.kernels.memories for the layout."""
+
+    name, stored_as = "append latest", LATEST
+
+    def merge(self, rows: F32, updates: F32) -> F32:
+        from trilith.ps.kernels.memories import add_memories
+
+        add_memories(words_of(rows), words_of(np.ascontiguousarray(updates)), rows.shape[1])
+        return rows
+
+
+@dataclass(frozen=True)
+class KeepLatest(MergeRule):
+    """Keep the later of two rows, or the update on a tie. A row is a tick, a value and an event order."""
+
+    name, stored_as = "keep latest", LATEST
+
+    def merge(self, rows: F32, updates: F32) -> F32:
+        is_later = np.ones(len(rows), np.bool_)
+        # Compare from the least significant word to the most significant.
+        for word in (-2, -1, 0):
+            own, other = rows[:, word].view(np.uint32), updates[:, word].view(np.uint32)
+            is_later = np.where(own == other, is_later, other > own)
+        return np.where(is_later[:, None], updates, rows)
+
+
+def words_of(rows: F32) -> U32:
+    """Return a flat uint32 view of C-contiguous rows, as kernels take them."""
+    return rows.reshape(-1).view(np.uint32)

@@ -1,0 +1,238 @@
+"""Windowed counters: their merge rule, and a decoder for inspection and export.
+
+See ps.kernels.tallies for the row layout.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.errors import SpecError
+from trilith.base.units import format_duration
+from trilith.ps.event_order import ORDER_WORDS, TICK_S
+from trilith.ps.merge_rules import MergeRule, words_of
+from trilith.ps.state.legacy import counter_settings
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, F64, I64, U32
+    from trilith.ps.features import Features
+    from trilith.ps.kernels.tallies import TallyLayout
+
+# The same as in ps.kernels.tallies; a test compares the two.
+LAST, FIRST, TIMES = 0, 1, 3
+PART_BITS, FRACTION_BITS, COUNT_PARTS, PARTS = 30, 40, 2, 6
+# The largest magnitude that can be added to a sum. Six billion such numbers fit.
+LARGEST_NUMBER = 1e14
+_MEASURES = frozenset({"count", "rate", "age", "since", "mean"})
+_UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
+
+
+@dataclass(frozen=True)
+class WindowedCounters(MergeRule):
+    """Add counts and sums in sliding windows of event time.
+
+    outcomes: The number of counters in each window: one for views, and one for each label.
+    numbers: The names of the columns whose values are summed.
+    """
+
+    outcomes: int
+    windows_s: tuple[int, ...]
+    numbers: tuple[str, ...] = ()
+
+    name = "windowed counters"
+    is_idempotent = False
+
+    def __post_init__(self) -> None:
+        for window_s in self.windows_s:
+            if window_s < 10 or window_s % TICK_S:
+                raise SpecError(
+                    f"a window of statistics is {window_s} s; give an even number of seconds, 10 or more"
+                )
+
+    @property
+    def stored_as(self) -> str:
+        return f"{self.name} {json.dumps(asdict(self))}"
+
+    @classmethod
+    def from_stored(cls, stored: str) -> WindowedCounters | None:
+        """Return the rule that a store records as `stored`, or None if it is not a rule for counters."""
+        is_current = stored.startswith(cls.name)
+        found = json.loads(stored[len(cls.name) :]) if is_current else counter_settings(stored)
+        if found is None:
+            return None
+        return cls(found["outcomes"], tuple(found["windows_s"]), tuple(found["numbers"]))
+
+    @property
+    def width(self) -> int:
+        """The number of words in a row. Unlike `layout`, this loads no kernels."""
+        cells = 2 * len(self.windows_s) * (self.outcomes + PARTS * len(self.numbers))
+        return TIMES + self.outcomes + 2 + cells + ORDER_WORDS
+
+    @cached_property
+    def layout(self) -> TallyLayout:
+        """The word offsets within a row."""
+        from trilith.ps.kernels.tallies import tally_layout
+
+        return tally_layout(self.outcomes, len(self.windows_s), len(self.numbers), has_marks=True)
+
+    @cached_property
+    def panes(self) -> I64:
+        """The length of each window in ticks."""
+        return np.array(self.windows_s, np.int64) // TICK_S
+
+    def merge(self, rows: F32, updates: F32) -> F32:
+        from trilith.ps.kernels.tallies import add_tallies
+
+        add_tallies(
+            words_of(rows), words_of(np.ascontiguousarray(updates)), self.layout, self.panes
+        )
+        return rows
+
+    def last_seen_s(self, rows: F32, now_s: int) -> U32:
+        # The shard's clock follows the trained examples, and may lag the counted events.
+        last_s: U32 = rows.view(np.uint32)[:, LAST] * np.uint32(TICK_S)
+        return np.maximum(last_s, np.uint32(now_s))
+
+
+@dataclass(frozen=True, slots=True)
+class CounterValues:
+    """Decoded counters of n IDs at one event time.
+
+    outcomes: "views", then the label names.
+    first_s, last_s: Event times, int64[n] and int64[n, outcomes]; -1 means never.
+    counts, means: float64[n, windows, outcomes] and [n, windows, numbers]. An unknown mean is NaN.
+    """
+
+    windows_s: tuple[int, ...]
+    outcomes: tuple[str, ...]
+    numbers: tuple[str, ...]
+    first_s: I64
+    last_s: I64
+    counts: F64
+    means: F64
+
+    def in_words(self, row: int, now_s: int) -> str:
+        """Describe one ID's counts, means and age in a line."""
+        parts = []
+        for outcome, name in enumerate(self.outcomes):
+            each = (
+                f"{round(count):,} in {format_duration(window_s)}"
+                for count, window_s in zip(
+                    self.counts[row, :, outcome].tolist(), self.windows_s, strict=True
+                )
+            )
+            parts.append(f"{name} {', '.join(each)}")
+        for column, name in enumerate(self.numbers):
+            means = zip(self.means[row, :, column].tolist(), self.windows_s, strict=True)
+            known = [f"{mean:.4g} in {format_duration(s)}" for mean, s in means if mean == mean]
+            parts.append(f"mean {name} {', '.join(known) or 'not known'}")
+        first, last = int(self.first_s[row]), int(self.last_s[row, 0])
+        parts.append(f"first seen {_span(now_s - first)} ago, last {_span(now_s - last)} ago")
+        return "; ".join(parts)
+
+
+def parts_of(numbers: F64) -> U32:
+    """Encode numbers as a count of 1 and a fixed-point sum, uint32[..., PARTS]. NaN becomes zeros.
+
+    Magnitudes must not exceed LARGEST_NUMBER. Values are rounded to multiples of 2^-40.
+    """
+    given = ~np.isnan(numbers)
+    units = np.rint(np.abs(np.where(given, numbers, 0.0)) * 2.0**FRACTION_BITS)
+    half = 2 * PART_BITS
+    upper = np.floor(units * 2.0**-half)
+    low, high = (units - upper * 2.0**half).astype(np.int64), upper.astype(np.int64)
+    # Negative numbers are stored in two's complement.
+    below = numbers < 0
+    low, high = np.where(below, -low, low), np.where(below, -high, high)
+    high += low >> half
+    each = (
+        given.astype(np.int64),
+        np.zeros_like(low),
+        low,
+        low >> PART_BITS,
+        high,
+        high >> PART_BITS,
+    )
+    return np.stack([(part & ((1 << PART_BITS) - 1)).astype(np.uint32) for part in each], axis=-1)
+
+
+def decode_counters(
+    rule: WindowedCounters, rows: F32, features: Features | None, now_s: int
+) -> CounterValues:
+    """Decode rows as of an event time. The stored `features` provide the label names."""
+    n_outcomes, windows_s, numbers = rule.outcomes, rule.windows_s, rule.numbers
+    words = np.ascontiguousarray(rows, np.float32).view(np.uint32).astype(np.int64)
+    at = TIMES + n_outcomes + 2
+    pairs = n_outcomes + PARTS * len(numbers)
+    cells = words[:, at : rule.width - ORDER_WORDS].reshape(len(words), len(windows_s), pairs, 2)
+    last = words[:, LAST, np.newaxis]
+    panes = rule.panes
+    tick = np.maximum(now_s // TICK_S + 1, last)
+    behind = (tick - 1) // panes - (last - 1) // panes
+    left = 1.0 - (tick - 1) % panes / panes
+    # The weight of each of the two panes.
+    shares = np.stack(
+        [
+            np.where(behind == 0, 1.0, np.where(behind == 1, left, 0.0)),
+            np.where(behind == 0, left, 0.0),
+        ],
+        axis=-1,
+    )[:, :, np.newaxis]
+    counts = (cells[:, :, :n_outcomes] * shares).sum(axis=-1)
+    # Prefer the first time of the previous pane, if that pane has one.
+    first = np.where(words[:, FIRST + 1] > 0, words[:, FIRST + 1], words[:, FIRST])
+    times = words[:, TIMES : TIMES + n_outcomes]
+    return CounterValues(
+        windows_s,
+        _outcomes(features or (), n_outcomes),
+        numbers,
+        np.where(first > 0, (first - 1) * TICK_S, -1),
+        np.where(times > 0, (times - 1) * TICK_S, -1),
+        counts,
+        _means(cells[:, :, n_outcomes:], shares),
+    )
+
+
+def _means(cells: I64, shares: F64) -> F64:
+    """Compute means from encoded counts and sums, int64[n, windows, PARTS * numbers, 2]."""
+    parts = cells.reshape(*cells.shape[:2], -1, PARTS, 2)
+    sizes = 2.0 ** (PART_BITS * np.arange(PARTS))[:, np.newaxis]
+    counts = (parts[..., :COUNT_PARTS, :] * sizes[:COUNT_PARTS]).sum(axis=-2)
+    sums, most = parts[..., COUNT_PARTS:, :], (1 << PART_BITS) - 1
+    below = sums[..., -1:, :] > most // 2
+    units = (np.where(below, most - sums, sums) * sizes[: PARTS - COUNT_PARTS]).sum(axis=-2)
+    units = np.where(below[..., 0, :], -1.0 - units, units)
+    total, n = (units * shares).sum(axis=-1), (counts * shares).sum(axis=-1)
+    return np.where(n > 0, total * 2.0**-FRACTION_BITS / np.where(n > 0, n, 1.0), np.nan)
+
+
+def _outcomes(features: Features, count: int) -> tuple[str, ...]:
+    """Recover the outcome names from input names such as "item click rate 1h rank"."""
+    found = ["views"]
+    for one in features:
+        if one.kind != "statistic":
+            continue
+        *ids, last = dict(one.settings).get("ids", "").split(", ")
+        is_after = last == "after"
+        of = " > ".join(ids) if is_after else " & ".join([*ids, last])
+        words = one.name.removeprefix(of).split(" ")
+        measure = next((at for at, word in enumerate(words) if word in _MEASURES), 0)
+        if words[measure] == "mean":
+            continue
+        outcome = " ".join(words[:measure]).strip()
+        if outcome not in ("", "view", *found):
+            found.append(outcome)
+    labels = (f"label {number}" for number in range(len(found), count))
+    return tuple([*found, *labels][:count])
+
+
+def _span(seconds: int) -> str:
+    """Format a duration in its largest unit."""
+    whole = max(seconds, 0)
+    size, unit = next(((size, unit) for size, unit in _UNITS if whole >= size), _UNITS[-1])
+    return f"{whole // size} {unit}"

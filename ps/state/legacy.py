@@ -1,0 +1,38 @@
+"""Read the state tables of releases up to 499ec90. New kinds of state need no entry here.
+
+Those releases stored no event orders (ps.event_order), and described counters in a sentence.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from trilith.ps.event_order import ENTRY, ORDER_WORDS
+
+_COUNTERS = re.compile(r"tally of (\d+) over ([\d, ]+) s(?: with sums of (.*))?")
+# Rows of these tables have one event order for each entry, or one for the whole row.
+_ORDER_PER_ENTRY = ("@histories", "@attributes")
+_ORDER_PER_ROW = ("@statistics", "@vectors")
+
+
+def counter_settings(stored: str) -> dict[str, Any] | None:
+    """Parse a released description of counters. Return None for any other string."""
+    if (found := _COUNTERS.match(stored)) is None:
+        return None
+    windows_s, numbers = json.loads(f"[{found[2]}]"), json.loads(found[3] or "[]")
+    return {"outcomes": int(found[1]), "windows_s": windows_s, "numbers": numbers}
+
+
+def ordered_width(table: str, width: int) -> int:
+    """Return the width of a released table's rows after event orders are appended."""
+    orders = width // ENTRY if table in _ORDER_PER_ENTRY else int(table in _ORDER_PER_ROW)
+    return width + ORDER_WORDS * orders
+
+
+def unordered_width(table: str, width: int) -> int:
+    """Return the width that a table's rows had in those releases; the inverse of ordered_width()."""
+    if table in _ORDER_PER_ENTRY:
+        return width // (ENTRY + ORDER_WORDS) * ENTRY
+    return width - ORDER_WORDS * (table in _ORDER_PER_ROW)

@@ -1,0 +1,95 @@
+"""Create state tables, and apply updates to the state tables of one shard."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.ps.merge_rules import AttachToEmbedding, MergeRule, Overwrite
+from trilith.ps.table.spec import SlotPolicy, TableSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import U64, Bool
+    from trilith.ps.block.block import TableDelta
+    from trilith.ps.messages import StateUpdate
+    from trilith.ps.table.table import Table
+
+_SLOT_BITS = np.uint64(48)
+
+
+def state_table(
+    name: str, width: int, rule: MergeRule, ttl_s: Mapping[int, int | None]
+) -> TableSpec:
+    """Return the spec of a state table. `ttl_s` has the TTL of each slot, or None for no expiry."""
+    slots = tuple(SlotPolicy(slot, ttl) for slot, ttl in sorted(ttl_s.items()))
+    return TableSpec(name, width, rule, slots=slots)
+
+
+class StateTables:
+    """Applies state updates to a shard's tables, and keeps attached rows in step with their embeddings."""
+
+    def __init__(self, tables: Mapping[str, Table]) -> None:
+        self._tables = tables
+        self._attached = {
+            name: one
+            for name, one in tables.items()
+            if isinstance(one.spec.rule, AttachToEmbedding)
+        }
+        slots = {policy.slot for one in self._attached.values() for policy in one.spec.slots}
+        self._embeddings = {
+            name: [np.uint64(policy.slot) for policy in one.spec.slots if policy.slot in slots]
+            for name, one in sorted(tables.items())
+            if not one.spec.is_state
+        }
+
+    def apply(self, updates: Mapping[str, StateUpdate], now_s: int) -> None:
+        """Merge checked updates into their tables. Call this after applying the push's gradients."""
+        for name, (fids, rows) in updates.items():
+            table = self._tables[name]
+            rule = table.spec.rule
+            assert isinstance(rule, MergeRule)  # noqa: S101  # Table.check_update()
+            if name in self._attached:
+                expiring = [one.slot for one in table.spec.slots if one.ttl_s is not None]
+                due = self._has_embedding(fids)
+                due[due] = ~table.contains(fids[due]) | np.isin(fids[due] >> _SLOT_BITS, expiring)
+                fids, rows = fids[due], rows[due]
+            if fids.size:
+                if not isinstance(rule, Overwrite):
+                    rows = rule.merge(table.pull(fids), rows)
+                no_state = np.empty((fids.size, 0), np.float32)
+                table.upsert(fids, rows, no_state, rule.last_seen_s(rows, now_s))
+
+    def remove_orphans(self) -> None:
+        """Remove the attached rows of embeddings that were removed in this epoch."""
+        for name, slots in self._embeddings.items():
+            if slots and (gone := self._tables[name].removed_fids()).size:
+                gone = np.unique(gone[~self._has_embedding(gone)])
+                for table in self._attached.values():
+                    table.remove(gone)
+
+    def without_orphans(self, tables: Mapping[str, TableDelta]) -> dict[str, TableDelta]:
+        """Return exported tables without the attached rows of expired embeddings, for a digest.
+
+        Empty attached tables after the first are left out, because older stores do not have them.
+        """
+        found = dict(tables)
+        for at, name in enumerate(self._attached):
+            rows = found.pop(name)
+            alive = self._has_embedding(rows.fids)
+            columns = ("fids", "last_seen_s", "weights", "state")
+            kept: dict[str, Any] = {column: getattr(rows, column)[alive] for column in columns}
+            if at == 0 or alive.any():
+                found[name] = replace(rows, **kept)
+        return found
+
+    def _has_embedding(self, fids: U64) -> Bool:
+        found, own_slots = np.zeros(fids.size, np.bool_), fids >> _SLOT_BITS
+        for name, slots in self._embeddings.items():
+            for slot in slots:
+                if (own := own_slots == slot).any():
+                    found[own] = self._tables[name].contains(fids[own])
+        return found

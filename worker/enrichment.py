@@ -1,0 +1,165 @@
+"""Drop duplicate events from each training batch, enrich it, and attach its state updates (ADR 0085)."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.assemble import concatenated, select
+from trilith.model.batch import Batch
+from trilith.model.features.enricher import Enrichment, Examples
+from trilith.model.features.rows import Rows
+from trilith.model.lookup import LookupBuilder
+from trilith.ps.client import RoutingClient
+from trilith.ps.messages import StateUpdate
+from trilith.worker.learners import ForwardingLearner, Ready
+from trilith.worker.step import BatchState
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.model.features import FeatureLayout
+    from trilith.model.features.enricher import Enricher
+    from trilith.ps.merge_rules import MergeRule
+    from trilith.worker.learners import Learner, Outcome
+    from trilith.worker.stream.preparation import Prepared, Seen
+
+
+class _InFlight(NamedTuple):
+    """Rows that the shards may not have yet. They are merged by `rule`, or replace the pulled rows."""
+
+    table: str
+    update: StateUpdate
+    order: I64
+    rule: MergeRule | None = None
+
+
+class EnrichingLearner(ForwardingLearner):
+    """A Learner that prepares batches in stream order for another one.
+
+    Reads include the updates of this worker's unacknowledged batches, so pipelining changes no value.
+    """
+
+    def __init__(
+        self,
+        learner: Learner,
+        client: RoutingClient,
+        layout: FeatureLayout,
+        enrichers: Sequence[Enricher],
+    ) -> None:
+        super().__init__(learner)
+        # A client is not thread-safe, and the inner learner may have a second thread.
+        self._client = RoutingClient(client.shards)
+        self._enrichers, self._enrichment = enrichers, Enrichment(enrichers)
+        self._changes_ids = any(one.id_columns for one in enrichers)
+        self._lookups = LookupBuilder(layout.tables)
+        self._in_flight: deque[list[_InFlight]] = deque()
+
+    def offer(self, ready: Ready) -> None:
+        """Prepare a batch and pass it on. Raises the errors of a pull."""
+        prepared, keys, are_stale = ready.prepared, ready.prepared.keys, self._changes_ids
+        # Duplicates decide which rows the enrichers need, so they are read first.
+        if (
+            keys is not None
+            and len(keys.fids)
+            and (found := keys.duplicates(self._pull)) is not None
+        ):
+            prepared, are_stale = _without(prepared, keys.places[found]), True
+            keys = keys.chosen(np.flatnonzero(~found))
+        updates = {} if keys is None else keys.updates()
+        in_flight = [_InFlight(table, one, np.argsort(one.fids)) for table, one in updates.items()]
+        state = BatchState(updates)
+        if self._enrichers:
+            batch, seen = prepared.batch, prepared.seen
+            if seen is not None and seen.batch.size:
+                examples, event_ts_us = self._enrich(seen, updates, in_flight)
+                batch = _trained_part(batch, examples, seen.learned)
+                state = BatchState(updates, event_ts_us, survives_drop=True)
+            records = Rows(prepared.records.columns, batch.event_ts_us)
+            for one in self._enrichers:
+                batch = one.as_served(batch, records)
+            prepared = replace(prepared, batch=batch, seen=None)
+        lookups, flat = ready.lookups, ready.flat
+        if are_stale:
+            lookups, flat = self._lookups.build(prepared.batch) if self.needs_lookups else {}, None
+        self._in_flight.append(in_flight)
+        self._learner.offer(Ready(prepared, lookups, state, flat))
+
+    def collect(self) -> Sequence[Outcome]:
+        outcomes = self._learner.collect()
+        for _ in outcomes:
+            self._in_flight.popleft()
+        return outcomes
+
+    def _enrich(
+        self, seen: Seen, updates: dict[str, StateUpdate], in_flight: list[_InFlight]
+    ) -> tuple[Examples, int]:
+        """Run the enrichers, adding to `updates` and `in_flight`. Also return the newest counted time."""
+        examples = Examples.for_training(
+            seen.batch,
+            seen.groups,
+            lookups=self._lookups,
+            views=seen.views,
+            numbers=seen.numbers,
+            needs_inputs=seen.learned is None or bool((seen.learned >= 0).any()),
+        )
+        results = self._enrichment.run(examples, self._pull)
+        for one, found in results:
+            used = found.updates[:, 0].view(np.uint32)
+            some = np.flatnonzero(used | found.rows[:, 0].view(np.uint32) if one.expires else used)
+            update = updates[one.table] = StateUpdate(found.fids[some], found.updates[some])
+            # A shard may already have an update in flight. Only an idempotent rule can merge it again.
+            rule = one.rule if one.rule.is_idempotent else None
+            later = update if rule else StateUpdate(found.fids, found.rows)
+            in_flight.append(_InFlight(one.table, later, np.argsort(later.fids), rule))
+        return examples, max(found.event_ts_us for _, found in results)
+
+    def _pull(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
+        """Pull rows as they will be once all offered batches are applied."""
+        pulled = self._client.pull(wanted)
+        for table, later, order, rule in (one for batch in self._in_flight for one in batch):
+            if table in wanted and len(order):
+                at = np.searchsorted(later.fids, wanted[table], sorter=order)
+                at = order[np.minimum(at, len(order) - 1)]
+                found, rows = later.fids[at] == wanted[table], pulled[table]
+                new = later.rows[at[found]]
+                rows[found] = new if rule is None else rule.merge(rows[found], new)
+        return pulled
+
+
+def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
+    """Copy enriched values into the batch that is trained on. `rows` is Seen.learned."""
+    if rows is None:
+        return replace(batch, columns=examples.columns, dense=examples.dense)
+    source = examples.batch
+    changed = {n: one for n, one in examples.columns.items() if one is not source.columns[n]}
+    filled = Batch(source.size, changed, examples.dense, source.event_ts_us)
+    if (rows < 0).any():
+        # An example that was counted earlier gets no current state, which includes its own label.
+        rows = np.where(rows < 0, source.size + np.arange(batch.size), rows)
+        own = Batch(batch.size, batch.columns, batch.dense, batch.event_ts_us)
+        filled = concatenated([filled, own])
+    filled = select(filled, rows)
+    return replace(batch, columns={**batch.columns, **filled.columns}, dense=filled.dense)
+
+
+def _without(prepared: Prepared, places: I64) -> Prepared:
+    """Remove the examples of the records at some places. Replayed examples stay."""
+    records, batch = prepared.records, prepared.batch
+    rows = np.flatnonzero(~np.isin(records.places, places))
+    kept = select(batch, np.append(rows, np.arange(batch.size - prepared.replayed, batch.size)))
+    if batch.names is not None and kept.size:
+        fids = np.concatenate([column.fids for column in kept.columns.values()])
+        kept = replace(kept, names=batch.names.among(fids))
+    return replace(
+        prepared,
+        records=records.only(rows),
+        batch=kept,
+        lookups=None,
+        repeated=len(places),
+        seen=None if prepared.seen is None else prepared.seen.without(places, rows),
+    )
