@@ -1,4 +1,4 @@
-"""Compiling before it matters: every kernel a plan will use runs once on a few made-up rows."""
+"""Compile the kernels that a plan needs before the job starts, by running them on synthetic rows."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.learners import Learner
 
-# What a process of a job does. Where there is only one: everything, or all but answering requests.
+# A process's role. A single-process job has the role "everything", or "training" if it does not serve.
 Duty = Literal["everything", "training", "shard", "worker", "replica"]
 
 _ROWS = 8
@@ -65,10 +65,10 @@ _MEMORY_BYTES = 1 << 20
 def warm_up(
     plan: Plan, on_step: Callable[[str], None] | None = None, duty: Duty = "everything"
 ) -> None:
-    """Compile what the plan will call in a process of this duty, or load it from the cache.
+    """Compile the kernels that a process in this role needs, or load them from the cache.
 
-    on_step: told what comes next, for a progress line; the first run on a machine takes up to a
-    minute, later ones a second.
+    `on_step` receives progress messages. The first run on a machine takes up to a minute, later runs a
+    second.
     """
     say = on_step or (lambda _: None)
     plan = _without_encoders(plan)
@@ -126,7 +126,7 @@ def _without_encoders(plan: Plan) -> Plan:
 
 
 def _warm_up_metrics(spec: MetricsSpec) -> None:
-    """Compile what the order within impressions takes."""
+    """Compile the kernels of the ranking metrics."""
     if spec.impressions:
         one = ProgressiveMetrics(replace(spec, heads=(), group_by=(), impression_column=None))
         half = np.full(2, 0.5, np.float32)
@@ -136,7 +136,7 @@ def _warm_up_metrics(spec: MetricsSpec) -> None:
 
 
 def warm_up_reading(plan: Plan) -> None:
-    """Compile what a process calls that prepares batches for others to learn from."""
+    """Compile the kernels of a process that only prepares batches for other processes."""
     layout = plan.examples.features.layout
     LookupBuilder(layout.tables).build(_made_up(layout, 0))
     _extract_first_rows(plan)
@@ -156,8 +156,8 @@ def _warm_up_sync(shards: Sequence[Shard], *, replicas: bool) -> None:
 
 
 def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
-    """Answer from a replica that knows nothing. The one of the job tries itself out when it has its first weights, and takes
-    in no others until it is through.
+    """Predict from an empty replica. The real replica applies no updates during its own warm-up, so that must
+    be fast.
     """
     clock, config = ManualClock(0), plan.serve
     replica = replica_of(specs, clock, make_model=plan.make_model)
@@ -169,7 +169,7 @@ def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
 
 
 def _warm_up_joiner() -> None:
-    """Join an impression and its click: the compiler would take the processor from the servers beside it."""
+    """Join an impression and its click now, because compiling later would take CPU from the servers."""
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", window_us=1),)))
     shown: dict[str, Any] = {REQUEST: ["warm-up"], ITEM: ["1"], TIME: [0]}
     impressions = pa.RecordBatch.from_pydict(shown)
@@ -178,25 +178,25 @@ def _warm_up_joiner() -> None:
 
 
 def _extract_first_rows(plan: Plan) -> None:
-    """Make features of the first rows of the source, where reading them is no work."""
+    """Extract features from the source's first rows, if reading them is cheap."""
     if isinstance(getattr(plan.source, "reader", None), OrderedReader):
-        return  # it would read and sort everything to know them
+        return  # this reader would first read and sort everything
     try:
         columns = next(iter(plan.source.read(plan.source.partitions()[0], 0))).columns
         if plan.examples.explode is not None:
             columns = plan.examples.explode.explode(columns.slice(0, _ROWS)).columns
         plan.examples.assemble(columns, np.zeros(columns.num_rows, np.int64))
     except (StopIteration, IndexError, SourceError, FeatureError):
-        return  # the run itself will say what is wrong
+        return  # the run itself reports the error
 
 
 def warm_up_learner(
     learner: Learner, layout: FeatureLayout, heads: int = 0, counted_numbers: int = 0
 ) -> None:
-    """Let a learner learn from a few made-up examples; it is spoilt for real ones.
+    """Train a learner on a few synthetic examples. Discard the learner afterward.
 
-    The first batch makes rows, the second finds them. heads: labels of a model of several. counted_numbers: columns whose means are
-    taken.
+    The first batch creates rows and the second finds them. `heads` is the label count of a multi-task model,
+    and `counted_numbers` the number of columns whose means are tracked.
     """
     lookups = LookupBuilder(layout.tables)
     for step in range(2):
@@ -210,7 +210,7 @@ def warm_up_learner(
 
 
 def _no_records() -> MicroBatch:
-    """The records that a made-up batch did not come from."""
+    """Return the empty source records of a synthetic batch."""
     nothing = np.empty(0, dtype=np.int64)
     empty = pa.RecordBatch.from_pylist([], schema=pa.schema([]))
     return MicroBatch(0, 0, ("warm-up",), (0,), None, nothing, empty, nothing)
@@ -235,7 +235,7 @@ def _made_up(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
 
 
 def _warm_up_store(spec: ShardSpec, blocks: Sequence[Block]) -> None:
-    """Save, merge, compact and restore the first blocks of one made-up shard (number 0)."""
+    """Save, merge, compact and restore the first blocks of a synthetic shard 0."""
     merge_blocks(blocks)
     with TemporaryDirectory(prefix="trilith-") as folder:
         location = open_location(folder)

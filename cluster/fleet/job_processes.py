@@ -1,4 +1,4 @@
-"""The worker and the replica of a job, made from its plan: the same on either fleet."""
+"""Create a job's workers and replicas from its plan, for either fleet."""
 
 from __future__ import annotations
 
@@ -56,8 +56,9 @@ def make_worker(
     on_batch: BatchObserver | None = None,
     open_stream: OpenStream | None = None,
 ) -> WorkerLoop:
-    """Worker `number` of so many. plan.source: opened. on_batch: sees every batch it learned from.
-    open_stream: instead of the plan's own (job.stream).
+    """Create worker `number` of `workers`. `plan.source` must be open.
+
+    `on_batch` observes every trained batch, and `open_stream` overrides the plan's stream.
     """
     train, unread = plan.train, Unread(plan.source)
     return WorkerLoop(
@@ -71,7 +72,7 @@ def make_worker(
             passes=train.passes,
             beat_s=beat_s(workers),
             max_unusable=train.max_unusable,
-            # Where nobody is served, there is nobody to guard.
+            # The guard is needed only if there are replicas.
             guard=plan.guard if plan.serve.replicas else None,
             lateness_us=None if train.lateness_s is None else round(train.lateness_s * 1e6),
             learns_once=train.unique is not None,
@@ -110,12 +111,12 @@ def make_replica(
     events_at: str | None = None,
     config: ServingConfig | None = None,
 ) -> ReplicaProcess:
-    """Replica `number`, not started. store: where bases come from first; None: from the leaders. access: what the
-    job's processes show each other; needed where replicas hold parts.
+    """Create replica `number` without starting it. See ReplicaProcess for `any_port`.
 
-    checkpoints: where they come from while publishing is held; None: there is no store. any_port: see
-    ReplicaProcess. impressions: appends to the stream of impressions, if the job has one. events_at: see with_events.
-    config: of its server, in place of the plan's.
+    store: The preferred source of base snapshots. If None, they come from the leaders.
+    checkpoints: The source of base snapshots while publishing is held.
+    access: The job's internal credentials, which are needed for sharded serving.
+    impressions: Appends to the impressions stream. config: Overrides the plan's server settings.
     """
     settings, parts = plan.serve.impressions, plan.serve.parts
     return ReplicaProcess(
@@ -145,7 +146,7 @@ def make_replica(
 
 
 def stop_together(replicas: Sequence[ReplicaProcess], notice_s: float = 0.0) -> None:
-    """End replicas of this process, within their grace. notice_s: how long they go on answering, and say that they are not ready."""
+    """Stop this process's replicas gracefully. They first keep serving for `notice_s`, reporting not ready."""
     for replica in replicas:
         replica.withdraw()
     if any(replica.replica.ready for replica in replicas):
@@ -158,8 +159,9 @@ def stop_together(replicas: Sequence[ReplicaProcess], notice_s: float = 0.0) -> 
 
 
 def with_events(config: ServingConfig, plan: Plan, events_at: str | None = None) -> ServingConfig:
-    """The settings of a server whose port of HTTP takes the job's events too. events_at: host:port of the events service; None: where
-    the folder of the streams says.
+    """Return server settings whose HTTP port also accepts the job's events.
+
+    `events_at` is the events service's host:port. If None, it is looked up in the streams' folder.
     """
     if config.http_port is None:
         return config
@@ -175,7 +177,7 @@ def _events(
 
 
 def _own_file(file: Path | None, number: int, workers: int) -> Path | None:
-    """A worker's own quarantine file: quarantine-3.jsonl for quarantine.jsonl, where it is not alone."""
+    """Return a worker's quarantine file, such as quarantine-3.jsonl if there are several workers."""
     if file is None or workers == 1:
         return file
     return file.with_stem(f"{file.stem}-{number}")

@@ -1,4 +1,4 @@
-"""A job under its coordinator, on either fleet: what it tells of itself, and where operators reach it."""
+"""A running job on either fleet: its progress, status page and admin service."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ if TYPE_CHECKING:
     from trilith.ps.status import ShardStatus, TableStatus
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
-# A leader that hangs is not waited for: what it said last counts.
+# If a leader does not respond within this time, its previous table statistics are used.
 _TABLES_S = 1.0
 # Comparing the model with the baseline takes milliseconds, and the result changes slowly.
 _COMPARE_S = 5.0
 
 
 class RunningJob:
-    """Safe to use from several threads, once made. target: the job as operators see it."""
+    """The progress reporting and operator services of a job. `target` executes admin commands. Thread-safe."""
 
     def __init__(
         self,
@@ -56,8 +56,8 @@ class RunningJob:
         *,
         is_replaced: bool = False,
     ) -> None:
-        """incidents: what people were told of the job. joining: how its joiner stands, if it has one. is_replaced: see
-        JobSnapshot.
+        """`incidents` is the job's message log, and `joining` returns its joiner's status. See JobSnapshot
+        for `is_replaced`.
         """
         self.coordinator = coordinator
         plan = coordinator.plan
@@ -83,16 +83,16 @@ class RunningJob:
 
     @property
     def admin_address(self) -> str | None:
-        """host:port of the admin service; None before it listens, and where the job has none."""
+        """The admin service's host:port, or None if it is not listening."""
         return None if self._admin is None else self._admin.address
 
     @property
     def page_url(self) -> str | None:
-        """Of the status page; None before it listens, and where the job has none."""
+        """The status page's URL, or None if it is not listening."""
         return None if self._page is None else self._page.url
 
     def start_admin(self) -> None:
-        """Let operators in, where the job has an admin service or a status page. Raises AdminStartError, RunError."""
+        """Start the admin service and the status page, if configured. Raises AdminStartError, RunError."""
         plan = self.coordinator.plan
         if plan.status_page is not None and self._page is None:
             from trilith.cluster.status_page.server import StatusPage
@@ -107,7 +107,7 @@ class RunningJob:
         self.coordinator.job.store.announce(admin.address)
 
     def stop_admin(self) -> None:
-        """Let nobody in any more; what was asked is answered. Again: no effect."""
+        """Stop the status page and the admin service, completing requests in flight. Idempotent."""
         page, self._page = self._page, None
         if page is not None:
             page.close()
@@ -116,13 +116,13 @@ class RunningJob:
             admin.stop()
 
     def begin(self) -> None:
-        """It learns from now on: time counts from here."""
+        """Mark the start of training: restart the elapsed time and start the guard."""
         self._began_s = self.coordinator.job.clock.monotonic_s()
         if self._guard is not None:
             threading.Thread(target=self._guard.run, name="guard", daemon=True).start()
 
     def look(self) -> None:
-        """Ask the leaders for their tables; of one that is being replaced, what it said last counts."""
+        """Fetch the leaders' table statistics. An unavailable shard keeps its previous values."""
         job = self.coordinator.job
         leaders = job.leaders.all()
         if not job.lifecycle.stopped.is_set():
@@ -140,7 +140,7 @@ class RunningJob:
                 self._tables[shard] = led.seat.port.tables()
 
     def snapshot(self) -> JobSnapshot:
-        """All that its processes said last."""
+        """Return the latest reports of all processes."""
         self.look()
         return self._snapshot(self.target.status())
 
@@ -152,7 +152,7 @@ class RunningJob:
         stream = job.members.recently_merged()
         live = job.ownership.live()
         absent, joining = useless(job), self._joining()
-        # How much luck there is in a window is asked only where it would be called wrong: it takes milliseconds.
+        # Decoding the window takes milliseconds, so check its noise only if it looks miscalibrated.
         is_off = abs((status.metrics.get("window_calibration") or 1.0) - 1.0) > MISCALIBRATED
         window = metrics_of(stream, plan.train.metrics).latest_window() if is_off else None
         return JobSnapshot(
@@ -193,21 +193,21 @@ class RunningJob:
         now_s, (due_s, found) = job.clock.monotonic_s(), self._compared
         if plan.train.predicts and (final is not None or now_s >= due_s):
             metrics = final or metrics_of(job.members.recently_merged(), plan.train.metrics)
-            # Only the fleet in one process stops at checkpoints.
+            # Only the single-process fleet pauses at checkpoints.
             is_local = job.fleet.stops_at_checkpoints
             found = underperformance(metrics, WorkerSkew.of(shards), plan, in_one_process=is_local)
             self._compared = now_s + _COMPARE_S, found
         return found
 
     def metrics(self) -> ProgressiveMetrics:
-        """Progressive validation of everything learned so far, as far as workers have reported it."""
+        """Return the progressive validation metrics that the workers have reported so far."""
         job = self.coordinator.job
         return metrics_of(job.members.merged(), job.plan.train.metrics)
 
     def progress(
         self, shards: Sequence[ShardStatus] | None = None, *, ended: bool, stopped: bool = False
     ) -> RunProgress:
-        """The job as its processes reported it last. shards: as of now, if they were asked."""
+        """Return the progress from the latest reports. `shards` may supply fresher shard statuses."""
         job = self.coordinator.job
         state = "finished" if ended else "stopped" if stopped else self.target.state()
         shards = shard_statuses(self.coordinator) if shards is None else shards
@@ -266,9 +266,7 @@ class RunningJob:
         )
 
     def result(self, *, ended: bool) -> RunProgress:
-        """What the job came to, from the shards themselves: once nothing is learned any more. Of one that is lost by then,
-        what it said last counts.
-        """
+        """Return the final progress after training has ended, querying each shard that is still reachable."""
         self.look()
         known = {one.shard: one for one in shard_statuses(self.coordinator)}
         for shard, led in self.coordinator.job.leaders.all().items():
@@ -279,7 +277,7 @@ class RunningJob:
         return self.progress([*known.values()], ended=ended, stopped=not ended)
 
     def digest(self) -> str:
-        """A hash of the state of all shards: equal digests, equal models, bit for bit."""
+        """Return a hash of all shards' state. Equal digests mean bit-identical models."""
         digest = xxhash.xxh3_128()
         for _, led in sorted(self.coordinator.job.leaders.all().items()):
             digest.update(led.seat.port.digest().encode())
