@@ -1,4 +1,4 @@
-"""The routing client: N shards, wherever they live, behind the face of one."""
+"""A client that routes pulls and pushes to several shards behind the interface of a single shard."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class _Route:
-    """A batch's fids by owner: shard s has fids[starts[s]:starts[s + 1]], fids == asked[order]."""
+    """Fids grouped by shard: shard s owns fids[starts[s]:starts[s + 1]], and fids == requested[order]."""
 
     fids: U64
     order: I64
@@ -42,7 +42,7 @@ class _Route:
 
 @dataclass(frozen=True, slots=True)
 class _PullOfAll:
-    """A pull of every shard, under way: the rows of each go where they were asked for."""
+    """An in-flight pull from several shards. result() restores the requested order of the rows."""
 
     routes: Mapping[str, _Route]
     parts: Sequence[tuple[int, Pending[Pulled]]]
@@ -65,7 +65,7 @@ class _PullOfAll:
 
 @dataclass(frozen=True, slots=True)
 class _PushToAll:
-    """A push to every shard, under way."""
+    """An in-flight push to all shards."""
 
     parts: Sequence[Pending[PushReceipt]]
 
@@ -79,10 +79,10 @@ class _PushToAll:
 
 
 class RoutingClient:
-    """A ShardHandle of the whole model: its shards as if they were one.
+    """A ShardHandle for the whole model, built from one handle per shard, in shard order.
 
-    All shards are asked before any is waited for. Not safe for concurrent use, but what one thread
-    has begun another may collect. shards: handles by shard number.
+    Requests go out to all shards before any response is awaited. The client is not thread-safe, but one
+    thread may collect the result of a request that another thread began.
     """
 
     def __init__(self, shards: Sequence[ShardHandle]) -> None:
@@ -93,24 +93,23 @@ class RoutingClient:
         self._sliced: frozenset[str] | None = None
 
     def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
-        """No side effect, so it may be repeated."""
+        """Return the rows for the feature IDs of each table. Has no side effects, so it is safe to retry."""
         return dict(self.begin_pull(fids, dense=False).result().rows)
 
     def pull_dense(self) -> dict[str, F32]:
         return dict(self.begin_pull({}, dense=True).result().dense)
 
     def push(self, push: Push) -> PushReceipt:
-        """Send one batch's gradients to their owners, and its positions to every shard.
+        """Send a batch's gradients to the shards that own them, and its positions to every shard.
 
-        Gradients are checked before anybody is sent any, so a batch that must be dropped is dropped
-        whole. Where a call fails half-way, repeat it: shards that had applied it ignore it. applied is
-        True where any shard applied it. Raises ShapeError, NonFiniteGradientError, and what the shards
-        raise.
+        Gradients are validated before any are sent, so an invalid batch is dropped entirely. A failed call is
+        safe to retry, because shards ignore a push that they have applied. `applied` is True if any shard
+        applied the push. Raises ShapeError, NonFiniteGradientError, or a shard's error.
         """
         return self.begin_push(push).result()
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pending[Pulled]:
-        """One call to every shard that has any of it."""
+        """Start a pull, with one request to each shard that holds any of the requested data."""
         if len(self.shards) == 1:
             return self.shards[0].begin_pull(fids, dense=dense)
         routes = {table: self._route(wanted) for table, wanted in fids.items()}
@@ -119,7 +118,7 @@ class RoutingClient:
             part = {
                 table: route.fids[route.of(number)]
                 for table, route in routes.items()
-                # No fids at all: the first shard is asked, to learn the table's width.
+                # With no fids, query the first shard to get the table's width.
                 if route.has(number) or (number == 0 and len(route.fids) == 0)
             }
             if part or dense:
@@ -127,7 +126,7 @@ class RoutingClient:
         return _PullOfAll(routes, parts, self._joined)
 
     def begin_push(self, push: Push) -> Pending[PushReceipt]:
-        """A caller who sends on after one was refused drops them all."""
+        """Start a push. If it is rejected, the caller must also discard any pushes that it sent later."""
         if len(self.shards) == 1:
             return self.shards[0].begin_push(push)
         for table, gradients in push.rows.items():
@@ -139,7 +138,7 @@ class RoutingClient:
         of_batch = push.spans, push.event_ts_us, push.ingest_us, push.generation
         return _PushToAll(
             [
-                # Not dataclasses.replace(), which takes several times as long: there are thousands a second.
+                # dataclasses.replace() is several times slower, and this runs thousands of times per second.
                 shard.begin_push(
                     Push(*of_batch, rows[at], dense[at], _origin_at(push.origin, at), state[at])
                 )
@@ -148,7 +147,7 @@ class RoutingClient:
         )
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """It may be repeated."""
+        """Record the generation of each partition's owner on every shard. Safe to retry."""
         for shard in self.shards:
             shard.fence(owners)
 
@@ -157,13 +156,13 @@ class RoutingClient:
             shard.close()
 
     def positions(self) -> Positions:
-        """Per partition, where its worker resumes: the oldest position of any shard."""
+        """Return the offset at which each partition resumes, which is its lowest offset on any shard."""
         return oldest(self.all_positions())
 
     def all_positions(self) -> tuple[Positions, ...]:
-        """Where each shard stands, in the order of the shards; a partition that one lacks counts as 0.
+        """Return the stream positions of every shard, in shard order. A missing partition has offset 0.
 
-        A resuming worker starts at the oldest, and no batch of it straddles where any shard stands.
+        A resuming worker starts at the lowest offset, and none of its batches may cross a shard's position.
         """
         reached = [shard.positions() for shard in self.shards]
         partitions = sorted({partition for positions in reached for partition in positions})
@@ -197,7 +196,7 @@ class RoutingClient:
 
     def _route(self, fids: U64) -> _Route:
         if fids.dtype != np.uint64 or fids.ndim != 1:
-            raise ShapeError(f"fids are {fids.dtype}{list(fids.shape)}; give uint64[n]")
+            raise ShapeError(f"feature IDs must be uint64[n], not {fids.dtype}{list(fids.shape)}")
         order = np.empty(len(fids), dtype=np.int64)
         grouped = np.empty(len(fids), dtype=np.uint64)
         starts = np.zeros(len(self.shards) + 2, dtype=np.int64)
@@ -237,7 +236,7 @@ def _origin_at(origin: Origin | None, shard: int) -> Origin | None:
 
 
 def _collected(parts: Sequence[Pending[T]]) -> list[T]:
-    """All results, in order; where any call failed, the first error, once none is under way."""
+    """Wait for all requests, then return their results in order or raise the first error."""
     results = []
     first: PsError | None = None
     for part in parts:
@@ -251,12 +250,12 @@ def _collected(parts: Sequence[Pending[T]]) -> list[T]:
 
 
 def _check_rows(table: str, gradients: RowGradients) -> None:
-    """What routing relies on; the shards check the rest. Raises ShapeError, NonFiniteGradientError."""
+    """Check the shapes that routing needs and that gradients are finite. The shards check the rest."""
     n = gradients.fids.shape[0]
     if gradients.grads.shape[:1] != (n,) or gradients.counts.shape != (n,):
         raise ShapeError(
-            f"table {table!r}: fids {list(gradients.fids.shape)}, grads "
-            f"{list(gradients.grads.shape)} and counts {list(gradients.counts.shape)} do not belong "
-            "together; give uint64[n], float32[n, width], uint32[n]"
+            f"table {table!r}: the shapes of fids {list(gradients.fids.shape)}, grads "
+            f"{list(gradients.grads.shape)} and counts {list(gradients.counts.shape)} do not match; "
+            "pass uint64[n], float32[n, width] and uint32[n]"
         )
     check_gradient(f"table {table!r}", gradients.grads)

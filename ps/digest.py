@@ -1,4 +1,4 @@
-"""A hash of a shard's state, whatever its layout in memory."""
+"""A hash of a shard's state that does not depend on its memory layout."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 
 def digest_of(base: Block) -> str:
-    """Hex digits for rows, filters, dense variables, positions and event clock of a base block.
+    """Return a hex digest of a base block's rows, filters, dense variables, positions and event clock.
 
-    Neither the order of the rows, nor epochs, generations and tallies count; of positions their sum
-    does: the same records in the same order are one stream, in one file or in twenty.
+    Row order, epochs, generations and counters are ignored. Only the sum of the positions is hashed, so the
+    same records in the same order give the same digest, however they are split into files.
     """
     digest = xxhash.xxh3_128()
     for name, rows in sorted(base.tables.items()):

@@ -1,7 +1,7 @@
-"""Features as a store remembers them: by name, with all that decides what their numbers mean.
+"""Descriptions of features that are saved with checkpoints, to detect changes to a job's features.
 
-A shard does not look into a feature. It keeps rows under slots, and dense variables whose parts have
-names; this says what those stood for when they were learned, so that a job that changed can be compared.
+A shard only holds rows by slot, and dense variables with named parts. These descriptions record which feature
+each slot and part was trained for, so that a changed job can be compared with its store.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from trilith.base.errors import SpecError
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-# The slot is in the bits above these of a fid.
+# A fid's slot is in the bits above these.
 _SLOT_BITS = 48
 
 
 @dataclass(frozen=True, slots=True)
 class FeatureDescription:
-    """One feature.
+    """The stored description of one feature.
 
-    kind, settings, members: what decides its meaning, in words. settings: keys of job files, each with its
-    value. members: the features it combines.
-    table, slot: where its rows are; None: it is a dense input. in_use: False: the job no longer has
-    it, and its slot is reserved as long as its rows may be there.
+    kind, settings: The feature's type and its job-file keys with their values. members: The features it
+        combines.
+    table, slot: The location of its rows, or None for a dense input.
+    in_use: False if the job has dropped the feature. Its slot stays reserved while its rows may exist.
     """
 
     name: str
@@ -38,11 +38,11 @@ class FeatureDescription:
 
     @property
     def rows(self) -> str | None:
-        """TABLE.SLOT, by which its rows are reset; None: it has none."""
+        """The name TABLE.SLOT by which the feature's rows can be reset, or None if it has no rows."""
         return None if self.slot is None else f"{self.table}.{self.slot}"
 
     def is_reset(self, reset: Collection[str]) -> bool:
-        """Whether its rows begin afresh, by its own name, its slot's or its table's."""
+        """Return whether `reset` names this feature, its slot or its table."""
         return any(name in reset for name in (self.name, self.rows, self.table) if name is not None)
 
 
@@ -50,7 +50,7 @@ Features = tuple[FeatureDescription, ...]
 
 
 def named_settings(features: Features | None, table: str, slot: int, settings: str) -> str:
-    """A slot's settings in words, after the features that are in it: "user: kept for ever"."""
+    """Prefix a description of a slot's settings with the names of the features in that slot."""
     names = [
         one.name if one.in_use else f"{one.name} (no longer in the job)"
         for one in features or ()
@@ -60,29 +60,28 @@ def named_settings(features: Features | None, table: str, slot: int, settings: s
 
 
 def slot_of(features: Features | None, name: str, table: str | None = None) -> tuple[int, str]:
-    """The slot of a feature, and its table. table: where it is to be. Raises SpecError, with the names there are."""
+    """Return a feature's slot and table, searching only `table` if given. Raises SpecError if none."""
     found = {one.name: one for one in features or () if table in (None, one.table)}
     known = ", ".join(one.name for one in found.values() if one.slot is not None)
     one = found.get(name)
     if one is None or one.slot is None or one.table is None:
-        why = "is a dense input, which has no rows" if one is not None else "is no feature"
-        raise SpecError(f"{name!r} {why}; give the number of a slot, or one of: {known or 'none'}")
+        why = "is a dense input, which has no embeddings" if one is not None else "is not a feature"
+        raise SpecError(f"{name!r} {why}; give a slot number or one of: {known or 'none'}")
     return one.slot, one.table
 
 
 def fid_of(
     features: Features | None, name: str, fid: int, table: str | None = None
 ) -> tuple[int, str]:
-    """The fid of the same value in the slot of a feature, and its table. Raises SpecError: see slot_of()."""
+    """Move a fid into the named feature's slot, and return it with the table. Raises SpecError."""
     slot, table = slot_of(features, name, table)
     return slot << _SLOT_BITS | fid & (1 << _SLOT_BITS) - 1, table
 
 
 def renamed_features(stored: Features, job: Features) -> dict[str, str]:
-    """New name -> old name, of features that go on with another's rows.
+    """Map the new name of each renamed feature to its old name.
 
-    Such a feature is new to the store, and was given the slot of one that the job no longer has and
-    that meant the same.
+    A feature counts as renamed if it is new to the store and has the slot and settings of a removed feature.
     """
     names = {one.name for one in job if one.in_use}
     known = {one.name for one in stored}
@@ -105,9 +104,9 @@ def renamed_features(stored: Features, job: Features) -> dict[str, str]:
 def feature_differences(
     stored: Features, job: Features, reset: Collection[str] = ()
 ) -> dict[str, str]:
-    """Why features of a job cannot go on with what the store learned of them: by name, one clause.
+    """Return, by feature name, why a feature of the job is incompatible with its stored weights.
 
-    reset: names that begin afresh (see FeatureDescription.is_reset), which may differ in any way.
+    reset: Names to reset (see FeatureDescription.is_reset). These features may differ in any way.
     """
     renamed = renamed_features(stored, job)
     before = {one.name: one for one in stored}
@@ -116,7 +115,7 @@ def feature_differences(
     shared = {one.rows for one in stored if one.name in names}
     found: dict[str, str] = {}
     changed: set[str] = set()
-    # Crosses last: one has changed where a member has.
+    # Check crosses last, because a cross has changed if any of its members has.
     for one in sorted((one for one in job if one.in_use), key=lambda one: bool(one.members)):
         known = before.get(renamed.get(one.name, one.name))
         how = ""
@@ -126,7 +125,7 @@ def feature_differences(
             if not how and members:
                 how = f"is a {one.kind} of {', '.join(members)}, which changed"
         elif one.rows in owners and one.rows not in shared:
-            how = f"has slot {one.slot}, where rows of {owners[one.rows].name} are"
+            how = f"has slot {one.slot}, which holds the embeddings of {owners[one.rows].name}"
             known = owners[one.rows]
         if not how:
             continue
@@ -139,9 +138,9 @@ def feature_differences(
 def told_changes(
     stored: Features, job: Features, file_order: Sequence[str], reset: Collection[str] = ()
 ) -> list[str]:
-    """What became of the features since the store was written, a line each for order, new and gone.
+    """Return one message for each way in which features were reordered, added, renamed or removed.
 
-    file_order: the names as the job file lists them.
+    file_order: The feature names in the order of the job file.
     """
     renamed = renamed_features(stored, job)
     before = {one.name: one for one in stored}
@@ -151,24 +150,24 @@ def told_changes(
     lines = []
     if kept != listed:
         lines.append(
-            f"features reordered: {', '.join(listed)}; the store knows them by name, nothing changes"
+            f"features reordered: {', '.join(listed)}; this has no effect, as they are stored by name"
         )
     added = [one for one in job if one.in_use and one.name not in in_use | renamed.keys()]
     new = [one for one in added if one.name not in before or one.is_reset(reset)]
     back = [one for one in added if one not in new]
     if new:
-        lines.append(f"features added: {_listed(new)}; what was learned of the others is kept")
+        lines.append(f"features added: {_listed(new)}; the other features keep their weights")
     if back:
-        lines.append(f"features back: {_listed(back)}, with the rows from before")
+        lines.append(f"features restored: {_listed(back)}, with their earlier embeddings")
     for name, old in renamed.items():
-        lines.append(f"feature renamed: {old} is {name} now, and keeps its rows")
+        lines.append(f"feature renamed: {old} is now {name}, and keeps its embeddings")
     names = {one.name for one in job if one.in_use} | set(renamed.values())
     gone = [one for one in stored if one.in_use and one.name not in names]
     if gone:
         used = {None, *(one.rows for one in job if one.in_use)}
         rows = [one.rows or "" for one in gone if one.rows not in used and not one.is_reset(reset)]
         kept_rows = (
-            f"; rows stay reserved until they are dropped (--reset {' --reset '.join(rows)})"
+            f"; their embeddings are kept until you drop them (--reset {' --reset '.join(rows)})"
             if rows
             else ""
         )
@@ -177,7 +176,7 @@ def told_changes(
 
 
 def reserved_features(stored: Features, job: Features, reset: Collection[str] = ()) -> Features:
-    """The features that a job lost and whose rows are still there, as they are to be remembered."""
+    """Return the features that the job has dropped but whose rows remain, marked as not in use."""
     names = {one.name for one in job} | set(renamed_features(stored, job).values())
     return tuple(
         replace(one, in_use=False)
@@ -195,10 +194,7 @@ def _listed(features: Sequence[FeatureDescription]) -> str:
 def _changes(
     stored: FeatureDescription, job: FeatureDescription, renamed: Mapping[str, str]
 ) -> str:
-    """How a feature differs, as a clause; empty: it means the same.
-
-    A setting that one of them does not have is not compared.
-    """
+    """Describe how a feature has changed, or return "". Only settings that both have are compared."""
     if stored.kind != job.kind:
         return f"kind is {job.kind} in the job, {stored.kind} in the store"
     before = dict(stored.settings)

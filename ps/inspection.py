@@ -1,4 +1,4 @@
-"""Inspection: what shards have of a table, a fid or a slot, for operators to read."""
+"""Inspect the tables, slots and feature IDs that shards hold, for admin commands."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ _SLOT_BITS = 48
 
 
 def table_statuses(shards: Sequence[Shard]) -> list[TableStatus]:
-    """Every table, over all shards."""
+    """Return the status of every table, summed over all shards."""
     return [_table_status(spec, shards) for spec in shards[0].spec.tables]
 
 
 def inspect_fid(shards: Sequence[Shard], fid: int, table: str | None) -> list[InspectedRow]:
-    """A fid in every table that knows its slot, or in the one named.
+    """Look up a feature ID in the named table, or else in every table that has the ID's slot.
 
-    Raises UnknownTableError, SpecError where no table knows the slot.
+    Raises UnknownTableError, or SpecError if no table has the slot.
     """
     specs = _tables_of(shards, fid >> _SLOT_BITS, table)
     return [_inspected_row(shards, spec, fid) for spec in specs]
@@ -48,9 +48,9 @@ def inspect_fid(shards: Sequence[Shard], fid: int, table: str | None) -> list[In
 def inspect_slot(
     shards: Sequence[Shard], slot: int, table: str | None, rows: int, order: RowOrder = "seen"
 ) -> list[InspectedSlot]:
-    """A slot in every table that has it, or in the one named, with the first of its rows in an order.
+    """Summarize a slot and list its first rows, in the named table or else in every table that has it.
 
-    Reads every row of the table. Raises UnknownTableError, SpecError where no table knows the slot.
+    This scans the whole table. Raises UnknownTableError, or SpecError if no table has the slot.
     """
     return [
         _inspected_slot(shards, spec, slot, rows, order) for spec in _tables_of(shards, slot, table)
@@ -58,15 +58,15 @@ def inspect_slot(
 
 
 def slot_settings(policy: SlotPolicy) -> str:
-    """Time to live, admission and learning rate in words."""
-    parts = ["kept for ever" if policy.ttl_s is None else f"ttl {format_duration(policy.ttl_s)}"]
+    """Describe a slot's TTL, admission policy and learning rate."""
+    parts = ["never expires" if policy.ttl_s is None else f"ttl {format_duration(policy.ttl_s)}"]
     match policy.admission:
         case AdmitAfter(occurrences=n):
-            parts.append(f"admitted after {n}")
+            parts.append(f"admitted after {n} occurrences")
         case AdmitWithProbability(probability=p):
             parts.append(f"admitted with p = {p:g}")
         case _:
-            parts.append("admitted at once")
+            parts.append("admitted immediately")
     if policy.learning_rate is not None:
         parts.append(f"learning rate {policy.learning_rate:g}")
     return ", ".join(parts)
@@ -84,7 +84,7 @@ def _tables_of(shards: Sequence[Shard], slot: int, table: str | None) -> list[Ta
     if not found:
         known = sorted({policy.slot for spec in specs for policy in spec.slots})
         raise SpecError(
-            f"no table has slot {slot}; there are {', '.join(map(str, known)) or 'none'}"
+            f"no table has slot {slot}; known slots: {', '.join(map(str, known)) or 'none'}"
         )
     return found
 
@@ -187,7 +187,7 @@ def _inspected_slot(
             shards[0].spec.features,
             spec.name,
             slot,
-            "no settings of its own" if policy is None else slot_settings(policy),
+            "default settings" if policy is None else slot_settings(policy),
         ),
         rows=count,
         oldest_seen_s=min(seen_s, default=None),

@@ -1,4 +1,4 @@
-"""What crosses the border of a shard: pushes, receipts, statistics."""
+"""The messages that a shard receives and returns: pushes, pulled rows, receipts and statistics."""
 
 from __future__ import annotations
 
@@ -18,11 +18,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RowGradients:
-    """Summed gradients for the unique fids of one table in one batch.
+    """Summed gradients for the unique fids of one table in one batch. The arrays must not be modified.
 
-    fids: uint64[n], unique. grads: float32[n, width], C-contiguous. counts: uint32[n], how often
-    each fid occurred in the batch. The arrays belong to the push; nobody writes to them after.
-    projections: float32[n], for delay compensation (ps.delay); None: the gradients are applied as they are.
+    fids: uint64[n]. grads: float32[n, width], C-contiguous. counts: uint32[n], occurrences in the batch.
+    projections: float32[n] for delay compensation (ps.delay), or None to apply the gradients unchanged.
     """
 
     fids: U64
@@ -45,9 +44,9 @@ class StateUpdate(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The weights at which gradients were computed, if other pushes may have been applied since.
+    """The version of the weights at which possibly stale gradients were computed.
 
-    versions: see Pulled. weight: the batch's share of a full batch, at most 1. fields: the rows in an example.
+    versions: See Pulled. weight: The batch's fraction of a full batch, at most 1. fields: Rows per example.
     """
 
     versions: tuple[int, ...]
@@ -78,9 +77,9 @@ class Push:
 
 @dataclass(frozen=True, slots=True)
 class Pulled:
-    """Rows by table, float32[n, width] in the order asked, and dense variables by name if asked for.
+    """The result of a pull. The caller owns the arrays.
 
-    The arrays belong to whoever pulled. versions: for each shard that was called, how many pushes it had applied.
+    rows: float32[n, width] by table, in request order. versions: The pushes applied by each shard called.
     """
 
     rows: Mapping[str, F32]
@@ -135,7 +134,7 @@ class ExamplePush:
 
 @dataclass(frozen=True, slots=True)
 class PushReceipt:
-    """What a push did. applied is False where the position had been applied before."""
+    """The outcome of a push. `applied` is False if the shard had already applied the same offsets."""
 
     applied: bool
     rows_created: int = 0
@@ -144,7 +143,7 @@ class PushReceipt:
 
 @dataclass(frozen=True, slots=True)
 class TableStats:
-    """Counts of one table since the shard was made."""
+    """One table's size, and its counters since the shard was created."""
 
     rows: int
     rows_admitted: int
@@ -156,7 +155,7 @@ class TableStats:
 
 @dataclass(frozen=True, slots=True)
 class ShardStats:
-    """A shard's state at a glance."""
+    """A summary of a shard's progress and tables."""
 
     epoch: int
     generation: int

@@ -1,6 +1,6 @@
-"""The shard: tables, dense variables and stream positions as one pure state machine.
+"""The shard: a deterministic state machine over tables, dense variables and stream positions.
 
-It has no clock, thread, socket or file in it; the same calls leave the same bytes.
+It uses no clock, thread, socket or file, so the same calls always produce the same state.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Shard", "ShardSpec"]
 
-# Each push pays for looking at this many rows for expiry: at least the floor, and a multiple of what
-# it touched, so that the hand comes round in a fraction of the pushes that would fill the table.
+# Each push scans at least this many rows for expiry, or a multiple of the rows it touched. A full sweep
+# therefore takes a fraction of the pushes that would fill the table.
 _EXPIRY_FLOOR_ROWS = 1_024
 _EXPIRY_ROWS_PER_FID = 2
 _WHOLE_TABLE = 1 << 62
@@ -46,11 +46,11 @@ _DELAY_RATE = 1 / 64
 
 
 class Shard:
-    """One shard. A push takes effect whole or not at all, and once.
+    """One shard of a model's parameters. Each push is applied atomically and exactly once.
 
-    It writes (push, seal) or it reads (load and adopt a base, apply blocks); promote() makes a writer
-    of a reader. Its logical state is a function of the stream: neither sharding nor a restore changes
-    what it learns, but for tables that evict when full, which do so by layout in memory.
+    A shard is either a writer (push, seal) or a reader (load, adopt, apply), and promote() turns a reader
+    into a writer. Its state depends only on the stream, not on sharding or restores. The exception is
+    eviction from a full table, which depends on the memory layout.
     """
 
     def __init__(self, spec: ShardSpec, *, generation: int = 0) -> None:
@@ -60,35 +60,35 @@ class Shard:
         self._dense = DenseStore(spec.dense, spec.seed)
         self._progress = Progress(generation)
         self._sealing: Block | None = None
-        # The recent mean of the pushes between a batch's pull and its push. It is not stored.
+        # The moving average of the number of pushes between a batch's pull and its push. Not saved.
         self.gradient_delay = 0.0
 
     @property
     def cursor(self) -> Cursor:
-        """The last epoch sealed or applied; (0, own generation) before the first."""
+        """The cursor of the last epoch sealed or applied, initially (0, this shard's generation)."""
         return self._progress.cursor
 
     @property
     def trained(self) -> Trained:
-        """How far training has come. Other threads may read it during a push."""
+        """The number of records applied and the event clock. Other threads may read this during a push."""
         return Trained(self._progress.records, self._progress.event_ts_us)
 
     def table(self, name: str) -> Table:
-        """The table of that name, for the one-process path and for inspection."""
+        """Return the named table, for single-process training and inspection."""
         if name not in self._tables:
             raise UnknownTableError(name, sorted(self._tables))
         return self._tables[name]
 
     def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
-        """Rows by table: fids uint64[n] -> float32[n, width], owned by the caller. No side effect."""
+        """Return a copy of the rows for each table's fids: uint64[n] -> float32[n, width]."""
         return {name: self.table(name).pull(wanted) for name, wanted in fids.items()}
 
     def pull_dense(self) -> dict[str, F32]:
-        """The dense variables, copied."""
+        """Return copies of the dense variables."""
         return self._dense.values()
 
     def positions(self) -> Positions:
-        """Per partition, the first offset not applied yet."""
+        """Return the first unapplied offset of each partition."""
         return dict(self._progress.positions)
 
     def owners(self) -> dict[str, int]:
@@ -125,22 +125,22 @@ class Shard:
         return PushReceipt(applied=True, rows_created=created, rows_refused=refused)
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Done[Pulled]:
-        """pull(), and pull_dense() if asked for, carried out at once."""
+        """Pull rows, and dense variables if `dense` is set, synchronously."""
         versions = (self._progress.pushes_applied,)
         return Done(Pulled(self.pull(fids), self.pull_dense() if dense else {}, versions))
 
     def begin_push(self, push: Push) -> Done[PushReceipt]:
-        """push(), carried out at once."""
+        """Apply a push synchronously."""
         return Done(self.push(push))
 
     def close(self) -> None:
-        """Nothing: a shard in this process needs no connection (see ShardHandle)."""
+        """Do nothing, because an in-process shard has no connection to close."""
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
-        """Predict and learn example by example, as one push; None where it was applied before.
+        """Train on examples one at a time as one push, and return each prediction before its update.
 
-        Returns float32[n], what was predicted of each before it was learned from. Raises what push()
-        raises, and SpecError for a table that cannot be learned into so (ps.example_push).
+        Returns float32[n], or None if the batch was already applied. Raises the errors of push(), or
+        SpecError if the table does not support per-example training (ps.example_push).
         """
         table = self.table(examples.table)
         check_optimizer(table, examples)
@@ -176,7 +176,7 @@ class Shard:
         return 0 if origin is None else max(self._progress.pushes_applied - origin.versions[0], 0)
 
     def _is_repeat(self, push: Push | ExamplePush) -> bool:
-        """Whether a batch was applied before. A repeat is counted, and it shows who owns the stream."""
+        """Return whether a batch was already applied. If so, count it and record its sender as the owner."""
         if not self._progress.is_applied(push.spans, push.generation):
             return False
         self._progress.owners.update((span.partition, push.generation) for span in push.spans)
@@ -184,34 +184,34 @@ class Shard:
         return True
 
     def _advance(self, push: Push | ExamplePush, fids: int) -> None:
-        """Note that a batch of so many fids has been applied, and expire what it pays for."""
+        """Record an applied batch, and run an expiry scan in proportion to its number of fids."""
         self.gradient_delay += _DELAY_RATE * (self._delay(push.origin) - self.gradient_delay)
         self._progress.advance(push.spans, push.generation, push.event_ts_us, push.ingest_us)
         budget_rows = max(_EXPIRY_FLOOR_ROWS, _EXPIRY_ROWS_PER_FID * fids)
         self.expire(self._progress.now_s(push.event_ts_us), budget_rows)
 
     def expire(self, now_s: int, budget_rows: int) -> dict[str, int]:
-        """Look at budget_rows rows of every table for expiry; how many went, by table."""
+        """Scan up to budget_rows rows of each table for expiry, and return the number removed by table."""
         return {
             name: table.expire(now_s=now_s, budget_rows=budget_rows)
             for name, table in self._tables.items()
         }
 
     def count_overdue(self, now_s: int) -> dict[str, int]:
-        """How many rows expire() would free, by table, if it looked at all."""
+        """Return the number of rows that a full expiry scan would remove, by table."""
         return {name: table.count_overdue(now_s=now_s) for name, table in self._tables.items()}
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """Refuse pushes of earlier generations from now on, by partition; nobody moves backwards.
+        """Reject future pushes to each partition from generations older than the given one.
 
-        Part of the state: whoever takes over from this shard's blocks refuses them too.
+        Generations never decrease. They are saved in blocks, so a successor rejects the same pushes.
         """
         self._progress.fence(owners)
 
     def seal(self, sealed_us: int, epoch: int | None = None) -> Block:
-        """End the current epoch and return its block, which may be empty of rows.
+        """End the current epoch and return its block, which may contain no rows.
 
-        epoch, errors: as in begin_seal().
+        See begin_seal() for `epoch` and the errors.
         """
         self.begin_seal(sealed_us, epoch)
         block = None
@@ -220,10 +220,10 @@ class Shard:
         return block
 
     def begin_seal(self, sealed_us: int, epoch: int | None = None) -> None:
-        """End the current epoch; gather() makes its block, while pushes go on into the next one.
+        """End the current epoch. gather() then builds its block, while new pushes go to the next epoch.
 
-        epoch: its number, which may leave some out; None: the next. Raises SealInProgressError where
-        the epoch before is still being gathered, SpecError where the number is not above its own.
+        epoch: Its number, by default the next one. Numbers may be skipped, but must increase (SpecError).
+        Raises SealInProgressError if the previous epoch is still being gathered.
         """
         if self._sealing is not None:
             raise SealInProgressError(
@@ -244,9 +244,9 @@ class Shard:
         progress.follows = progress.ingest_us = None
 
     def gather(self, budget_rows: int) -> Block | None:
-        """Copy out up to budget_rows rows of the epoch being sealed; its block once all are out.
+        """Copy up to budget_rows rows of the epoch being sealed. Return its block when done, or else None.
 
-        Raises SealInProgressError where no epoch is being sealed.
+        Raises SealInProgressError if no epoch is being sealed.
         """
         if self._sealing is None:
             raise SealInProgressError(
@@ -267,11 +267,10 @@ class Shard:
         return self._sealing is not None
 
     def export(self, sealed_us: int) -> Block:
-        """The whole state at the last sealed epoch's number; the current epoch goes on.
+        """Return the full state as a base block with the last sealed epoch's number.
 
-        Call it right after seal(): rows touched since then are in it too, and come again in
-        the next block. Rows that are overdue are in it as long as they have not been freed: a reader
-        that is taken back to an earlier event time has them again.
+        Call this right after seal(), because rows touched since then are included here and again in the next
+        block. Expired rows that are not yet freed are included, since a rollback in event time revives them.
         """
         return self._export(sealed_us, with_overdue=True)
 
@@ -287,7 +286,7 @@ class Shard:
         )
 
     def weights(self, most_rows: int) -> ShardWeights | None:
-        """What it would answer now, copied; None, and no copy, where it has more rows than that."""
+        """Return a copy of the current weights, or None if the shard has more than most_rows rows."""
         tables = {name: table for name, table in self._tables.items() if not table.spec.is_state}
         if sum(map(len, tables.values())) > most_rows:
             return None
@@ -299,44 +298,45 @@ class Shard:
         )
 
     def standing(self) -> Block:
-        """What a block of this moment would say besides what it holds: its head alone."""
+        """Return a block header for the shard's current progress, without any parameters."""
         return new_header(self.spec, self._progress, self._tables, sealed_us=0, base=False)
 
     def reserve(self, rows: Mapping[str, int]) -> None:
-        """Make room in the index for so many rows by table, before they are loaded."""
+        """Size each table's index for the given number of rows, before they are loaded."""
         for name, n in rows.items():
             self.table(name).reserve_rows(n)
 
     def commit_memory(self, rows: Mapping[str, int]) -> None:
-        """Have the memory of so many rows by table ready. Another thread may be loading them: that is
-        what this is for, since the system clears each page before it hands it out.
+        """Fault in the memory for the given number of rows per table.
+
+        This may run while another thread loads the rows, which then need not wait for pages to be zeroed.
         """
         for name, n in rows.items():
             self.table(name).commit_memory(n)
 
     def load(self, table: str, rows: TableDelta, *, fresh: bool = False) -> None:
-        """Take over rows of a base, or of a block on the way to a checkpoint; adopt() ends it.
+        """Load rows from a base snapshot or a later block of a checkpoint. Finish with adopt().
 
-        fresh: none of the fids has a row yet, and none comes twice. Raises UnknownTableError,
-        ShapeError, TableFullError; then nothing of `rows` has been taken over.
+        fresh: Whether all fids are unique and new to the table.
+        Raises UnknownTableError, ShapeError or TableFullError, and then loads no rows.
         """
         self.table(table).load(rows, fresh=fresh)
 
     def adopt(self, head: Block) -> None:
-        """Take over everything but rows from a block: this shard then stands where its writer stood.
+        """Load everything except the rows from a block, including its writer's stream positions.
 
-        What the head does not name stays as it is. Raises ForeignBlockError, UnknownTableError,
-        ShapeError; then nothing has changed.
+        State that the block omits is kept. Raises ForeignBlockError, UnknownTableError or ShapeError, and
+        then leaves the shard unchanged.
         """
         check_origin(self.spec, head)
         self._check_fits(head)
         apply_header(head, self._progress, self._tables, self._dense)
 
     def apply(self, block: Block) -> bool:
-        """Follow another shard's blocks; False where this epoch was applied before.
+        """Apply a block from the shard's writer. Return False if its epoch was already applied.
 
-        A base block replaces the state of a new shard. Raises ForeignBlockError, BlockGapError,
-        SpecError, UnknownTableError, ShapeError; then nothing has changed.
+        A base block initializes an empty shard. Raises ForeignBlockError, BlockGapError, SpecError,
+        UnknownTableError or ShapeError, and then leaves the shard unchanged.
         """
         check_origin(self.spec, block)
         if not is_next(block, self._progress, self._tables):
@@ -350,7 +350,7 @@ class Shard:
         return True
 
     def _check_fits(self, block: Block) -> None:
-        """Refuse what apply_header() could not take over: ShapeError, UnknownTableError."""
+        """Raise ShapeError or UnknownTableError if apply_header() cannot apply the block."""
         self._dense.check_restore(block.dense)
         for name in (*block.filters, *block.tallies):
             self.table(name)
@@ -358,32 +358,32 @@ class Shard:
     def promote(
         self, generation: int, *, epoch: int | None = None, follows: Cursor | None = None
     ) -> None:
-        """From now on this shard writes, at a generation of its own.
+        """Make this shard a writer with a new generation.
 
-        epoch: after which its numbering goes on; None: after its cursor's. follows: where readers of
-        its first block must stand; None: at its cursor. Raises SpecError where the generation is not
-        above the one it followed, or the epoch below its cursor's.
+        epoch: The epoch after which numbering continues. follows: The cursor that readers need to apply its
+            first block. Both default to the shard's cursor.
+        Raises SpecError if the generation does not increase, or if the epoch decreases.
         """
         at = self.cursor
         if generation <= at.generation and at.epoch > 0:
             raise SpecError(
-                f"shard {self.spec.shard} follows generation {at.generation} and cannot write at "
-                f"{generation}; promote it to a higher one"
+                f"shard {self.spec.shard} replicates generation {at.generation} and cannot be promoted "
+                f"to generation {generation}; use a higher generation"
             )
         if epoch is not None and epoch < at.epoch:
             raise SpecError(
-                f"shard {self.spec.shard} is at epoch {at.epoch}; its numbering cannot go on after "
-                f"{epoch}"
+                f"shard {self.spec.shard} is at epoch {at.epoch} and cannot continue from the earlier "
+                f"epoch {epoch}"
             )
         self._progress.promote(generation, at.epoch if epoch is None else epoch, follows or at)
 
     def mark_changed(self, fids: Mapping[str, U64], *, present: Shard | None = None) -> None:
-        """Count fids (uint64[n] by table) as changed in the current epoch, and all that is no row.
+        """Mark the given fids (uint64[n] by table) and all non-row state as changed in this epoch.
 
-        The next block then takes a reader from any state that differs from this one in those fids
-        alone to this one: fids without a row are removed there. present: the shard whose last block
-        that reader has applied; then only those lines of filters are in the block that differ from
-        its. Raises UnknownTableError.
+        The next block then brings a reader that differs only in those fids to this shard's state, removing
+        fids that have no row here. Raises UnknownTableError.
+        present: The shard whose last block the reader applied. Only filter lines that differ from it are
+            sent.
         """
         for name in fids:
             self.table(name)
@@ -408,14 +408,14 @@ class Shard:
         )
 
     def digest(self) -> str:
-        """A hash of parameters, filters, positions and clock, whatever their layout in memory.
+        """Return a hash of the parameters, filters, positions and clock, independent of memory layout.
 
-        Two shards with one digest hold the same rows, bit for bit, and learn the same from the same
-        pushes (evicting tables apart). Rows that are overdue are not there, whether freed or not.
+        Shards with equal digests hold identical rows and, eviction aside, train identically. Expired rows are
+        excluded, whether or not they have been freed.
         """
         whole = self._export(sealed_us=0, with_overdue=False)
         return digest_of(replace(whole, tables=self._state.without_orphans(whole.tables)))
 
     def _salt(self) -> int:
-        """A number of the next batch's own, from its place in the stream: a replay draws the same."""
+        """Return a random salt derived from the stream position, so that a replay makes the same draws."""
         return xxhash.xxh3_64_intdigest(str(self._progress.records).encode())

@@ -1,4 +1,4 @@
-"""Weights as they were at one moment, copied out of the shards of this process: to predict as of then."""
+"""Frozen copies of the weights of in-process shards, for predicting with an earlier model."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ShardWeights:
-    """What one shard holds: by table, fids uint64[n] and weights float32[n, width]; dense variables.
+    """A read-only copy of one shard's weights, without expired rows.
 
-    Rows that were overdue are not in it. The arrays are copies, and nobody writes them.
+    tables: The fids, uint64[n], and weights, float32[n, width], of each table.
     """
 
     spec: ShardSpec
@@ -31,10 +31,10 @@ class ShardWeights:
 
 
 class _Rows:
-    """The rows of one table, of all shards, by fid."""
+    """One table's rows from all shards, indexed by fid."""
 
     def __init__(self, missing: Table, parts: Sequence[tuple[U64, F32]]) -> None:
-        """missing: a table without rows, which says what a fid without one reads as."""
+        """Index the rows. `missing` is an empty table that supplies the values of unknown fids."""
         fids = np.concatenate([fids for fids, _ in parts])
         self._missing = missing
         self._order: I64 = np.argsort(fids)
@@ -51,10 +51,10 @@ class _Rows:
 
 
 class FrozenWeights:
-    """The weights of all shards of a job, read as the shards would have answered at that moment."""
+    """A read-only copy of a whole model's weights that supports pulls as the shards did when it was taken."""
 
     def __init__(self, shards: Sequence[ShardWeights], empty: Mapping[str, Table]) -> None:
-        """empty: as empty_tables() makes them."""
+        """Combine the shards' copies. `empty` is the result of empty_tables()."""
         self._tables = {
             name: _Rows(table, [shard.tables[name] for shard in shards])
             for name, table in empty.items()
@@ -64,13 +64,13 @@ class FrozenWeights:
         )
 
     def pull(self, fids: Mapping[str, U64]) -> Pulled:
-        """Rows by table, fids uint64[n] -> float32[n, width], the caller's own; all dense variables."""
+        """Return all dense variables, and a copy of the rows for each table's fids."""
         rows = {name: self._tables[name].pull(wanted) for name, wanted in fids.items()}
         return Pulled(rows, self._dense)
 
 
 def empty_tables(spec: ShardSpec) -> dict[str, Table]:
-    """The tables of a shard that have weights, without any row, by name. They take address space; make them once."""
+    """Create empty versions of a shard's weight tables. They reserve address space, so reuse them."""
     return {
         table.name: Table(table, seed=spec.seed, with_state=False)
         for table in spec.tables

@@ -1,7 +1,7 @@
-"""What is asked of a shard's process and what it answers, as messages and back.
+"""Encode and decode the requests and responses of the shard data service.
 
-Whatever reads one raises CorruptMessageError where it is malformed; a reader of an answer raises what
-a refusal in its place stands for. Arrays read are views of the message's bytes, and read-only.
+Decoders raise CorruptMessageError for malformed input, and response decoders raise the error that the server
+sent. Decoded arrays are read-only views of the message.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.fields import Fields
     from trilith.ps.stream import Positions
 
-# Far above any real model; a bound on what a head may claim.
+# A limit on the dimensions that a header may declare, far above any real model.
 _MAX_RANK = 32
 _MOST_TICK = 1 << 62
 # A report has one tick for each power of two of its examples.
@@ -35,9 +35,9 @@ _MAX_TICKS = 32
 
 
 class Asked(NamedTuple):
-    """Which shard a request is for, of how many.
+    """The shard that a request addresses, and the total number of shards.
 
-    generation: at which it must lead, for a call that only a leader answers; None: at any.
+    generation: The leader's expected generation for leader-only calls, or None for any.
     """
 
     shard: int
@@ -46,11 +46,13 @@ class Asked(NamedTuple):
 
 
 def pull_request(asked: Asked, fids: Mapping[str, arrays.U64], *, dense: bool) -> bytes:
-    """fids: uint64[n] by table. Raises ShapeError."""
+    """Encode a pull request for uint64[n] fids by table. Raises ShapeError."""
     arrays = []
     for table, wanted in fids.items():
         if wanted.ndim != 1:
-            raise ShapeError(f"fids of table {table!r} are {list(wanted.shape)}; give uint64[n]")
+            raise ShapeError(
+                f"the fids of table {table!r} must be uint64[n], but have shape {list(wanted.shape)}"
+            )
         arrays.append(little(wanted, U64, f"fids of table {table!r}"))
     tables = [[table, wanted.size] for table, wanted in fids.items()]
     return seal_message(Kind.PULL, [*asked, tables, dense], arrays)
@@ -69,11 +71,13 @@ def read_pull_request(data: bytes) -> tuple[Asked, dict[str, arrays.U64], bool]:
 
 
 def pulled_answer(pulled: Pulled) -> bytes:
-    """Raises ShapeError."""
+    """Encode the response to a pull. Raises ShapeError."""
     tables, dense, arrays = [], [], []
     for table, rows in pulled.rows.items():
         if rows.ndim != 2:
-            raise ShapeError(f"rows of table {table!r} are {list(rows.shape)}")
+            raise ShapeError(
+                f"the rows of table {table!r} must have two dimensions, but have shape {list(rows.shape)}"
+            )
         tables.append([table, *rows.shape])
         arrays.append(little(rows, F32, f"rows of table {table!r}"))
     for name, value in pulled.dense.items():
@@ -94,16 +98,16 @@ def read_pulled_answer(data: bytes) -> Pulled:
 
 
 def push_request(asked: Asked, push: Push) -> bytes:
-    """Raises ShapeError where arrays do not belong together."""
+    """Encode a push request. Raises ShapeError if its arrays are inconsistent."""
     tables, dense, arrays = [], [], []
     for table, part in push.rows.items():
         rows = part.fids.size
         shapes = (part.fids.shape, part.grads.shape[:1], part.counts.shape)
         if part.grads.ndim != 2 or shapes != ((rows,),) * 3:
             raise ShapeError(
-                f"table {table!r}: fids {list(part.fids.shape)}, grads {list(part.grads.shape)} and "
-                f"counts {list(part.counts.shape)} do not belong together; give uint64[n], "
-                "float32[n, width], uint32[n]"
+                f"table {table!r}: the shapes of fids {list(part.fids.shape)}, grads "
+                f"{list(part.grads.shape)} and counts {list(part.counts.shape)} do not match; pass "
+                "uint64[n], float32[n, width] and uint32[n]"
             )
         tables.append([table, *part.grads.shape, part.projections is not None])
         arrays += [
@@ -175,7 +179,7 @@ def read_receipt_answer(data: bytes) -> PushReceipt:
 
 
 def fence_request(asked: Asked, owners: Mapping[str, int]) -> bytes:
-    """owners: by partition, the generation of its owner."""
+    """Encode a fence request with the generation of each partition's owner."""
     return seal_message(Kind.FENCE, [*asked, sorted(owners.items())])
 
 
@@ -203,7 +207,7 @@ def read_positions_request(data: bytes) -> Asked:
 
 
 def positions_answer(positions: Positions) -> bytes:
-    """By partition, the first offset not applied."""
+    """Encode the first unapplied offset of each partition."""
     return seal_message(Kind.REACHED, [sorted(positions.items())])
 
 
@@ -242,7 +246,7 @@ def read_align_request(data: bytes) -> tuple[Asked, Report, int]:
 
 
 def window_answer(window: Window | None) -> bytes:
-    """Encode a window; None: the worker must ask again."""
+    """Encode a window, or None if the worker must send its report again."""
     return seal_message(Kind.WINDOW, [window and astuple(window)])
 
 
@@ -257,7 +261,7 @@ def read_window_answer(data: bytes) -> Window | None:
 def read_request(
     asked: Asked, after: Cursor, wait_ms: int, selection: Selection | None = None
 ) -> bytes:
-    """The blocks after a cursor, waiting so long for the first. selection: None: whole blocks."""
+    """Encode a request for the blocks after a cursor. Without a selection, whole blocks are sent."""
     head = [*asked, list(after), wait_ms]
     if selection is None:
         return seal_message(Kind.READ, head)
@@ -273,7 +277,7 @@ def read_read_request(data: bytes) -> tuple[Asked, Cursor, int, Selection | None
 
 
 def base_request(asked: Asked, selection: Selection | None = None) -> bytes:
-    """selection: None: the whole base."""
+    """Encode a request for a base block, or for its selected part."""
     if selection is None:
         return seal_message(Kind.BASE, [*asked])
     return seal_message(Kind.BASE_SELECTED, [*asked, selection.tables, selection.buckets])
@@ -287,7 +291,7 @@ def read_base_request(data: bytes) -> tuple[Asked, Selection | None]:
 
 
 def block_answer(n_bytes: int) -> bytes:
-    """A block of so many bytes comes next, in pieces of any size (ps.block.codec)."""
+    """Encode the announcement of a block of n_bytes, which follows in pieces (ps.block.codec)."""
     return seal_message(Kind.BLOCK, [n_bytes])
 
 
@@ -297,13 +301,13 @@ def read_block_answer(data: bytes) -> int:
 
 
 def refusal(error: PsError) -> bytes:
-    """An answer of any kind that did not come about."""
+    """Encode an error, which can replace any response."""
     kind, facts = facts_of(error)
     return seal_message(Kind.REFUSAL, [kind, str(error), facts])
 
 
 def _answer(data: bytes, kind: Kind) -> Message:
-    """The answer, or raise the error that was sent in its place."""
+    """Parse a response, or raise the error that was sent instead."""
     message = Message(data, kind, Kind.REFUSAL)
     if message.kind is not Kind.REFUSAL:
         return message
@@ -322,7 +326,7 @@ def _selection(head: Fields) -> Selection:
         fields = entry.inner("columns")
         columns = tuple(fields.integer() for _ in range(fields.length))
         if len(set(columns)) < len(columns):
-            raise fields.malformed("has a column twice")
+            raise fields.malformed("lists a column twice")
         tables.append((name, columns))
     buckets = head.inner("buckets", 2)
     first = buckets.integer(most=BUCKETS)
@@ -354,7 +358,7 @@ def _membership(fields: Fields) -> Membership:
 def _new_name(entry: Fields, before: Mapping[str, object]) -> str:
     name = entry.text()
     if name in before:
-        raise CorruptMessageError(f"a message names {name!r} twice")
+        raise CorruptMessageError(f"a message contains the name {name!r} twice")
     return name
 
 
@@ -368,6 +372,8 @@ def _read_dense(message: Message, head: Fields) -> dict[str, arrays.F32]:
         name = _new_name(entry, dense)
         shape = entry.inner("shape")
         if shape.length > _MAX_RANK:
-            raise CorruptMessageError(f"dense variable {name!r} of rank {shape.length}")
+            raise CorruptMessageError(
+                f"dense variable {name!r} has too many dimensions ({shape.length})"
+            )
         dense[name] = message.array(F32, *(shape.integer() for _ in range(shape.length)))
     return dense

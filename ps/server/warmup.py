@@ -1,4 +1,4 @@
-"""Compiling what a shard's process calls before the first batch waits for it."""
+"""Compile a shard's kernels before the first batch needs them."""
 
 from __future__ import annotations
 
@@ -23,10 +23,9 @@ _SLOT_BITS = 48
 
 
 def warm_up(spec: ShardSpec) -> None:
-    """Have the kernels of these tables compiled, or loaded from the cache, once in this process.
+    """Compile or load the kernels for a shard's tables, once per process.
 
-    The first time on a machine takes up to a minute, later ones a second: that much later would the
-    first push after a failover be answered.
+    This takes up to a minute at first and a second when cached, which would otherwise delay a failover.
     """
     _warm_up(replace(spec, model="warm-up", shard=0))
 
@@ -36,7 +35,7 @@ def _warm_up(spec: ShardSpec) -> None:
     leader, standby, late = Shard(spec), Shard(spec), Shard(spec)
     fids = {table.name: _fids(table) for table in spec.tables}
     blocks = []
-    for step in range(2):  # the first makes rows, the second finds them
+    for step in range(2):  # the first step creates rows, the second updates them
         leader.push(_made_up(leader, step, fids))
         leader.pull(fids)
         leader.pull_dense()

@@ -1,4 +1,4 @@
-"""What a store says of a model: its features, tables and dense variables."""
+"""The description of a model's features, tables and dense variables that each checkpoint stores."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 
-# A slot's settings are kept in words; its time to live is read from them.
+# A slot's settings are stored as text, from which its TTL is parsed.
 _TTL = re.compile(r"\bkept (\d+) s\b")
 
 
@@ -38,9 +38,9 @@ class TableDescription:
 
 @dataclass(frozen=True, slots=True)
 class DenseDescription:
-    """A dense variable. state_size: floats of optimizer state. parts: see ps.dense.DenseSpec.
+    """The stored description of a dense variable. state_size is in floats. See DenseSpec for `parts`.
 
-    sliced: if the checkpoint has several shards, each holds a slice (ps.dense_slices). Releases up to 499ec90 never sliced.
+    sliced: Whether each shard holds a slice, if there are several (ps.dense_slices). Never set up to 499ec90.
     """
 
     shape: tuple[int, ...]
@@ -52,10 +52,10 @@ class DenseDescription:
 
 @dataclass(frozen=True, slots=True)
 class ModelDescription:
-    """Everything that decides whether a job may use stored rows.
+    """The stored description of a model, which decides whether a job can use a checkpoint.
 
-    seed: determines the initial values of fids without a row. features: in the order in which the
-    model has them, then those that it no longer has; None: the store was written before it knew them.
+    seed: Determines the initial values of fids without a row.
+    features: The model's features in order, then removed ones. None in stores that predate this field.
     """
 
     seed: int
@@ -71,20 +71,17 @@ class ModelDescription:
 
 
 def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
-    """The model that the shards form: all have the same tables, each has its own dense variables.
-
-    Raises SpecError if the shards are not of one model.
-    """
+    """Describe the model that these shards form. Raises SpecError if their tables or seeds differ."""
     # Imported here, so that ps-admin can read a manifest without loading numpy.
     from trilith.ps.dense_slices import is_sliced
 
     if not specs:
-        raise SpecError("a model without shards cannot be described; make at least one")
+        raise SpecError("cannot describe a model without shards; pass at least one")
     for spec in specs[1:]:
         if (spec.seed, spec.tables) != (specs[0].seed, specs[0].tables):
             raise SpecError(
-                f"shard {spec.shard} has other tables or another seed than shard {specs[0].shard}; "
-                "build all shards from one job"
+                f"shard {spec.shard} has different tables or a different seed than shard "
+                f"{specs[0].shard}; build all shards from one job"
             )
     return ModelDescription(
         seed=specs[0].seed,
@@ -105,7 +102,7 @@ def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
 
 
 def ttl_in(settings: str) -> int | None:
-    """The time to live of a slot, in seconds, from its settings in words; None: for ever."""
+    """Parse the TTL in seconds from a slot's stored settings. Return None if rows never expire."""
     found = _TTL.search(settings)
     return None if found is None else int(found[1])
 
@@ -132,7 +129,7 @@ def _initializer_in_words(initializer: Initializer) -> str:
 
 
 def _slot_in_words(policy: SlotPolicy) -> str:
-    # Imported here: its kernels take longer to import than an offline command may take in all.
+    # Imported lazily, because loading its kernels is too slow for offline commands.
     from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 
     words = ["kept for ever" if policy.ttl_s is None else f"kept {policy.ttl_s} s"]

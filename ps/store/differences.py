@@ -1,4 +1,4 @@
-"""Whether a job can go on with what a store holds, and what it drops of it."""
+"""Check whether a job is compatible with a store's checkpoints, and which stored rows it drops."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ if TYPE_CHECKING:
 def differences(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str] = ()
 ) -> list[str]:
-    """Why a job cannot use a store's rows, one sentence each; empty if it can.
+    """Return one sentence for each reason that a job cannot use a store's rows.
 
-    A slot's ttl, admission and learning rate may change, and an optimizer's settings; features, slots,
-    tables and dense variables may be added, and features may go or change their order. reset: features,
-    tables, slots (TABLE.SLOT) and dense variables that start empty, which may differ in any way.
+    A job may change TTLs, admission, learning rates and optimizer settings, add features, slots, tables and
+    dense variables, and remove or reorder features.
+    reset: Features, tables, slots (TABLE.SLOT) and dense variables that start empty, and so may differ
+        freely.
     """
     found = []
     changed: dict[str, str] = {}
@@ -31,10 +32,10 @@ def differences(
         found += [f"feature {name}: {how}" for name, how in changed.items()]
     if stored.seed != job.seed:
         found.append(
-            f"the seed is {job.seed} in the job, {stored.seed} in the store; it determines the "
-            "initial values of fids without a row"
+            f"the seed is {job.seed} in the job, {stored.seed} in the store; it determines the initial "
+            "values of new embeddings"
         )
-    # What a changed feature leaves behind needs no sentence of its own.
+    # Do not report the consequences of a changed feature separately.
     without_changed = {*reset, *changed}
     dropped = rows_reset(stored, without_changed)
     for name, table in sorted(stored.tables.items()):
@@ -67,7 +68,7 @@ def differences(
 
 
 def rows_reset(stored: ModelDescription, reset: Collection[str]) -> frozenset[str]:
-    """The names to reset, with the slot (TABLE.SLOT) of every feature that is among them."""
+    """Return the names in `reset`, plus the slot (TABLE.SLOT) of each feature among them."""
     slots = (one.rows for one in stored.features or () if one.name in reset)
     return frozenset(reset) | {rows for rows in slots if rows is not None}
 
@@ -75,9 +76,9 @@ def rows_reset(stored: ModelDescription, reset: Collection[str]) -> frozenset[st
 def names_dropped(
     stored: ModelDescription, reset: Collection[str], kept: Collection[int]
 ) -> frozenset[str]:
-    """The slots of the tables of names (TABLE.SLOT) that a job does not go on with.
+    """Return the slots (TABLE.SLOT) of the name tables that a job discards.
 
-    reset: as rows_reset() returns it. kept: slots whose names the job keeps.
+    reset: The result of rows_reset(). kept: The slots whose names the job keeps.
     """
     names = name_tables_in(stored.tables)
     rows = {
@@ -99,7 +100,7 @@ def _dense_differences(
 ) -> list[str]:
     fits, is_as_large = can_fit(stored, job, names), stored.shape == job.shape
     if is_as_large and not fits:
-        return ["nothing that it reads in the job was there when it was learned"]
+        return ["its stored weights were trained on none of the job's current inputs"]
     shapes = () if fits else (("shape", list(job.shape), list(stored.shape)),)
     sizes = (("optimizer state", job.state_size, stored.state_size),)
     return _changes(
@@ -119,9 +120,9 @@ def _table_differences(stored: TableDescription, job: TableDescription) -> list[
 
 
 def _changes(*pairs: tuple[str, object, object]) -> list[str]:
-    """A sentence for each (what, in the job, in the store) that differs.
+    """Return a sentence for each (property, job value, stored value) that differs.
 
-    The size of the optimizer's state is mentioned only if nothing else differs, which implies it.
+    The optimizer state size is mentioned only if it is the sole difference, since the others imply it.
     """
     changed = [(what, now, before) for what, now, before in pairs if now != before]
     return [

@@ -1,4 +1,4 @@
-"""Inspection of a checkpoint offline: one fid, or one slot. Loads no kernels."""
+"""Inspect a feature ID or a slot in a checkpoint, without a running job or any kernels."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 
-# The same as in ps.kernels.sketch; a test compares the two.
+# Copied from ps.kernels.sketch. A test checks that they match.
 _APART = 0xD6E8FEB86659FD93
 _LOW_32 = 0xFFFFFFFF
 _HEADER_BYTES = 8
@@ -38,7 +38,7 @@ _WIDE_GROUP = 3
 
 
 def occurrences(state: FilterDelta, fid: int) -> int:
-    """How often the fid occurred in this period and the one before, or slightly more."""
+    """Estimate a fid's occurrences in this period and the previous one. The estimate may be high."""
     mixed = int(mix64(np.array([fid ^ _APART], dtype=np.uint64))[0])
     line = mixed & _LOW_32 & (state.total_lines - 1)
     at = int(np.searchsorted(state.lines, line))
@@ -61,7 +61,7 @@ def occurrences(state: FilterDelta, fid: int) -> int:
 _SLOT_BITS = 48
 _MICROSECONDS = 1_000_000
 _DEFAULT_MEMORY_BYTES = 256 << 20
-# A manifest has a slot's settings in words (ps.store.description); these are parsed from them.
+# A manifest stores a slot's settings as text (ps.store.description), which these patterns parse.
 _COUNTS = re.compile(r"\badmitted after \d+ occurrences\b")
 _ADMITS_ALL = "all admitted"
 
@@ -69,13 +69,11 @@ _ADMITS_ALL = "all admitted"
 def inspect_fid(
     location: Location, manifest: Manifest, fid: int, table: str | None = None
 ) -> list[InspectedRow]:
-    """A fid in every table that has its slot, or in the named one.
+    """Look up a feature ID in the named table, or else in every table that has the ID's slot.
 
-    Reads only the base's section that would contain the fid, and the blocks after it. An expired
-    row is not present. Without a row, weights are zeros if a pull would return zeros, and empty if
-    it would draw them at random (which takes a running job, or its kernels).
-
-    Raises UnknownTableError, and what ps.store.checkpoint_reader raises.
+    Only the relevant base section and the later blocks are read. An expired row counts as absent. An absent
+    row has zero weights, or none if a pull would initialize them randomly. Raises UnknownTableError, and the
+    errors of CheckpointReader.
     """
     reader = CheckpointReader(location, manifest)
     bucket = int(buckets_of(np.array([fid], dtype=np.uint64))[0])
@@ -99,9 +97,9 @@ def inspect_slot(
     order: RowOrder = "seen",
     memory_bytes: int = _DEFAULT_MEMORY_BYTES,
 ) -> list[InspectedSlot]:
-    """A slot in every table that has it, or in the named one, with the first `rows` rows of an order.
+    """Summarize a slot and list its first rows, in the named table or else in every table that has it.
 
-    Reads the whole checkpoint, in windows of about memory_bytes. Raises what inspect_fid() raises.
+    This reads the whole checkpoint in passes of about memory_bytes. Raises the same errors as inspect_fid().
     """
     reader = CheckpointReader(location, manifest)
     names = _tables_of(manifest, slot, table)
@@ -136,7 +134,7 @@ def inspect_slot(
                 manifest.description.features,
                 name,
                 slot,
-                _settings(manifest, name, slot) or "no settings of its own",
+                _settings(manifest, name, slot) or "default settings",
             ),
             rows=counts[name],
             oldest_seen_s=min(seen[name], default=None),
@@ -150,10 +148,7 @@ def inspect_slot(
 def count_expired(
     location: Location, manifest: Manifest, *, memory_bytes: int = _DEFAULT_MEMORY_BYTES
 ) -> dict[str, int]:
-    """How many rows have expired by their shard's event clock, by table. Reads the whole checkpoint, in windows.
-
-    Raises what ps.store.checkpoint_reader raises.
-    """
+    """Count each table's expired rows by reading the whole checkpoint. Raises as CheckpointReader does."""
     reader = CheckpointReader(location, manifest)
     found = dict.fromkeys(embedding_tables(manifest), 0)
     for window in bucket_windows(3 * reader.size_bytes(), memory_bytes):
@@ -218,7 +213,7 @@ def _ttl_s(manifest: Manifest, table: str, slot: int) -> int | None:
 def alive_rows(
     reader: CheckpointReader, manifest: Manifest, table: str, slot: int, rows: TableDelta
 ) -> np.ndarray:
-    """Which rows, as rows of the slot, have not expired by their shard's event clock: bool[n]."""
+    """Return a mask of the rows that have not expired under this slot's TTL and their shard's clock."""
     ttl_s = _ttl_s(manifest, table, slot)
     alive = np.ones(rows.fids.size, dtype=np.bool_)
     if ttl_s is not None:
@@ -244,7 +239,7 @@ def _row(
     rows: TableDelta | None,
     place: int | None,
 ) -> InspectedRow:
-    """A fid's row at `place` among rows; place None: it has none."""
+    """Describe a fid's row at index `place` of `rows`, or an absent row if `place` is None."""
     slot = fid >> _SLOT_BITS
     bucket = int(buckets_of(np.array([fid], dtype=np.uint64))[0])
     shard = reader.shard_of(bucket)
@@ -282,7 +277,7 @@ def _row(
 
 
 def _initial_weights(described: TableDescription, slot: int) -> list[float]:
-    """What a pull returns for a fid without a row; empty if the values would be drawn at random."""
+    """Return the weights that a pull gives a fid without a row, or [] if they would be random."""
     reads_zero = described.initializer == "zeros" or (
         _ADMITS_ALL not in described.slots.get(slot, _ADMITS_ALL)
     )

@@ -30,7 +30,7 @@ def migrated(name: str, table: TableDescription) -> TableDescription:
 
 
 def padded(rows: TableDelta, width: int) -> TableDelta:
-    """Return rows with zeros appended up to a width; `rows` itself if they are as wide."""
+    """Pad rows with zeros to `width`, or return `rows` itself if they are wide enough."""
     missing = width - rows.weights.shape[1]
     if missing <= 0:
         return rows

@@ -1,9 +1,7 @@
-"""Reset filter: what a job that changed takes over of a checkpoint's blocks.
+"""Convert a checkpoint's blocks for a job whose configuration has changed.
 
-Tables, slots and dense variables that it resets are removed; dense variables that it has in another form
-are fitted (ps.store.dense_fit) and sliced again (ps.dense_slices). Tables of earlier releases are migrated (ps.store.migration).
-Names are TABLE, TABLE.SLOT, or a dense variable's, as in
-ps.store.description.
+Reset tables, slots (TABLE.SLOT) and dense variables are dropped. Other dense variables are adapted
+(ps.store.dense_fit) and resliced (ps.dense_slices), and old tables are migrated (ps.store.migration).
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ _SLOT_SHIFT = np.uint64(48)
 
 
 class ResetFilter:
-    """Removes the named tables, slots and dense variables, and fits the other dense variables."""
+    """A filter that drops the named tables, slots and dense variables from blocks, and adapts the rest."""
 
     def __init__(
         self,
@@ -45,10 +43,10 @@ class ResetFilter:
     ) -> None:
         """Create a filter.
 
-        sliced: the dense variables that the job slices; None: those that the checkpoint slices.
-        reslices: whether weights move between shards even if their number stays. Then a shard's own blocks do not
-            contain its dense variables; use headers() for them.
-        widths: the new width of each table that is migrated.
+        sliced: The dense variables that the job slices, by default those that the checkpoint slices.
+        reslices: Whether weights move between shards even if the shard count is unchanged. If so, use
+            headers() to get the dense variables.
+        widths: The new width of each migrated table.
         """
         self._names = frozenset(names)
         self._fit = fit
@@ -62,21 +60,21 @@ class ResetFilter:
                 self._slots.setdefault(table, []).append(int(slot))
 
     def __contains__(self, name: object) -> bool:
-        """Whether a whole table or dense variable is reset."""
+        """Return whether a whole table or dense variable is reset."""
         return name in self._names
 
     @property
     def changes_anything(self) -> bool:
-        """Whether a block may differ from what is taken over of it."""
+        """Whether this filter can change a block."""
         is_fitted = self._fit is not None and bool(self._fit.changed)
         return bool(self._names or self._widths) or is_fitted or self.reslices
 
     def shape(self, table: str, width: int, state_width: int) -> tuple[int, int]:
-        """Weights and floats of state that a row of a table has in rows()."""
+        """Return the width and state width of a table's rows after filtering."""
         return self._widths.get(table, width), state_width
 
     def rows(self, table: str, rows: TableDelta) -> TableDelta:
-        """A table's rows and removals without reset slots; `rows` itself if nothing changes."""
+        """Migrate a table's rows and drop its reset slots. Return `rows` itself if nothing changes."""
         rows = padded(rows, self._widths.get(table, 0))
         slots = self._slots.get(table)
         if slots is None:
@@ -88,7 +86,7 @@ class ResetFilter:
         return rows if kept.all() and removed.all() else pick(rows, kept, removed)
 
     def block(self, block: Block) -> Block:
-        """The block without what is reset. Admission filters keep their counts of reset slots."""
+        """Return a block without the reset parts. Admission filters keep their counts for reset slots."""
         if not self.changes_anything:
             return block
         return replace(
@@ -104,9 +102,9 @@ class ResetFilter:
         )
 
     def headers(self, stored: Sequence[Block], manifest: Manifest, shards: int) -> list[Block]:
-        """Apply block() to the headers of all shards of a checkpoint, and slice their variables for `shards` shards.
+        """Filter the headers of all shards of a checkpoint, and slice their variables for `shards` shards.
 
-        The first header of the result has all dense variables and slices; ps.buckets.dense_owner() assigns them.
+        The first returned header has all dense variables and slices, which ps.buckets.dense_owner() assigns.
         """
         if not stored:
             return []
@@ -125,9 +123,9 @@ NO_RESET = ResetFilter()
 def filter_for(
     manifest: Manifest, specs: Sequence[ShardSpec], reset: Collection[str] = ()
 ) -> ResetFilter:
-    """What shards of these specs take over of a checkpoint.
+    """Build the filter that converts a checkpoint for these shards of a job.
 
-    specs: of any of the job's shards. reset: as in ps.store.description.differences().
+    reset: The features, tables, slots (TABLE.SLOT) and dense variables that start empty.
     """
     stored = manifest.description
     if not specs:
@@ -158,7 +156,7 @@ def _sliced_in(description: ModelDescription) -> set[str]:
 
 
 def resettable(description: ModelDescription) -> set[str]:
-    """The names of every feature, table, slot and dense variable of a model."""
+    """Return the names of all of a model's features, tables, slots and dense variables."""
     slots = {f"{name}.{slot}" for name, table in description.tables.items() for slot in table.slots}
     features = {one.name for one in description.features or ()}
     return {*features, *description.tables, *slots, *description.dense}

@@ -1,8 +1,7 @@
-"""Transfer: what a new model takes over of a checkpoint of another model.
+"""Warm-start a new model from another model's checkpoint.
 
-Weights go over feature by feature, and the optimizer's state with them where the optimizer is the same. What does
-not fit begins afresh, and is named. Nothing that belongs to the other model's stream goes over: positions, clocks,
-counts of admission filters.
+Weights are copied per feature, with their optimizer state if the optimizer is the same. Incompatible parts
+are reset and reported. Stream state (positions, clocks and admission counts) is not copied.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Misfits:
-    """What of a stored model a job cannot take over, by name (as in ps.store.description), and why.
+    """The parts of a stored model that a warm start cannot copy unchanged, with the reasons.
 
-    left_out: features that the job does not have. afresh: what the job has and the store cannot give. new_state:
-    tables and dense variables whose weights fit, under another optimizer. changed: slots kept or admitted otherwise
-    than before, whose rows go over all the same.
+    left_out: Parts that the job does not have. afresh: Parts of the job that are reset.
+    new_state: Tables and dense variables whose weights are copied, but whose optimizer differs.
+    changed: Messages about slots whose rows are copied although their TTL or admission differs.
     """
 
     left_out: tuple[str, ...] = ()
@@ -48,25 +47,26 @@ class Misfits:
 
     @property
     def reset(self) -> frozenset[str]:
-        """The names of which nothing goes over."""
+        """The names of the parts that are not copied at all."""
         return frozenset(self.left_out) | self.afresh.keys()
 
     def told(self) -> list[str]:
-        """A line for each kind, in words."""
-        lines = [f"begins afresh: {name}: {how}" for name, how in sorted(self.afresh.items())]
+        """Return a message for each difference."""
+        lines = [f"reset: {name}: {how}" for name, how in sorted(self.afresh.items())]
         lines += [
-            f"optimizer state begins afresh: {name}: {how}"
-            for name, how in sorted(self.new_state.items())
+            f"optimizer state reset: {name}: {how}" for name, how in sorted(self.new_state.items())
         ]
         if self.left_out:
-            lines.append(f"left out, as the job does not have it: {', '.join(self.left_out)}")
+            lines.append(
+                f"not copied, because the job does not have them: {', '.join(self.left_out)}"
+            )
         return [*lines, *self.changed]
 
 
 def misfits(stored: ModelDescription, job: ModelDescription, reset: Collection[str]) -> Misfits:
-    """What does not fit, besides what is reset already.
+    """Find the parts of a stored model that do not fit the job, other than those in `reset`.
 
-    job: with its features in the slots that the store has for them.
+    job: The job's description, with its features assigned to the store's slots.
     """
     afresh: dict[str, str] = {}
     left_out: list[str] = []
@@ -103,7 +103,7 @@ def misfits(stored: ModelDescription, job: ModelDescription, reset: Collection[s
             shapes = (
                 f"{list(job.dense[name].shape)} in the job, {list(variable.shape)} in the store"
             )
-            afresh[name] = f"its inputs are others, or its shape is: {shapes}"
+            afresh[name] = f"its inputs or its shape have changed: {shapes}"
     done = {*reset, *left_out, *afresh}
     return Misfits(
         tuple(name for name in dict.fromkeys(left_out) if name not in reset),
@@ -123,7 +123,7 @@ def _with_new_state(
         if name in of and name not in reset and name not in stored.state_tables
     }
     return {
-        name: f"it is learned by {now} in the job, by {before} in the store"
+        name: f"the optimizer is {now} in the job, {before} in the store"
         for name, (before, now) in pairs.items()
         if before != now
     }
@@ -133,8 +133,9 @@ def _changed_slots(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str]
 ) -> tuple[str, ...]:
     return tuple(
-        f"other settings for {named_settings(job.features, name, slot, job.tables[name].slots[slot])}"
-        f"; {settings} before"
+        "changed settings for "
+        f"{named_settings(job.features, name, slot, job.tables[name].slots[slot])}; previously "
+        f"{settings}"
         for name, table in sorted(stored.tables.items())
         if name in job.tables and name not in stored.state_tables and name not in reset
         for slot, settings in sorted(table.slots.items())
@@ -143,7 +144,7 @@ def _changed_slots(
 
 
 class TransferFilter(ResetFilter):
-    """Blocks of a checkpoint as a new model begins with them. specs: of all its shards."""
+    """A filter that converts another model's blocks for a warm start. `specs` covers all of the job's shards."""
 
     def __init__(
         self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Collection[str]
@@ -171,13 +172,13 @@ class TransferFilter(ResetFilter):
         kept, optimizer = self._kept.rows(table, rows), self._optimizers.get(table)
         if optimizer is None:
             return kept
-        # Imported here: its kernels take longer to import than an offline command may take in all.
+        # Imported lazily, because loading its kernels is too slow for offline commands.
         from trilith.ps.optimizers.begun_state import begun_state
 
         return replace(kept, state=begun_state(optimizer, kept.weights))
 
     def block(self, block: Block) -> Block:
-        """Without what belongs to the stream that the other model learned from."""
+        """Convert a block, and clear the state that belongs to the other model's stream."""
         dense = {name: self._renewed(name, value) for name, value in block.dense.items()}
         kept = self._kept.block(replace(block, dense=dense, tables={}))
         return replace(

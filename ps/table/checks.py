@@ -1,4 +1,4 @@
-"""What may be handed to a table: shapes and types, refused before anything is applied."""
+"""Validate the shapes and dtypes of a table's inputs before anything is applied."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def check_gradients(spec: TableSpec, gradients: RowGradients) -> None:
-    """Refuse gradients of another shape or type: ShapeError."""
+    """Raise ShapeError if gradients have the wrong shape or dtype for the table."""
     n = gradients.fids.size
     if spec.is_state:
         raise ShapeError(f"table {spec.name!r} is a state table and takes no gradients")
@@ -45,14 +45,15 @@ def check_update(spec: TableSpec, update: StateUpdate) -> None:
 
 
 def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
-    """Refuse examples whose arrays do not fit one another: ShapeError."""
+    """Raise ShapeError if the arrays of the examples are inconsistent."""
     fids, offsets, labels = as_fids(examples.fids), examples.offsets, examples.labels
     name = spec.name
     if offsets.shape != (labels.size + 1,) or offsets.dtype != np.int64:
         raise ShapeError(f"table {name!r}: offsets of examples must be int64[labels + 1]")
     if offsets[0] != 0 or offsets[-1] != fids.size or (np.diff(offsets) < 0).any():
         raise ShapeError(
-            f"table {name!r}: offsets of examples must rise from 0 to the {fids.size} fids"
+            f"table {name!r}: the offsets of examples must increase from 0 to the number of fids, "
+            f"{fids.size}"
         )
     if labels.ndim != 1 or labels.dtype != np.float32:
         raise ShapeError(f"table {name!r}: labels must be float32[n]")
@@ -60,12 +61,15 @@ def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
     if starts is None:
         if examples.fields and fids.size != labels.size * examples.fields:
             raise ShapeError(
-                f"table {name!r}: examples of {examples.fields} fields have a fid for each"
+                f"table {name!r}: without field_offsets, each example needs one fid for each of its "
+                f"{examples.fields} fields"
             )
     elif starts.shape != (labels.size * examples.fields + 1,) or (
         starts[0] != 0 or starts[-1] != fids.size or (np.diff(starts) < 0).any()
     ):
-        raise ShapeError(f"table {name!r}: field_offsets must rise from 0 to the {fids.size} fids")
+        raise ShapeError(
+            f"table {name!r}: field_offsets must increase from 0 to the number of fids, {fids.size}"
+        )
     importance = examples.importance
     if importance is not None and (
         importance.shape != labels.shape or importance.dtype != np.float32
@@ -88,7 +92,7 @@ def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
 def check_rows(
     name: str, layout: RowLayout, fids: U64, weights: F32, state: F32, last_seen_s: U32
 ) -> None:
-    """Refuse whole rows that do not fit a table of this layout: ShapeError."""
+    """Raise ShapeError if full rows do not match the table's layout."""
     n = as_fids(fids).size
     for what, array, width in (
         ("weights", weights, layout.width),

@@ -1,4 +1,4 @@
-"""From a table's spec to the arrays its kernels read."""
+"""Convert a table's spec to the arrays that its kernels read."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def slot_policies(spec: TableSpec, seed: int, admission: AdmissionFilter) -> SlotPolicies:
-    """The arrays of all the table's settings; slots that are not listed follow the table's own."""
+    """Build the per-slot settings for the kernels. Unlisted slots use the table's defaults."""
     slot_policy = np.zeros(1 << 16, dtype=np.uint8)
     known: dict[tuple[int | None, float | None], int] = {(None, None): 0}
     for policy in spec.slots:

@@ -1,4 +1,4 @@
-"""What a table is asked to be: the shape of its rows, its slots, its limits."""
+"""The specification of an embedding table: its row shape, slots and limits."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ if TYPE_CHECKING:
     from trilith.ps.admission import Admission
     from trilith.ps.optimizers import Optimizer
 
-# How replicas keep the weights of a table (serving.replica.encoding).
+# The number format in which replicas keep a table's weights (serving.replica.encoding).
 ServedAs = Literal["float32", "float16", "int8", "q2.13"]
 
 # Row numbers are 32 bits wide.
 MAX_CAPACITY_ROWS = (1 << 32) - 1
-# Address space is reserved for this many rows where no capacity is given; memory is not.
+# Without a configured capacity, address space (but no memory) is reserved for this many rows.
 DEFAULT_CAPACITY_ROWS = 1 << 28
-_MAX_POLICIES = 256  # that a uint8 can tell apart
+_MAX_POLICIES = 256  # numbered by a uint8
 _MAX_WIDTH = 4096
 # last_seen_s is an unsigned 32-bit number of seconds.
 _MAX_TTL_S = (1 << 32) - 1
@@ -29,10 +29,10 @@ _MAX_TTL_S = (1 << 32) - 1
 
 @dataclass(frozen=True, slots=True)
 class SlotPolicy:
-    """How one slot uses its table.
+    """The expiry, admission and learning rate of one slot in a table.
 
-    ttl_s: event-time seconds after which a fid not seen loses its row; None: never.
-    learning_rate: instead of the optimizer's own; None: the optimizer's own.
+    ttl_s: A fid that is unseen for this much event time loses its row. None disables expiry.
+    learning_rate: Overrides the optimizer's learning rate.
     """
 
     slot: int
@@ -42,11 +42,11 @@ class SlotPolicy:
 
     def __post_init__(self) -> None:
         if not 0 <= self.slot < 1 << 16:
-            raise SpecError(f"slot is {self.slot}; slots are 0 to 65,535")
+            raise SpecError(f"slot {self.slot} is out of range; slots are 0 to 65,535")
         if self.ttl_s is not None and not 1 <= self.ttl_s <= _MAX_TTL_S:
             raise SpecError(
-                f"slot {self.slot}: ttl_s is {self.ttl_s}; set it to 1 or more, or leave it out to "
-                "keep rows for ever"
+                f"slot {self.slot}: ttl_s is {self.ttl_s}; set it to 1 or more, or leave it out to keep "
+                "rows forever"
             )
 
 
@@ -88,15 +88,16 @@ class TableSpec:
             )
         if self.on_full == "evict" and self.capacity_rows is None:
             raise SpecError(
-                f"table {self.name!r}: on_full: evict needs capacity_rows to know when it is full"
+                f"table {self.name!r}: on_full: evict requires capacity_rows; set it to the maximum "
+                "number of rows"
             )
         numbers = [policy.slot for policy in self.slots]
         if len(set(numbers)) != len(numbers):
             raise SpecError(f"table {self.name!r}: a slot is listed twice in {numbers}")
         if len({(p.ttl_s, p.learning_rate) for p in self.slots}) >= _MAX_POLICIES:
             raise SpecError(
-                f"table {self.name!r}: more than {_MAX_POLICIES - 1} different ttl_s and "
-                "learning_rate settings; let slots share some"
+                f"table {self.name!r} has more than {_MAX_POLICIES - 1} different ttl_s and "
+                "learning_rate settings; use the same settings for several slots"
             )
 
     @property
@@ -118,7 +119,7 @@ class TableSpec:
 
     @property
     def state_width(self) -> int:
-        """Floats of optimizer state per row."""
+        """The number of floats of optimizer state per row."""
         return 0 if self.is_state else self.optimizer.state_width(self.width)
 
     @property

@@ -1,4 +1,4 @@
-"""The table as others see it: it pulls, pushes and learns here, and all else in its modules."""
+"""The collisionless embedding table, with its pull, push and training operations."""
 
 from __future__ import annotations
 
@@ -30,14 +30,12 @@ if TYPE_CHECKING:
 
 
 class Table:
-    """Rows by fid. One thread writes; pulls from other threads need a lock around both.
+    """An embedding table that maps each feature ID (fid) to its own row. Concurrent use needs a lock.
 
-    The table has a clock, the latest event time of its pushes. A row that was not seen for its
-    slot's time to live is overdue: everybody finds it missing, whether its memory has been given
-    back yet or not.
+    The table's clock is the latest event time pushed. A row that is unseen for its slot's TTL has expired (is
+    "overdue"), and is treated as missing even before its memory is freed.
 
-    seed: with the fid, decides initial values and Poisson admission. with_state=False keeps no
-    optimizer state: for a replica, which only reads and takes over rows.
+    seed: Determines initial values and probabilistic admission. with_state: False omits optimizer state.
     """
 
     def __init__(self, spec: TableSpec, *, seed: int = 0, with_state: bool = True) -> None:
@@ -50,7 +48,7 @@ class Table:
         )
         policies = slot_policies(spec, seed, self.admission)
         settings = policies.hyper.reshape(-1, HYPER_WIDTH)
-        # What ps.kernels.logistic asks of a table for its faster path; examples must fit it too.
+        # The table's conditions for the fast path of ps.kernels.logistic. The examples must qualify too.
         self._can_step_side_by_side = isinstance(spec.rule, FtrlProximal) and bool(
             (settings == settings[0]).all()
         )
@@ -58,18 +56,18 @@ class Table:
         self._sealing = Sealing(self._rows)
 
     def __len__(self) -> int:
-        """Rows in memory: with those that are overdue and have not been given back yet."""
+        """Return the number of rows in memory, including expired rows that are not yet freed."""
         return len(self._rows)
 
     def pull(self, fids: U64) -> F32:
-        """The weights of fids (uint64[n]) as a new float32[n, width]. No side effect.
+        """Return the weights of uint64[n] fids as a new float32[n, width] array, without side effects.
 
-        A fid without a row reads as its initial value, or as zeros where its slot has admission.
+        A fid without a row gets its initial value, or zeros if its slot has an admission policy.
         """
         return self.pull_counted(fids)[0]
 
     def pull_counted(self, fids: U64) -> tuple[F32, int]:
-        """As pull, and how many of the fids have no row."""
+        """Return the weights like pull(), and the number of fids that have no row."""
         rows = self._rows
         fids = as_fids(fids)
         out = np.empty((fids.size, rows.layout.width), dtype=np.float32)
@@ -80,9 +78,9 @@ class Table:
         return out, int(missing)
 
     def check(self, gradients: RowGradients, *, now_s: int = 0) -> None:
-        """Refuse a push that could not be applied whole at now_s: ShapeError, TableFullError.
+        """Raise ShapeError or TableFullError if a push could not be applied completely at now_s.
 
-        Near capacity the check counts every fid without a row as one that needs one.
+        Near capacity, this assumes that every fid without a row would be admitted.
         """
         check_gradients(self.spec, gradients)
         self.check_room(gradients.fids, now_s=now_s)
@@ -93,23 +91,20 @@ class Table:
         self.check_room(update.fids, now_s=now_s)
 
     def check_room(self, fids: U64, *, now_s: int = 0) -> None:
-        """Raise TableFullError where fids may need more rows than there are, and none may go.
-
-        Rows that are overdue by now_s are in nobody's way.
-        """
+        """Raise TableFullError if the fids may not fit and eviction is off. Expired rows count as free."""
         if self.spec.on_full == "error":
             rows_too_many(self._rows, fids, max(now_s, self._rows.clock_s))
 
     def check_examples(self, examples: ExamplePush, *, now_s: int = 0) -> None:
-        """Refuse examples that could not be learned from at now_s: ShapeError, TableFullError."""
+        """Raise ShapeError or TableFullError if the examples could not be trained on at now_s."""
         check_examples(self.spec, examples)
         self.check_room(examples.fids, now_s=now_s)
 
     def push(self, gradients: RowGradients, *, now_s: int, salt: int = 0) -> tuple[int, int]:
-        """One optimizer step for each unique fid; makes the rows that are now admitted.
+        """Apply one optimizer step per fid, creating admitted rows. Call check() first.
 
-        now_s: event time in seconds. salt: tells this push from others in Poisson admission.
-        Returns (rows created, occurrences refused). The caller has called check().
+        now_s: The event time in seconds. salt: Varies probabilistic admission between pushes.
+        Returns the number of rows created and the number of occurrences that were not admitted.
         """
         rows = self._rows
         fids = as_fids(gradients.fids)
@@ -155,9 +150,9 @@ class Table:
         return int(counters[index.ADMITTED]) - admitted, int(counters[index.REFUSED]) - refused
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
-        """One optimizer step for each unique fid that has a row; the others are left out.
+        """Apply one optimizer step to each fid that has a row, and skip the others.
 
-        The caller has called check_gradients() of ps.table.checks.
+        Call ps.table.checks.check_gradients() first.
         """
         rows = self._rows
         fids = as_fids(gradients.fids)
@@ -185,10 +180,10 @@ class Table:
         now_s: int,
         salt: int = 0,
     ) -> F32:
-        """Predict and learn example by example; the predictions, float32[n], from before learning.
+        """Train on examples one at a time, and return each prediction before its update, float32[n].
 
-        variable: the dense variable lent by its store; beside: what a Kalman filter keeps with it. The
-        caller has called check_examples(). An example whose prediction is NaN is not learned from.
+        Call check_examples() first. An example whose prediction is NaN is skipped.
+        variable: The result of DenseStore.lend(). beside: The Kalman filter's extra state.
         """
         now_s = self._advance(now_s)
         if self.spec.on_full == "error":
@@ -206,161 +201,151 @@ class Table:
         return self._rows.clock_s
 
     def advance_clock(self, now_s: int) -> None:
-        """Move the table's event time, in seconds; time that runs backwards is ignored."""
+        """Advance the table's event time to now_s. Earlier times are ignored."""
         self._rows.advance_clock(now_s)
 
     def set_clock(self, now_s: int) -> None:
-        """Set the table's event time, also back: for a reader whose writer has gone back.
+        """Set the table's event time, even backward, for a reader whose writer has rolled back.
 
-        Rows that had been overdue are there again, where nobody has given them back.
+        Expired rows that were not yet freed may become visible again.
         """
         self._rows.set_clock(now_s)
 
     def _advance(self, now_s: int) -> int:
-        """Move table and filter to a push's time; the time it then happens at."""
+        """Advance the table and its admission filter to a push's time, and return the resulting clock."""
         self._rows.advance_clock(now_s)
         clock_s = self._rows.clock_s
         self.admission.advance(clock_s)
         return clock_s
 
     def expire(self, *, now_s: int, budget_rows: int) -> int:
-        """Look at budget_rows rows and free those that are overdue by now_s; how many went.
+        """Scan up to budget_rows rows, free those that have expired by now_s, and return their number.
 
-        To everybody else they had gone when the clock passed their time; this gives back the memory.
+        This only reclaims memory, because expired rows are already treated as missing.
         """
         self._rows.advance_clock(now_s)
         return self._rows.expire(budget_rows)
 
     def count_overdue(self, *, now_s: int) -> int:
-        """How many rows are overdue by now_s."""
+        """Count the rows that have expired by now_s but are not yet freed."""
         return self._rows.count_overdue(max(now_s, self._rows.clock_s))
 
     def contains(self, fids: U64) -> Bool:
-        """Which of fids (uint64[n]) have a row that is not overdue: bool[n]."""
+        """Return a mask of the fids that have an unexpired row."""
         return self._rows.contains(fids, self._rows.clock_s)
 
     def removed_fids(self) -> U64:
-        """The fids that lost their row since the last seal, as a new array; some may have one again."""
+        """Return a copy of the fids removed since the last seal. Some may have been readmitted."""
         return self._rows.removed_fids()
 
     def inspect(self, fid: int) -> Row | None:
-        """The row of one fid, copied, or None where it has none or is overdue."""
+        """Return a copy of a fid's row, or None if it is missing or expired."""
         return self._rows.inspect(fid)
 
     def begin_seal(self) -> None:
-        """End the epoch: what it changed is to be handed over as it is now. Raises SealInProgressError.
+        """End the epoch, and freeze the current values of its changed rows. Raises SealInProgressError.
 
-        It takes time by the table's size in bits, not in rows; gather() copies the rows out beside
-        whatever happens to the table meanwhile, and finish_seal() hands them over.
+        This only scans a bitmap. gather() copies the rows while training continues, and finish_seal() returns
+        them.
         """
         self._sealing.begin()
 
     def gather(self, budget_rows: int) -> bool:
-        """Copy up to budget_rows rows of the epoch being sealed; whether all have been copied."""
+        """Copy up to budget_rows rows of the epoch being sealed, and return whether all are copied."""
         return self._sealing.gather(budget_rows)
 
     @property
     def pending_rows(self) -> int:
-        """Rows of the epoch being sealed that are still to be gathered."""
+        """The number of rows of the epoch being sealed that remain to be gathered."""
         return self._sealing.pending_rows
 
     def finish_seal(self) -> TableDelta:
-        """What the epoch changed, as new arrays, once gather() has said that it has all.
+        """Return the sealed epoch's changes, after gather() has returned True.
 
-        Raises SealInProgressError where rows are missing, or no epoch is being sealed.
+        Raises SealInProgressError if rows remain to be gathered, or if no epoch is being sealed.
         """
         return self._sealing.finish()
 
     def prepare_seal(self) -> None:
-        """Have the memory of the next epoch's rows ready. It changes nothing else, so another thread may be pushing."""
+        """Preallocate memory for the next seal. Another thread may push at the same time."""
         self._sealing.prepare()
 
     def seal(self) -> TableDelta:
-        """What changed since the last seal, as new arrays; a new epoch begins.
-
-        Raises SealInProgressError.
-        """
+        """Return the changes since the last seal, and begin a new epoch. Raises SealInProgressError."""
         self.begin_seal()
         self.gather(self.pending_rows)
         return self.finish_seal()
 
     def export(self, *, with_overdue: bool = False) -> TableDelta:
-        """Every row that is not overdue, as new arrays; what was touched stays touched.
+        """Return a copy of all unexpired rows as they are now, without affecting change tracking.
 
-        with_overdue: those too, for a reader that may be taken back with its writer to an earlier
-        time, at which they are there again.
-        An epoch that is being sealed is none of its business: it shows the rows as they are now.
+        with_overdue: Also include expired rows that are not yet freed, because a rollback can revive them.
         """
         return export(self._rows, with_overdue=with_overdue)
 
     def apply(self, change: TableDelta) -> None:
-        """Take over what another table sealed or exported: removals, then rows in full.
+        """Apply another table's sealed or exported changes: first removals, then full rows.
 
-        Raises ShapeError where it is of a table of another shape; then nothing has changed.
+        Raises ShapeError, and changes nothing, if the row shapes differ.
         """
         bulk.apply(self._rows, change)
 
     def check_change(self, change: TableDelta) -> None:
-        """Refuse a change that this table could not take over: ShapeError."""
+        """Raise ShapeError if a delta does not match this table's row shape."""
         bulk.check_change(self._rows, change)
 
     def load(self, change: TableDelta, *, fresh: bool = False) -> None:
-        """As apply, but nothing counts as changed: for rows whose readers have them already.
+        """Apply a delta without marking its rows as changed, because readers already have them.
 
-        fresh: the fids are unique and have no row yet, which is taken on trust and is faster.
-        Raises SealInProgressError and ShapeError, and then nothing has changed; TableFullError, and
-        then no row was written.
+        fresh: The caller guarantees that the fids are unique and new, which is faster.
+        Raises SealInProgressError or ShapeError before any change, and TableFullError before writing any row.
         """
         self._sealing.refuse_while_sealing()
         bulk.load(self._rows, change, fresh=fresh)
 
     def reserve_rows(self, rows: int) -> None:
-        """Make the index of an empty table as large as so many rows need; else it grows as ever."""
+        """Size an empty table's index for this many rows. This has no effect on a non-empty table."""
         self._rows.reserve_rows(rows)
 
     def commit_memory(self, rows: int) -> None:
-        """Have the memory of so many rows ready; another thread may be loading them meanwhile."""
+        """Fault in the memory for this many rows. Another thread may load them at the same time."""
         self._rows.commit_memory(rows)
 
     def mark_changed(self, fids: U64) -> None:
-        """Count fids (uint64[n]) as changed in this epoch: those without a row as removed."""
+        """Mark fids as changed in this epoch, or as removed if they have no row."""
         bulk.mark_changed(self._rows, fids)
 
     def forget_changes(self) -> None:
-        """Begin an epoch in which nothing has changed yet, and hand over nothing of the last.
-
-        Raises SealInProgressError.
-        """
+        """Discard the current epoch's change marks, and begin a new epoch. Raises SealInProgressError."""
         self._sealing.forget_changes()
 
     def tally(self) -> TableTally:
-        """What has happened in this table."""
+        """Return the table's counters of admitted, expired and evicted rows, and of rejected occurrences."""
         return counts.tally(self._rows)
 
     def carry_on(self, tally: TableTally) -> None:
-        """Go on counting from another table's tally."""
+        """Set the table's counters, to continue from another table's."""
         counts.carry_on(self._rows, tally)
 
     def upsert(self, fids: U64, weights: F32, state: F32, last_seen_s: U32) -> None:
-        """Write whole rows: weights float32[n, width], state float32[n, state_width].
+        """Insert or overwrite full rows: weights float32[n, width] and state float32[n, state_width].
 
-        Without optimizer state, state is empty. Raises ShapeError, TableFullError; then nothing has
-        changed.
+        Raises ShapeError or TableFullError, and then changes nothing.
         """
         bulk.upsert(self._rows, fids, weights, state, last_seen_s)
 
     def remove(self, fids: U64) -> int:
-        """Free the rows of fids (uint64[n]), overdue or not; how many had one.
+        """Free the rows of these fids, expired or not, and return the number freed.
 
-        They count as removed this epoch, but in a replica's table, which never seals one.
+        The removals are recorded for this epoch, except in a replica's table, which never seals.
         """
         return self._rows.remove(fids)
 
     def stats(self) -> TableStats:
-        """Counts since the table was made, and the memory it has committed."""
+        """Return the table's counters and memory use."""
         return counts.stats(self._rows, self.allocated_bytes)
 
     @property
     def allocated_bytes(self) -> int:
-        """Bytes in use by rows ever used, index lines, maps of changes and the admission filter."""
+        """The bytes used by all rows ever allocated, the index, the change bitmaps and the admission filter."""
         return self._rows.allocated_bytes + self.admission.allocated_bytes
