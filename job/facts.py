@@ -1,4 +1,4 @@
-"""What `trilith job validate` reports of a job file: slots, tables, dense variables, and where it runs."""
+"""The summary that `trilith job validate` prints: features, tables, dense variables and services."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _WORD_BYTES = 4
 
 @dataclass(frozen=True, slots=True)
 class FeatureFacts:
-    """One feature. slot, table: None for a dense input."""
+    """The summary of a feature. `slot` and `table` are None for a dense input."""
 
     name: str
     kind: str
@@ -43,7 +43,7 @@ class FeatureFacts:
 
 @dataclass(frozen=True, slots=True)
 class TableFacts:
-    """One table of one shard. row_bytes: of a whole row; bytes_per_million: rows and their index."""
+    """The summary of one shard's table. `bytes_per_million` includes the index."""
 
     name: str
     features: tuple[str, ...]
@@ -58,7 +58,7 @@ class TableFacts:
 
 @dataclass(frozen=True, slots=True)
 class DenseFacts:
-    """One dense variable. shard: its owner; 0 if it is sliced. slices: how many shards hold a part of it."""
+    """The summary of a dense variable. `shard` is its owner, or 0 if it is split into several `slices`."""
 
     name: str
     shape: tuple[int, ...]
@@ -74,40 +74,37 @@ def feature_facts(plan: Plan) -> list[FeatureFacts]:
         for table in plan.shards[0].tables
         for policy in table.slots
     }
-    # Statistics have a line of their own.
     features = [one for one in plan.examples.features.features if not isinstance(one, Statistic)]
     return [_feature_facts(feature, policies) for feature in features]
 
 
 def table_facts(plan: Plan) -> list[TableFacts]:
-    """The tables, as one shard holds them, but for that of names."""
+    """Summarize the embedding tables of one shard."""
     members = plan.examples.features.tables
     tables = [table for table in plan.shards[0].tables if not table.is_state]
     return [_table_facts(table, members[table.name]) for table in tables]
 
 
 def names_facts(plan: Plan) -> str:
-    """Whose names are kept, and what that takes, in a line."""
     table = next((one for one in plan.shards[0].tables if name_tables_in([one.name])), None)
     if table is None:
         return "none are kept (keep_names)"
     named = ", ".join(feature.name for feature in plan.examples.named)
     size = _table_facts(table, ()).bytes_per_million / 1e6
-    return f"kept of {named}: {size:.0f} bytes an id with the index, in each replica as well"
+    return f"kept for {named}: {size:.0f} bytes per ID with the index, in each replica as well"
 
 
 def unique_facts(plan: Plan) -> str:
-    """By what events are known that come again, and what that takes, in a line."""
     unique = plan.train.unique
     if unique is None:
-        return "every record is an event of its own (source.unique)"
-    within = "for good" if unique.within_s is None else format_duration(unique.within_s)
+        return "records are not deduplicated (source.unique)"
+    within = "forever" if unique.within_s is None else format_duration(unique.within_s)
     size = _table_facts(unique.table_spec(), ()).bytes_per_million / 1e6
-    return f"{unique.column}, remembered {within}: {size:.0f} bytes an event with the index"
+    return f"{unique.column}, remembered {within}: {size:.0f} bytes per event with the index"
 
 
 def model_facts(plan: Plan, model: ModelOptions) -> str:
-    """The kind of model, and which one suits the columns better, if another one does."""
+    """Return the model kind, with a hint if another kind suits the features better."""
     features = plan.examples.features
     if not model.predicts or model.has_layers:
         return model.kind
@@ -115,17 +112,20 @@ def model_facts(plan: Plan, model: ModelOptions) -> str:
     if features.statistics is None and not has_numbers:
         return model.kind
     what = "statistics" if features.statistics is not None else "numbers"
-    return f"{model.kind}; deepfm suits {what} better: its layers weigh them against each other"
+    return f"{model.kind}; deepfm suits {what} better, because its layers learn their interactions"
 
 
 def statistics_facts(plan: Plan) -> str:
-    """What is counted of ids, in a line; where examples are pages and nothing is, what for."""
+    """Describe the statistics windows, or suggest statistics if the job has slates but none."""
     statistics = plan.examples.features.statistics
     if statistics is not None:
         windows = ", ".join(map(format_duration, statistics.windows_s))
-        return f"counted of ids over {windows}"
+        return f"counted per ID over {windows}"
     if plan.train.metrics.impressions:
-        return "off; for pages, `statistics: auto` tells the model how often each id was shown and clicked lately"
+        return (
+            "off; for slates, `statistics: auto` gives the model each ID's recent impression and click "
+            "counts"
+        )
     return ""
 
 
@@ -146,10 +146,9 @@ def dense_facts(plan: Plan) -> list[DenseFacts]:
 
 
 def store_facts(plan: Plan) -> str:
-    """The block store in a line; without one, what is lost."""
     store = plan.store
     if store is None:
-        return "none: what is learned is lost when the run ends; add store: {url: ...} to keep it"
+        return "none: the model is lost when the run ends; add store: {url: ...} to keep it"
     limits = []
     if store.keep.checkpoints is not None:
         limits.append(f"the latest {store.keep.checkpoints:,}")
@@ -179,7 +178,6 @@ def status_page_facts(plan: Plan) -> str:
 
 
 def access_facts(tls: Tls | None, tokens: Sequence[TokenSource]) -> str:
-    """Whom a service answers, in a few words."""
     asked = "no token" if not tokens else "token" if len(tokens) == 1 else f"{len(tokens)} tokens"
     if tls is None:
         return f"{asked}, no TLS"
@@ -187,10 +185,9 @@ def access_facts(tls: Tls | None, tokens: Sequence[TokenSource]) -> str:
 
 
 def cluster_facts(plan: Plan) -> str:
-    """How the job runs on a cluster, in a line; or why it cannot."""
     if plan.train.grain == "example":
         return (
-            "not possible: learning by example needs its only shard in the same process; set "
+            "not possible: per-example updates need a single shard in the same process; set "
             "train.grain: batch"
         )
     if plan.store is None or plan.store.url.startswith("memory:"):
@@ -236,7 +233,7 @@ def _describe_admission(policy: SlotPolicy) -> str:
 def _table_facts(table: TableSpec, features: tuple[str, ...]) -> TableFacts:
     row_bytes = row_layout(table.width, table.state_width).stride * _WORD_BYTES
     initializer = table.initializer
-    capacity = "no limit of rows"
+    capacity = "no row limit"
     if table.capacity_rows is not None:
         capacity = f"{table.capacity_rows:,} rows, then {table.on_full}"
     return TableFacts(

@@ -1,4 +1,4 @@
-"""The features, label and event time of a job: how a record becomes an example; and by what events are known that come again."""
+"""Resolve how records become examples: features, labels, event time and deduplication."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.model.features import Feature
     from trilith.ps.features import Features
 
-# By source format. A rating has no rule of its own: the job must say what counts as positive.
+# The default label column by source format. Ratings have none, because the job must define positives.
 _LABELS: Mapping[str, str] = {
     "criteo": "label",
     "avazu": "click",
@@ -58,10 +58,10 @@ def feature_spec(
     learned: Learned | None = None,
     stored: Features | None = None,
 ) -> FeatureSpec:
-    """The features in the order and with the slots given. Raises JobFileError.
+    """Build the features with the given order and slots. Raises JobFileError.
 
-    learned: by the store. A number that it learned on a scale of 1 stays on it. stored: the features of the store or of the base
-    model. A text among them keeps the version of its encoder.
+    learned: The store's model. Numeric features that it trained unscaled stay unscaled.
+    stored: The features of the store or base model. Their text features keep their encoder versions.
     """
     sections = job.settings.features
     names = [section.name for section in sections]
@@ -98,9 +98,9 @@ def feature_spec(
         ):
             errors.refuse(
                 path,
-                f"{section.name} has no separator, and {job.settings.source.format} files have no lists; "
-                'say where its values are split, such as separator: "|", or separator: "," for lists as Python, '
-                "JSON and PostgreSQL write them",
+                f"{section.name} has no separator, and {job.settings.source.format} files have no "
+                'lists; set one, such as separator: "|", or separator: "," for lists written by '
+                "Python, JSON or PostgreSQL",
             )
         feature = feature.beside(job.code_folder)
         if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
@@ -123,12 +123,12 @@ def feature_spec(
 
 
 def _recommended(job: Job, features: Collection[Feature], errors: ErrorLocations) -> str | None:
-    """The feature with the items, where servers recommend them. Raises JobFileError."""
+    """Return the item feature for top-k retrieval, or None if it is off. Raises JobFileError."""
     settings, path = job.settings, ("serve", "recommend")
     if settings.serve.recommend is None:
         return None
     if settings.serve.parts > 1:
-        errors.refuse(path, "needs all rows in each server; leave serve.parts out")
+        errors.refuse(path, "needs all embeddings in each server; leave serve.parts out")
     held = {one.name for one in settings.features if getattr(one, "in_requests", None) is not None}
     allowed = [
         one.name
@@ -142,14 +142,13 @@ def _recommended(job: Job, features: Collection[Feature], errors: ErrorLocations
     if item not in allowed:
         errors.refuse(
             (*path, "item"),
-            f"found {item}, which is no categorical feature that requests carry{did_you_mean(item, allowed)}; allowed: "
-            f"{', '.join(allowed) or 'none'}",
+            f"found {item}, which is not a categorical feature that requests "
+            f"carry{did_you_mean(item, allowed)}; allowed: {', '.join(allowed) or 'none'}",
         )
     return item
 
 
 def _computed(job: Job, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
-    """The columns that the user's functions compute. Raises JobFileError."""
     found = []
     for name, section in (job.settings.computed or {}).items():
         with errors.located_at("computed", name):
@@ -159,9 +158,9 @@ def _computed(job: Job, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
 
 
 def _unscaled(learned: Learned, names: Sequence[str]) -> Collection[str]:
-    """Which features' numbers a store has learned as they are, if they had no scale in the job file.
+    """Return the numeric features that the store trained without scaling.
 
-    Stores that do not know features by name are older than any other scale.
+    Stores that do not record feature names predate scaling, so all of their features are unscaled.
     """
     stored = learned.description.features
     if stored is None:
@@ -170,7 +169,7 @@ def _unscaled(learned: Learned, names: Sequence[str]) -> Collection[str]:
 
 
 def named_features(job: Job, features: FeatureSpec) -> tuple[ValueFeature, ...]:
-    """The features whose ids keep their names."""
+    """Return the features whose original ID strings are stored."""
     wanted = {
         section.name for section in job.settings.features if getattr(section, "keep_names", False)
     }
@@ -182,12 +181,11 @@ def named_features(job: Job, features: FeatureSpec) -> tuple[ValueFeature, ...]:
 
 
 def draws_negatives(job: Job) -> bool:
-    """Whether negatives are drawn beside the records, which makes the column LABEL."""
     return job.settings.negatives is not None and job.settings.negatives.draw is not None
 
 
 def heads_of(job: Job) -> tuple[Head, ...]:
-    """The heads of a model of several labels; none: it has one label."""
+    """Return the heads of a multi-label model, or () for a single label."""
     return tuple(
         Head(section.name or section.column, LOSSES[section.loss], section.weight)
         for section in job.settings.labels or ()
@@ -195,7 +193,7 @@ def heads_of(job: Job) -> tuple[Head, ...]:
 
 
 def label_of(job: Job, errors: ErrorLocations) -> LabelSpec | HeadLabels:
-    """The label or labels that the job or its source format names. Raises JobFileError if neither does."""
+    """Return the labels set by the job or implied by its source format. Raises JobFileError if none."""
     if job.settings.labels is not None:
         return _head_labels(job, errors)
     section, explode = job.settings.label, job.settings.explode
@@ -214,8 +212,8 @@ def label_of(job: Job, errors: ErrorLocations) -> LabelSpec | HeadLabels:
     if column is None:
         errors.refuse(
             ("label",),
-            "is missing; say which column holds 0 and 1 (label: {column: clicked}), or a number and "
-            'a rule (label: {column: rating, positive_if: ">= 4"})',
+            "is missing; name a column that holds 0 and 1 (label: {column: clicked}), or a numeric "
+            'column and a rule (label: {column: rating, positive_if: ">= 4"})',
         )
     return LabelSpec(column)
 
@@ -231,7 +229,7 @@ def _head_labels(job: Job, errors: ErrorLocations) -> HeadLabels:
         if isinstance(table.optimizer, Kalman):
             errors.refuse(
                 ("tables", name, "optimizer"),
-                "found kalman, which learns one label; leave it out, or choose another for several",
+                "found kalman, which supports only one label; leave it out, or choose another optimizer",
             )
     names = [head.name for head in heads]
     specs = []
@@ -249,9 +247,9 @@ def _head_labels(job: Job, errors: ErrorLocations) -> HeadLabels:
 def explode_of(
     job: Job, wanted: Sequence[str], features: FeatureSpec, errors: ErrorLocations
 ) -> ExplodeSpec | None:
-    """How records become several examples; None: they do not. wanted: columns that somebody reads.
+    """Return how records expand into several examples, or None if they do not. Raises JobFileError.
 
-    Raises JobFileError.
+    wanted: The columns that the job reads.
     """
     section = job.settings.explode
     if section is None:
@@ -260,8 +258,7 @@ def explode_of(
     if section.separator is None and source in _WITHOUT_LISTS:
         errors.refuse(
             ("explode",),
-            f"has no separator, and {source} files have no lists; say where texts are split, such as "
-            'separator: "|"',
+            f'has no separator, and {source} files have no lists; set one, such as separator: "|"',
         )
     columns: Any = section.lists
     lists = columns if isinstance(columns, dict) else {name: name for name in columns}
@@ -279,14 +276,14 @@ def explode_of(
 
 
 def event_time_of(job: Job, errors: ErrorLocations) -> EventTimeSpec | OffsetClock:
-    """The event time that the job or its source format names, else record order. Raises JobFileError."""
+    """Return the event time of the job or its source format, or else record order. Raises JobFileError."""
     section = job.settings.event_time
     if section is None:
         known = _EVENT_TIMES.get(job.settings.source.format)
         return OffsetClock() if known is None else EventTimeSpec(*known)
     path = ("event_time",)
     if section.unit is not None and section.format is not None:
-        errors.refuse((*path, "format"), "is given beside unit; keep one of them")
+        errors.refuse((*path, "format"), "cannot be combined with unit; keep one of them")
     if (section.column is None) == (section.records_per_s is None):
         errors.refuse(
             path,
@@ -305,12 +302,12 @@ def event_time_of(job: Job, errors: ErrorLocations) -> EventTimeSpec | OffsetClo
 
 
 def has_clock(job: Job) -> bool:
-    """Whether events have a time: a column, or a rate of records that the job gives."""
+    """Return whether events have a time, from a column or from a configured record rate."""
     return job.settings.event_time is not None or job.settings.source.format in _EVENT_TIMES
 
 
 def has_calendar(job: Job) -> bool:
-    """Whether events have a time of day: their time is a column."""
+    """Return whether events have a time of day, which needs a timestamp column."""
     section = job.settings.event_time
     return has_clock(job) and (section is None or section.column is not None)
 
@@ -319,13 +316,13 @@ _KEY = ("source", "unique")
 
 
 def unique_events(job: Job, errors: ErrorLocations) -> UniqueEvents | None:
-    """None: every record is an event of its own. Raises JobFileError."""
+    """Return the deduplication settings, or None if it is off. Raises JobFileError."""
     settings = job.settings
     section: UniqueSection | None = getattr(settings.source, "unique", None)
     if settings.stages is not None and getattr(settings.stages.history, "unique", None):
         errors.refuse(
             ("stages", "history", "unique"),
-            "holds for the whole stream: set it in source, and leave it out here",
+            "applies to the whole stream: set it in source, and leave it out here",
         )
     if section is None:
         return None

@@ -1,4 +1,4 @@
-"""The tables, slots and dense variables of a job, as specifications of its shards."""
+"""Build a job's shard specifications: tables, slots and dense variables."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 # A uniform draw from (-x, x) has the standard deviation x / sqrt(3).
 _LIMIT_OF_DEVIATION = math.sqrt(3.0)
 _NO_SETTINGS = TableSection()
-# 16 GiB, and as much again for each word of the optimizer's state.
+# 16 GiB, plus the same again for each float of optimizer state.
 _MOST_DENSE_FLOATS = 1 << 32
-# 16 GiB; learning takes several times that.
+# 16 GiB. Training needs several times as much.
 _MOST_BATCH_FLOATS = 1 << 32
 
 
@@ -57,9 +57,9 @@ def shard_specs(
     errors: ErrorLocations,
     learned: Learned | None = None,
 ) -> tuple[ShardSpec, ...]:
-    """One specification for each shard. Raises JobFileError.
+    """Return one specification per shard. Raises JobFileError.
 
-    learned: by the store; slots of features that the job no longer has stay reserved.
+    learned: The store's model. The slots of features that were removed from the job stay reserved.
     """
     settings = job.settings
     _check_tables(job, features, errors)
@@ -115,7 +115,7 @@ def _check_sizes(
     dense: Sequence[DenseSpec],
     errors: ErrorLocations,
 ) -> None:
-    """Refuse what no machine has room for: each number may be sound, and their product not."""
+    """Reject models and batches that are too large for any machine, even if each setting is valid."""
     weights = sum(variable.size for variable in dense)
     if weights > _MOST_DENSE_FLOATS:
         errors.refuse(
@@ -147,7 +147,9 @@ def _check_tables(job: Job, features: FeatureSpec, errors: ErrorLocations) -> No
             )
     for name in job.settings.tables:
         if name_tables_in([name]):
-            errors.refuse(("tables", name), "is the table of kept names; call yours otherwise")
+            errors.refuse(
+                ("tables", name), "is reserved for the table of kept names; choose another name"
+            )
         if name not in features.tables:
             errors.refuse(
                 ("tables", name),
@@ -156,7 +158,7 @@ def _check_tables(job: Job, features: FeatureSpec, errors: ErrorLocations) -> No
 
 
 def _with_reserved(table: TableSpec, learned: Learned | None, reserved: Features) -> TableSpec:
-    """Rows of features that the job no longer has go on to be kept as long as before."""
+    """Keep the rows of removed features under their previous TTL."""
     if learned is None or not reserved:
         return table
     known = {policy.slot for policy in table.slots}
@@ -189,13 +191,13 @@ def _table_spec(
         if not job.settings.model.is_linear:
             errors.refuse(
                 (*path, "optimizer"),
-                f"found {optimizer.name}; a factorisation machine learns by example with kalman alone: leave "
-                "the optimizer out, or set train.grain: batch",
+                f"found {optimizer.name}; a factorization machine with per-example updates needs "
+                "kalman: leave the optimizer out, or set train.grain: batch",
             )
         if initializer.kind != "zeros":
             errors.refuse(
                 (*path, "initializer"),
-                f"found {initializer.kind}; learning by example starts from zeros: set kind: zeros, "
+                f"found {initializer.kind}; per-example updates start from zeros: set kind: zeros, "
                 "leave the initializer out, or set train.grain: batch",
             )
     if job.settings.serve.uncertainty:
@@ -225,7 +227,7 @@ def _table_spec(
 def _check_uncertainty(
     job: Job, model: Model, optimizer: Optimizer, errors: ErrorLocations
 ) -> None:
-    """Refuse models whose rows do not say how sure they are."""
+    """Reject serve.uncertainty for models that cannot estimate it."""
     path = ("serve", "uncertainty")
     loss = Defaults(job).loss
     if loss.heads or loss.of_numbers:
@@ -233,14 +235,14 @@ def _check_uncertainty(
     if not model.leading_zeros:
         errors.refuse(
             path,
-            f"needs a weight for each id, which model kind {job.settings.model.kind} does not have; leave it out, or use "
-            "logistic, fm or deepfm",
+            f"needs a linear weight for each ID, which model kind {job.settings.model.kind} does not "
+            "have; leave it out, or use logistic, fm or deepfm",
         )
     if optimizer.evidence(np.ones((1, optimizer.state_width(1)), np.float32)) is None:
         errors.refuse(
             path,
-            f"needs an optimizer that keeps how much it knows, which {optimizer.name} does not; use kalman, ftrl or adagrad, "
-            "or leave it out",
+            f"needs an optimizer that tracks each weight's confidence, which {optimizer.name} does not; "
+            "use kalman, ftrl or adagrad, or leave it out",
         )
 
 
@@ -342,10 +344,10 @@ def _admission(section: Admission | None) -> AdmissionPolicy:
 def _fingerprint(
     job: Job, features: FeatureSpec, tables: Sequence[TableSpec], dense: Sequence[DenseSpec]
 ) -> str:
-    """Eight hex digits over all settings that decide what a row or a dense variable means.
+    """Return eight hex digits that hash all settings that define the meaning of the weights.
 
-    Not among them, so that they may change from run to run: learning rates, admission, ttl, the
-    number of shards and the capacity of tables.
+    Learning rates, admission, TTLs, the shard count and table capacity are excluded, so they may change
+    between runs.
     """
     described = {
         "features": features.fingerprint(),

@@ -77,16 +77,16 @@ def _check(job: Job, name: str, errors: ErrorLocations) -> None:
     if not has_clock(job):
         errors.refuse(
             path,
-            f"{name} goes by event time, but events have none; add event_time: {{column: ..., unit: s}}, or leave it out",
+            f"{name} needs event time, but events have none; add event_time: {{column: ..., unit: s}}, or leave it out",
         )
     if train.passes > 1:
         errors.refuse(
             path,
-            f"{name} is of the moment, and train.passes: {train.passes} reads the stream again when it is over; leave passes out, or "
-            f"{name}",
+            f"{name} depends on the order of events, but train.passes: {train.passes} reads the stream again; remove "
+            f"train.passes or {name}",
         )
     if train.replay is not None:
         errors.refuse(
             path,
-            f"{name} is of the moment, and train.replay brings back examples of earlier ones; leave replay out, or {name}",
+            f"{name} depends on the order of events, but train.replay repeats old examples; remove train.replay or {name}",
         )

@@ -1,4 +1,4 @@
-"""What the stream counts for a job, and which inputs the model gets of it."""
+"""Resolve a job's statistics section: which IDs are counted, and which inputs the model gets."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _IN_PAGES: tuple[Context, ...] = ("", "lead", "rank")
 
 
 def page_of(job: Job, metrics: MetricsSpec) -> str | None:
-    """The column that has the same value for all that was shown at once; None: each record is a page."""
+    """Return the column that identifies a slate, or None if each record is its own slate."""
     if job.settings.explode is not None:
         return None
     return metrics.impression_column or (None if job.settings.join is None else REQUEST)
@@ -58,9 +58,9 @@ def with_statistics(
     learned: Learned | None,
     first_records: FirstRecords,
 ) -> FeatureSpec:
-    """The features with what the stream counts of them, if the job wants that. page: the column that says what was shown at once.
+    """Add the statistics inputs to the features, if the job enables them. Raises JobFileError.
 
-    Raises JobFileError.
+    page: The column that identifies a slate.
     """
     given = job.settings.statistics
     if given is None:
@@ -72,8 +72,8 @@ def with_statistics(
         if name not in known:
             errors.refuse(
                 (*_PATH, "of", at),
-                f"found {name}, which is no feature with one id for each example{did_you_mean(name, known)}; allowed: "
-                f"{', '.join(known)}",
+                f"found {name}, which is not a feature with one ID per "
+                f"example{did_you_mean(name, known)}; allowed: {', '.join(known)}",
             )
     heads = [head.name for head in heads_of(job)]
     labels = tuple(heads or label.columns[:1])
@@ -89,7 +89,7 @@ def with_statistics(
     if section.of is not None:
         counted, inputs = _listed(section.of, labels, windows_s, is_paged=is_paged)
     else:
-        # Nobody is shown a position, or looks as one.
+        # Features that are fixed at inference time, such as the position, are neither items nor users.
         known = {name: one for name, one in known.items() if name not in features.held}
         stored = None if learned is None else stored_roles(learned, known)
         roles = stored or roles_of(job, features, list(known.values()), page, first_records)
@@ -109,7 +109,7 @@ def with_statistics(
 def _means(
     columns: Sequence[str], inputs: Sequence[Statistic], windows_s: Sequence[int]
 ) -> Iterator[Statistic]:
-    """The mean of each column for each id, seen as its other inputs are; pairs that nobody named have none."""
+    """Yield each column's mean for each single ID, in the same slate contexts as its other inputs."""
     contexts: dict[Counted, dict[Context, None]] = {}
     for one in inputs:
         if len(one.of.of) == 1:
@@ -121,38 +121,41 @@ def _means(
 def _measured(
     names: Sequence[str] | None, labels: Sequence[str], errors: ErrorLocations
 ) -> Collection[str]:
-    """The outcomes that inputs are made of. names: as a job has them; None: all. Raises JobFileError."""
+    """Return the outcomes selected by statistics.count, or all if None. Raises JobFileError."""
     outcomes = {VIEWS: VIEW, **{name: name for name in labels}}
     for at, name in enumerate(names or ()):
         if name not in outcomes:
             errors.refuse(
                 (*_PATH, "count", at),
-                f"found {name}, which is no label{did_you_mean(name, outcomes)}; allowed: {', '.join(outcomes)}",
+                f"found {name}, which is not a label{did_you_mean(name, outcomes)}; allowed: "
+                f"{', '.join(outcomes)}",
             )
     return {outcomes[name] for name in names or outcomes}
 
 
 def _check(job: Job, errors: ErrorLocations) -> None:
-    """Refuse what would give other numbers than there were when the events happened."""
+    """Reject settings under which statistics would differ from their values at event time."""
     settings = job.settings
     if not has_clock(job):
         errors.refuse(
-            _PATH, "go by event time, but events have none; add event_time: {column: ..., unit: s}"
+            _PATH, "need event time, but events have none; add event_time: {column: ..., unit: s}"
         )
     if settings.train.passes > 1:
         errors.refuse(
             _PATH,
-            f"are of the moment, and train.passes: {settings.train.passes} reads the stream again when it is over; leave passes "
-            "out, or statistics",
+            f"depend on the order of events, but train.passes: {settings.train.passes} reads the stream "
+            "again; remove train.passes or statistics",
         )
     if settings.train.replay is not None:
         errors.refuse(
             _PATH,
-            "are of the moment, and train.replay brings back examples of earlier ones; leave replay out, or statistics",
+            "depend on the order of events, but train.replay repeats old examples; remove train.replay "
+            "or statistics",
         )
     if settings.negatives is not None and settings.negatives.draw is not None:
         errors.refuse(
-            _PATH, "count what was shown, which drawn negatives were not; leave negatives.draw out"
+            _PATH,
+            "count real impressions, but drawn negatives were never shown; leave negatives.draw out",
         )
 
 
@@ -172,7 +175,6 @@ def _inputs(
 def _whole(
     of: Counted, labels: Sequence[str], windows_s: Sequence[int], contexts: Sequence[Context]
 ) -> Iterator[Statistic]:
-    """All that is known of an id."""
     yield from _inputs(of, "count", (VIEW, *labels), windows_s, contexts)
     yield from _inputs(of, "rate", labels, windows_s, contexts)
     yield from _inputs(of, "age", ("",), (0,), contexts)
@@ -182,7 +184,6 @@ def _whole(
 def _listed(
     names: Sequence[str], labels: Sequence[str], windows_s: Sequence[int], *, is_paged: bool
 ) -> tuple[tuple[Counted, ...], tuple[Statistic, ...]]:
-    """What is counted of the features that a job names, and the inputs."""
     contexts = _IN_PAGES if is_paged else ("",)
     counted = tuple(Counted((name,)) for name in names)
     inputs = [one for of in counted for one in _whole(of, labels, windows_s, contexts)]
@@ -197,7 +198,6 @@ def _sizes(*, is_paged: bool) -> Iterator[Statistic]:
 def _automatic(
     roles: Roles, labels: Sequence[str], windows_s: Sequence[int], *, is_paged: bool
 ) -> tuple[tuple[Counted, ...], tuple[Statistic, ...]]:
-    """What is counted where the job leaves it open, and the inputs."""
     day = windows_s[max(len(windows_s) - 2, 0) :][:1]
     longest = windows_s[-1:]
     if not is_paged:
@@ -236,5 +236,5 @@ def _automatic(
             found += _inputs(after, "rate", labels[:1], longest, _IN_PAGES)
             found += _inputs(after, "count", (VIEW,), longest)
     counted = tuple(dict.fromkeys(one.of for one in found))
-    # With few windows, some are the same.
+    # With few windows, some inputs are duplicates.
     return counted, (*dict.fromkeys(found), *_sizes(is_paged=True))

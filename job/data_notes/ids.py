@@ -28,14 +28,14 @@ if TYPE_CHECKING:
     from trilith.model.arrow import Column
     from trilith.model.features import FeatureSpec
 
-# Of each partition, before training starts.
+# The number of records per partition that are checked before training.
 _MOST_RECORDS = 10_000
 _PLACEHOLDERS = frozenset(text.casefold() for text in (*PLACEHOLDERS, *USUAL))
 # These are ordinary categories as well, so they are reported only if they stand out among many IDs.
 _SUSPECTS = re.compile(
     r"[(<\[]?(?:anon(?:ymous)?|guest|unknown|unset|not[ _]set|missing|empty|default|nil|na|false|true|-1|0+|-+|\?+)[)>\]]?"
 )
-# A template that nobody filled in.
+# An unfilled template placeholder.
 _TEMPLATE = re.compile(r"\{\{[^{}]*\}\}|\$\{[^{}]*\}|\[object \w+\]")
 # Integers as a spreadsheet formats them: 1.23457E+11 and 1,234.
 _FORMATTED = re.compile(r"-?[0-9](?:\.[0-9]+)?E\+[0-9]+|-?[1-9][0-9]{0,2}(?:,[0-9]{3})+")
@@ -49,7 +49,7 @@ _INVISIBLE_CATEGORIES = frozenset({"Cc", "Cf", "Zs", "Zl", "Zp"})
 _BLANK_GLYPHS = "\u034f\u115f\u1160\u2800\u3164\uffa0"
 # Emoji, Persian and Indic scripts need these after their own characters.
 _SHAPING = re.compile("(?<=[^\x00-\x7f])[\u200c\u200d](?=.)")
-_HOW = "a function of `computed` can make them alike"
+_HOW = "a `computed` column can normalize them"
 
 
 def check(glance: Glance) -> Iterator[str]:
@@ -63,7 +63,7 @@ def check(glance: Glance) -> Iterator[str]:
 
 
 class IdSample:
-    """The IDs of some examples by column, as the features read them, without missing values."""
+    """A sample of each column's IDs as the features read them, without missing values."""
 
     def __init__(self, spec: FeatureSpec) -> None:
         self._spec = spec
@@ -87,7 +87,7 @@ class IdSample:
         for column, parts in self._values.items():
             counted: Any = pc.call_function("value_counts", [pa.concat_arrays(parts)])
             values, counts = counted.field("values"), counted.field("counts").to_numpy()
-            # Most IDs are plain, and Python need not look at each.
+            # Filter in Arrow first, because most IDs are ordinary.
             is_odd = np.asarray(pc.match_substring_regex(values, _ODD, ignore_case=True))
             odd = dict(zip(values.filter(is_odd).to_pylist(), counts[is_odd].tolist(), strict=True))
             yield from _lookalikes(column, odd)
@@ -104,16 +104,23 @@ class IdSample:
                     found[text] = int(counts[at])
             if worst := sorted(found, key=lambda text: -found[text])[:5]:
                 yield (
-                    f"{column} has placeholders, it seems: {', '.join(map(_shown, worst))} in {sum(found[text] for text in worst):,} "
-                    f"of {counts.sum():,} sampled values; list those that stand for no ID under `missing` in the job file"
+                    f"{column} seems to have placeholders: {', '.join(map(_shown, worst))} in "
+                    f"{sum(found[text] for text in worst):,} of {counts.sum():,} sampled values; list "
+                    "those that stand for no ID under `missing` in the job file"
                 )
 
 
 def _lookalikes(column: str, values: Collection[str]) -> Iterator[str]:
     if spaced := next((text for text in values if text.strip(" \t") not in (text, "")), None):
-        yield f"{column} has blanks around {_shown(spaced)}, which is another id than {_shown(spaced.strip())}; {_HOW}"
+        yield (
+            f"{column} has spaces around {_shown(spaced)}, which is a different ID from "
+            f"{_shown(spaced.strip())}; {_HOW}"
+        )
     if apart := next((text for text in values if not unicodedata.is_normalized("NFC", text)), None):
-        yield f"{column} has accents as signs of their own in {_shown(apart)}, which is another id than with one sign; {_HOW}"
+        yield (
+            f"{column} has combining accents in {_shown(apart)}, which is a different ID from its "
+            f"precomposed (NFC) form; {_HOW}"
+        )
     if formatted := next(filter(_FORMATTED.fullmatch, values), None):
         yield (
             f"{column} has formatted numbers such as {_shown(formatted)}, which differ from the IDs in plain digits; "
