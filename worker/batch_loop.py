@@ -1,4 +1,4 @@
-"""The batch loop: read ahead, predict and learn batch by batch, until the stream ends or is left."""
+"""The batch loop, which prefetches, predicts and trains until the stream ends or it is interrupted."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ if TYPE_CHECKING:
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.preparation import Prepared
 
-    # Passes that are left: number, and batches to learn from.
+    # The remaining passes, each as its number and its training batches.
     Passes = Iterator[tuple[int, Iterator[Prepared]]]
-    # land: wait for what is under way. drop: some of it will not come back.
+    # land: wait for the calls in flight. drop: abandon them, because some will never return.
     Interruption = Literal["land", "drop"]
 
 
 class OpenStream(Protocol):
-    """Opens some partitions of the stream for learning."""
+    """A callable that opens stream partitions for training."""
 
     def __call__(
         self,
@@ -63,33 +63,32 @@ class OpenStream(Protocol):
         windows: Windows | None,
         /,
     ) -> Passes:
-        """partitions: by their names in the first pass. standings: where each shard stands; reading begins at the
-        oldest of these positions. skips: ranges to leave out. only_uneven: read only what some shard has and
-        another lacks. is_over: whether to end a live stream, which has no end of its own. windows: aligns the stream with
-        those of other workers; None: there are none.
+        """partitions: The partition names in the first pass.
+        standings: Each shard's positions. Reading starts at the oldest.
+        only_uneven: Read only the records that some shards have applied and others have not.
+        is_over: Returns whether to end a live stream.
+        windows: Aligns the stream with the streams of other workers, if there are any.
         """
         ...
 
 
-# batch: gradients of a mini-batch at once. example: each example sees the updates of those before. auto: by
-# example as long as the job's only shard is in this process.
+# batch: one update per mini-batch. example: each example sees the updates of all earlier examples. auto: per
+# example if the job's only shard is in this process.
 Grain = Literal["batch", "example", "auto"]
 
-# How long to wait for the stream before looking whether there is something else to do.
+# How long to wait for the stream before checking for other work.
 _QUIET_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
-    """How a worker learns. quarantine: its own file for rejected records; None: they are only counted.
+    """A worker's training settings. Most correspond to keys in the job file's `train` section.
 
-    staleness: see PipelinedLearner; 0: one call at a time. passes: over the source. beat_s: between two
-    heartbeats. state_every_s: how old what is reported of metrics may be. lateness_us: how far behind the
-    event clock an example may come without being counted as late; None: nothing is. max_unusable: the
-    share of records that may be of no use; None: any (worker.usability). guard: how the stream is observed for it;
-    None: there is none. learns_once: whether events that come again are left out, by the keys that batches have. enrichers:
-    fill in features from state tables. compensates: whether delayed
-    gradients are corrected (ADR 0070). batch_size, max_drift_s, max_wait_s: the rules of event-time alignment, as in the job's `train` section.
+    quarantine: This worker's file for rejected records. If None, they are only counted.
+    staleness: See PipelinedLearner. 0 means one call at a time.
+    beat_s, state_every_s: The heartbeat interval, and the maximum age of the reported metrics.
+    lateness_us, max_unusable: The lag at which an example is late, and the allowed unusable fraction.
+    learns_once, compensates: Whether to drop duplicate events, and to correct delayed gradients (ADR 0070).
     """
 
     metrics: MetricsSpec
@@ -112,8 +111,9 @@ class WorkerSettings:
 
 
 class BatchLoop:
-    """Learns an assigned stream. model: this loop's own. Between any two batches it asks interruption()
-    whether to go on (None).
+    """The loop that trains a model on an assigned stream. The model must not be shared.
+
+    The loop calls interruption() between batches, and continues while that returns None.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class BatchLoop:
         self._open_stream = open_stream
         self._settings = settings
         self._stages = stages
-        # When the stream last had nothing more.
+        # When the stream was last idle.
         self._quiet_s = 0.0
 
     def learn(
@@ -140,16 +140,16 @@ class BatchLoop:
         *,
         only_uneven: bool = False,
     ) -> bool:
-        """Learn to the end of the partitions, or to an interruption; whether they have been learned whole.
+        """Train until the partitions end (return True) or an interruption occurs (return False).
 
-        only_uneven: give the shards what others have and they lack, and nothing beyond. After take_up(),
-        once. Raises what the shards raise, and what reading the stream raises, once all that came before
-        has been learned; UnusableDataError where too little of it is of use.
+        Call this once after each take_up(). With `only_uneven`, it only brings lagging shards up to date.
+        Shard errors propagate, and read errors propagate after all earlier batches are trained on. Raises
+        UnusableDataError if too many records are unusable.
         """
         own, is_left = stream.assignment, threading.Event()
 
         def is_over() -> bool:
-            # A live stream asks whenever it has no more for now.
+            # A live stream calls this whenever it is idle.
             self._quiet_s = self._stages.clock.monotonic_s()
             return is_left.is_set()
 
@@ -158,7 +158,7 @@ class BatchLoop:
             own.partitions, stream.standings, own.skips, only_uneven, is_over, alignment
         )
         for number, batches in passes:
-            # A second look at an example flatters the model.
+            # Validate on the first pass only. Later passes would inflate the metrics.
             stream.ledger.validating = number == 0
             learner, enrichers = self._learner(client, own), self._settings.enrichers
             try:
@@ -242,7 +242,7 @@ class BatchLoop:
         learner: Learner,
         interruption: Callable[[], Interruption | None],
     ) -> bool:
-        """Learn what is read ahead, to its end (True) or to an interruption."""
+        """Train on prefetched batches until they end (return True) or an interruption occurs."""
         under_way = 0
         while (reason := interruption()) is None:
             try:
@@ -254,7 +254,7 @@ class BatchLoop:
                 _finish(stream, learner)
                 raise
             if ready is not None:
-                # Before anything of the batch is learned: a column to group by may be missing.
+                # Fail before training on the batch if a group-by column is missing.
                 stream.ledger.groups_of(ready.prepared.records)
                 learner.offer(ready)
                 under_way += 1
@@ -276,7 +276,7 @@ class BatchLoop:
         return False
 
     def _read(self, ahead: Prefetcher[Ready], learner: Learner) -> Ready | None:
-        """The next batch; what can be computed does not wait for it."""
+        """Return the next batch, or None. Does not wait if the learner has a batch to compute."""
         clock = self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "read"
         ready = ahead.next_within(0.0 if learner.has_next else _QUIET_S)
@@ -285,7 +285,7 @@ class BatchLoop:
 
 
 def _finish(stream: AssignedStream, learner: Learner) -> None:
-    """Learn all that was offered."""
+    """Train on all offered batches and wait for their pushes."""
     while learner.has_next:
         learner.advance()
         stream.account(learner.collect())

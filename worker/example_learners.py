@@ -1,4 +1,4 @@
-"""Learners by example: each example is learned with the updates of all before it."""
+"""Per-example learners, in which each example sees the updates of all earlier examples."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
 
 
 class ExampleLearner(SynchronousLearner):
-    """Logistic regression or a factorisation machine, each example with the updates of all before it.
+    """A learner that trains logistic regression or a factorization machine one example at a time.
 
-    It needs the job's only shard in this process, as one call reads and writes its rows.
+    The job's only shard must be in this process, because a single call reads and writes its rows.
     """
 
     needs_lookups = False
@@ -61,9 +61,9 @@ class ExampleLearner(SynchronousLearner):
         model: Model | None = None,
         compensation: Compensation | None = None,
     ) -> None:
-        """model: whose weights the kernel learns; this learner's own until it is closed. None: any of logistic loss.
+        """model: The model to train, used exclusively until close(). None implies logistic loss.
 
-        Raises WorkerError where features lie in several tables, or there are several shards.
+        Raises WorkerError if the features span several tables or the job has several shards.
         """
         super().__init__(generation, stages)
         self._model = model
@@ -74,25 +74,25 @@ class ExampleLearner(SynchronousLearner):
         tables = list(layout.tables)
         if len(tables) != 1:
             raise WorkerError(
-                f"learning by example keeps all features in one table, not in {len(tables)} "
-                f"({', '.join(tables)}); put them into one, or set grain: batch"
+                f"per-example training needs all features in one table, not in {len(tables)} "
+                f"({', '.join(tables)}); use one table, or set grain: batch"
             )
         if len(client.shards) != 1:
             raise WorkerError(
-                f"learning by example needs one shard, not {len(client.shards)}; set shards: 1, or "
+                f"per-example training needs one shard, not {len(client.shards)}; set shards: 1, or "
                 "grain: batch"
             )
         self._table = tables[0]
         self._fields = layout.fields
         self._normaliser = Normaliser(layout)
-        # One fid a field, and a slot of its own for each: no example can have a fid twice.
+        # If each field has one fid and its own slot, no example can contain a fid twice.
         self._distinct = all(field.pooling is None for field in layout.fields) and len(
             {field.slot for field in layout.fields}
         ) == len(layout.fields)
         shard = client.shards[0]
         if not isinstance(shard, ExampleShard):
             raise WorkerError(
-                "learning by example needs its shard in the process of the worker; set grain: batch, or "
+                "per-example training needs the shard in the worker's process; set grain: batch, or "
                 "run the job in one process"
             )
         self._shard = shard
@@ -132,14 +132,14 @@ class ExampleLearner(SynchronousLearner):
     def _normalised(
         self, ready: Ready, dense: Mapping[str, F32], quantiles: Mapping[str, F32]
     ) -> ExamplePush:
-        """A batch as examples, with the scores of its dense inputs."""
+        """Convert a batch to examples with normalized dense inputs."""
         inputs = self._normaliser.scores(
             ready.prepared.batch.dense, dense.get(QUANTILES), quantiles
         )
         return replace(self._flat(ready), inputs=inputs, statistics=quantiles)
 
     def _flat(self, ready: Ready) -> ExamplePush:
-        """A batch as examples, with its dense inputs as they are."""
+        """Convert a batch to examples with raw dense inputs."""
         batch = ready.prepared.batch
         flat = ready.flat or flatten(batch, self._fields)
         return ExamplePush(
@@ -167,7 +167,7 @@ class ExampleLearner(SynchronousLearner):
 
 
 class TieredLearner(ExampleLearner):
-    """A model over a frozen one, whose logits are added to those of each example."""
+    """A per-example learner for a model on top of a frozen base model, whose logits it adds."""
 
     _model: TieredModel
 
@@ -185,9 +185,9 @@ class TieredLearner(ExampleLearner):
 
 
 class LayeredLearner(ExampleLearner):
-    """A model with layers: its factorisation machine learns by example, its layers from the whole batch.
+    """A learner that trains a deep model's factorization machine per example and its layers per batch.
 
-    So it begins as the machine alone would, and loses nothing of what that learns from each example at once.
+    The model therefore starts out like a plain factorization machine and adapts just as quickly.
     """
 
     needs_lookups = True
@@ -227,7 +227,7 @@ def example_learner(
     stages: Stages,
     compensation: Compensation | None = None,
 ) -> ExampleLearner:
-    """The learner by example for a model; raises as they do."""
+    """Create the per-example learner for a model. Raises WorkerError as ExampleLearner does."""
     kind = ExampleLearner
     if isinstance(model, LayeredModel):
         kind = LayeredLearner
@@ -243,5 +243,5 @@ def _observed(
 
 
 def is_at_hand(client: RoutingClient) -> bool:
-    """Whether the job's only shard is in this process, as learning by example needs it."""
+    """Return whether the job's only shard is in this process, as per-example training requires."""
     return len(client.shards) == 1 and isinstance(client.shards[0], ExampleShard)

@@ -1,4 +1,4 @@
-"""Learners: from batches in stream order to pushes, and what became of each batch."""
+"""Learners, which turn batches into pushes in stream order and report each batch's outcome."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 
 
 class Ready(NamedTuple):
-    """A batch, and which rows it needs (by table; empty where the learner looks rows up itself).
+    """A batch with its row lookups by table, which are empty if the learner does its own lookups.
 
-    state: the updates that are pushed with its gradients. flat: its fids by example, where they were laid out ahead.
+    `state` holds the updates to push with the gradients. `flat` holds precomputed fids by example.
     """
 
     prepared: Prepared
@@ -46,16 +46,16 @@ class Ready(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A batch, and what has become of it."""
+    """A batch and the result of training on it."""
 
     prepared: Prepared
     learned: Learned
 
 
 class Learner(Protocol):
-    """Predicts and learns batches in the order offered. One thread's own.
+    """An object that predicts and trains on batches in the order offered. Not thread-safe.
 
-    Whatever fails is raised by the method that meets it. After a failure only close() and sweep() work.
+    An error is raised by the method that encounters it. After an error, only close() and sweep() work.
     """
 
     # Whether batches must come with lookups. A learner that trains inside the shard needs none.
@@ -63,40 +63,39 @@ class Learner(Protocol):
 
     @property
     def is_full(self) -> bool:
-        """Whether advance() must come before the next offer()."""
+        """Whether advance() must be called before the next offer()."""
         ...
 
     @property
     def has_next(self) -> bool:
-        """Whether a batch waits to be computed."""
+        """Whether a batch is waiting to be computed."""
         ...
 
     def offer(self, ready: Ready) -> None:
-        """Take the batch that comes next."""
+        """Queue the next batch."""
         ...
 
     def advance(self) -> None:
-        """Compute the next batch and begin its push; there must be one."""
+        """Compute the next batch and start its push. Requires `has_next`."""
         ...
 
     def collect(self) -> Sequence[Outcome]:
-        """The batches acknowledged by all shards since the last call, in order."""
+        """Return the batches that all shards have acknowledged since the last call, in order."""
         ...
 
     def land(self) -> None:
-        """Wait until no push is under way."""
+        """Wait until no push is in flight."""
         ...
 
     def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
-        """Begin no call any more.
+        """Stop making calls, and return the uncollected outcomes and the in-doubt outcomes.
 
-        Returns what was acknowledged and not collected, and what is in doubt: pushes begun of which
-        nobody knows whether any shard has applied them, each as if it had been.
+        A push is in doubt if it is unknown whether any shard applied it. Its outcome assumes that it was.
         """
         ...
 
     def sweep(self, deadline_s: float) -> bool:
-        """After close(), wait until no push is under way; False where that takes longer."""
+        """After close(), wait until no push is in flight. Return False on timeout."""
         ...
 
 
@@ -135,12 +134,12 @@ class ForwardingLearner:
 
 
 class SynchronousLearner:
-    """A Learner with one call at a time: rows are pulled after the push before was acknowledged."""
+    """A Learner that makes one call at a time, pulling only after the previous push is acknowledged."""
 
     needs_lookups = True
 
     def __init__(self, generation: int, stages: Stages) -> None:
-        """generation: of the stream's ownership, which every push carries."""
+        """generation: The fencing number that every push carries."""
         self._generation = generation
         self._stages = stages
         self._next: Ready | None = None
@@ -185,7 +184,7 @@ class SynchronousLearner:
 
 
 class BatchLearner(SynchronousLearner):
-    """Mini-batches through any model: pull, forward, backward, push."""
+    """A learner that trains any model on mini-batches: pull, forward, backward, push."""
 
     def __init__(
         self,
@@ -195,7 +194,7 @@ class BatchLearner(SynchronousLearner):
         stages: Stages,
         compensation: Compensation | None = None,
     ) -> None:
-        """model: this learner's own until it is closed. compensation: None: no other worker pushes."""
+        """`model` is used exclusively until close(). `compensation` is None if no other worker pushes."""
         super().__init__(generation, stages)
         self._compensation = compensation
         self._model = model
@@ -230,13 +229,13 @@ class BatchLearner(SynchronousLearner):
     def _push(self, ready: Ready, step: Step, pulled: Pulled | None) -> PushReceipt:
         if self._compensation is not None and pulled is not None:
             step = self._compensation.applied_to(step, ready.prepared, pulled)
-        # Where the call fails, some shard may have been reached all the same.
+        # Even if the call fails, it may have reached some shards.
         self._in_doubt = Outcome(ready.prepared, step.learned(applied=True))
         return self._client.push(step.push(self._generation, ready.state))
 
 
 def with_lookups(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator[Ready]:
-    """Batches with their lookups, made ahead by the thread that reads."""
+    """Yield batches with their lookups, which are built ahead on the reader thread."""
     lookups = LookupBuilder(layout.tables)
     try:
         for prepared in batches:
@@ -247,7 +246,7 @@ def with_lookups(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator
 
 
 def without_lookups(batches: Iterable[Prepared]) -> Iterator[Ready]:
-    """Batches for a learner that looks rows up itself."""
+    """Yield batches without lookups, for a learner that looks up rows itself."""
     try:
         for prepared in batches:
             yield Ready(prepared, {})
@@ -256,7 +255,7 @@ def without_lookups(batches: Iterable[Prepared]) -> Iterator[Ready]:
 
 
 def flattened(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator[Ready]:
-    """Batches for a learner by example that gets them as they are. Benchmark: benchmarks.train, lr_vs_vw."""
+    """Yield flattened batches for a per-example learner. Benchmark: benchmarks.train, lr_vs_vw."""
     try:
         for prepared in batches:
             yield Ready(prepared, {}, flat=flatten(prepared.batch, layout.fields))

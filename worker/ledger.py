@@ -1,4 +1,4 @@
-"""The ledger: every record of the stream accounted for once, whatever becomes of it."""
+"""The ledger, which records the outcome of every stream record exactly once."""
 
 from __future__ import annotations
 
@@ -29,28 +29,26 @@ if TYPE_CHECKING:
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import Prepared
 
-    # Sees every batch that was learned from, with the predictions made before.
+    # Called for every trained batch, with the predictions made before training.
     BatchObserver = Callable[[MicroBatch, Batch, F32], None]
 
 
-# Why a record was left out of what its batch taught.
+# The quarantine reason for a record that was excluded from its batch's gradient.
 SPOILER = "its numbers are too large for this model, and would spoil the gradient of its batch"
 
-# Examples whose predictions are counted in one call. Benchmark: benchmarks.train, lr_default_batch_vs_vw.
+# How many predictions are scored in one call. Benchmark: benchmarks.train, lr_default_batch_vs_vw.
 _SCORED_TOGETHER = 8_192
 
 
 class Ledger:
-    """What became of the stream so far: metrics, quarantine, positions; one thread's own.
+    """The metrics, quarantine counts and positions of the stream so far. Not thread-safe.
 
-    validating: whether predictions count in the metrics; not where the examples were learned from
-    before, in an earlier pass. positions: by partition, up to where batches have been accounted for;
-    where a shard is younger than that, what it is sent again is learned by it and counted by nobody.
-    event_ts_us: the largest event time so far. late: examples that came more than lateness_us after it.
-    retimed: examples whose own event time was far ahead of those around them; see worker.stream.preparation.
-    repeated: records that were left out, as their events had been learned from (worker.enrichment).
-    max_unusable: see worker.usability. metrics and quarantine are written here and may be read by others
-    between batches.
+    validating: Whether predictions count in the metrics, which they do only in the first pass.
+    positions: The recorded position by partition. Records replayed for a lagging shard are not recounted.
+    late: The number of examples more than `lateness_us` behind `event_ts_us`, the latest event time.
+    retimed, repeated: The number of examples with a corrected event time, and of dropped duplicates.
+
+    Other objects may read `metrics` and `quarantine` between batches.
     """
 
     def __init__(
@@ -81,15 +79,15 @@ class Ledger:
 
     @property
     def metrics(self) -> ProgressiveMetrics:
-        """The metrics of all that has been accounted for."""
+        """The metrics of all recorded batches."""
         self._count_scores()
         return self._metrics
 
     def account(self, prepared: Prepared, learned: Learned) -> int:
-        """Take down what became of a batch; how many examples were learned from.
+        """Record a batch's outcome and return the number of examples trained on.
 
-        A batch that was applied before is not counted again, nor are examples that are replayed. Raises MetricsError; then nothing of
-        the batch has been counted.
+        Replayed examples and batches that were already applied are not counted again. If MetricsError is
+        raised, no part of the batch was counted.
         """
         if prepared.replayed:
             prepared = prepared.fresh
@@ -100,7 +98,7 @@ class Ledger:
         return self._account(prepared, learned, self.groups_of(prepared.records))
 
     def state(self) -> WorkerState:
-        """All that is known, as of the last batch accounted for: a copy."""
+        """Return a copy of the state as of the last recorded batch."""
         return WorkerState(
             metrics=self.metrics.to_dict(),
             quarantine=self.quarantine.state,
@@ -115,9 +113,9 @@ class Ledger:
         )
 
     def restore(self, state: WorkerState) -> None:
-        """Go on from there, in place of what is here.
+        """Replace the ledger's contents with a saved state.
 
-        Metrics whose settings have changed since begin at nothing; the coordinator has said so.
+        Metrics whose settings have changed are reset. The coordinator has already logged that.
         """
         self.quarantine.restore(state.quarantine)
         self.positions = dict(state.positions)
@@ -126,12 +124,12 @@ class Ledger:
         self.positions_skipped = state.positions_skipped
         self.event_ts_us, self.late = state.event_ts_us, state.late
         self.retimed, self.repeated = state.retimed, state.repeated
-        # What cannot be read begins at nothing, too.
+        # Unreadable metrics are reset too.
         with suppress(MetricsError):
             self.metrics.restore(state.metrics)
 
     def begin_at(self, state: WorkerState | None) -> None:
-        """Count from nothing, but nothing again that was counted up to there; None: the beginning."""
+        """Reset the counts, and skip the records that `state` has already counted."""
         self.metrics.begin_after({} if state is None else state.metrics)
         self.examples = self.batches_dropped = self.positions_skipped = 0
         self.late = self.retimed = self.repeated = 0
@@ -143,11 +141,11 @@ class Ledger:
         )
 
     def check_usable(self, *, has_ended: bool = False) -> None:
-        """Raise UnusableDataError if too many of the latest records are of no use."""
+        """Raise UnusableDataError if too many recent records are unusable."""
         self._usability.check(has_ended=has_ended, has_learned=self.examples > 0)
 
     def groups_of(self, records: MicroBatch) -> Mapping[str, GroupKeys] | None:
-        """The columns that metrics are by. Raises MetricsError where one is missing."""
+        """Return the columns that metrics are grouped by. Raises MetricsError if a column is missing."""
         names = self._metrics.spec.columns
         if not names:
             return None
@@ -155,8 +153,8 @@ class Ledger:
         for name in names:
             if name not in known:
                 raise MetricsError(
-                    f"metrics are by {name!r}, which is no column of {records.partitions[0]}; its "
-                    f"columns are {', '.join(known)}"
+                    f"metrics are grouped by {name!r}, which is not a column of "
+                    f"{records.partitions[0]}; its columns are {', '.join(known)}"
                 )
         return {name: records.columns.column(name) for name in names}
 
@@ -200,7 +198,7 @@ class Ledger:
         groups: Mapping[str, GroupKeys] | None,
         places: I64,
     ) -> None:
-        """Count predictions; those of small batches some thousands at a time, which gives the same sums."""
+        """Add predictions to the metrics. Small batches are buffered, which gives the same sums."""
         weights = batch.example_counts(labels)
         name = self._metrics.spec.shown
         shown = None if name is None else batch.columns[name].fids
@@ -222,13 +220,13 @@ class Ledger:
                 np.concatenate(labels),
                 np.concatenate(event_ts_us),
                 records=np.concatenate(places),
-                # All batches of a job have them, or none.
+                # Either all batches of a job have weights or none does.
                 weights=None if weights[0] is None else np.concatenate(weights),
                 shown=None if shown[0] is None else np.concatenate(shown),
             )
 
     def _compare(self, batch: Batch, labels: F32, live: F32) -> None:
-        """Have the frozen model predict some of it as well, where there is one."""
+        """Compare with the frozen model on a sample of the batch, if there is a frozen model."""
         found = None if self._frozen is None else self._frozen.ask(batch)
         if found is not None:
             rows, frozen = found
@@ -241,7 +239,7 @@ class Ledger:
             )
 
     def _judge(self, prepared: Prepared, learned: Learned) -> None:
-        """Count how much of a batch is of use. What is gone since it was learned from is no fault of it."""
+        """Count a batch's unusable records. Records deleted from the source do not count as unusable."""
         records = prepared.records
         rejected = [one for one in records.rejected if one.reason != LOST]
         lost = len(records.misfits) - len(rejected)
@@ -249,7 +247,7 @@ class Ledger:
         self._usability.note(count, rejected, learned.dropped)
 
     def _note_times(self, event_ts_us: I64) -> None:
-        """Move the event clock, and count what comes late by it; a second pass begins before it."""
+        """Advance the event clock, and count late examples in the first pass."""
         if not len(event_ts_us):
             return
         clock = np.maximum(np.maximum.accumulate(event_ts_us), self.event_ts_us)
@@ -258,7 +256,7 @@ class Ledger:
         self.event_ts_us = int(clock[-1])
 
     def _move_to(self, spans: Spans, skipped: int) -> bool:
-        """Account for the positions of a batch; False where that was done before."""
+        """Advance the positions past a batch. Return False if the batch was already recorded."""
         moved = {
             span.partition: span.end
             for span in spans

@@ -1,4 +1,4 @@
-"""A learner with calls under way: it pulls ahead and acknowledges pushes while a batch is computed."""
+"""A pipelined learner, which pulls ahead and collects push acknowledgments while it computes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _Flight:
-    """A batch on its way. number: among all offered. admitted: it may be computed once its pull is there."""
+    """A batch in the pipeline. Once `admitted`, it may be computed as soon as its pull completes."""
 
     number: int
     ready: Ready
@@ -37,16 +37,14 @@ class _Flight:
 
 
 class PipelinedLearner:
-    """A Learner of mini-batches through any model; a context manager of one thread.
+    """A Learner that overlaps pulls, computation and pushes. Use it as a context manager in one thread.
 
-    staleness: 1 or more: rows of a batch are asked for once every push has been acknowledged but for those of the
-    `staleness` batches just before it; so no more than staleness + 1 pushes are under way, in order.
-    A second thread collects acknowledgements, and asks for rows whenever one allows it. The first push of a partition is
-    acknowledged before its second is begun.
+    A batch's rows are pulled once all earlier pushes except the last `staleness` are acknowledged, so at most
+    staleness + 1 pushes are in flight. A second thread collects acknowledgments and starts the pulls that
+    they allow. A partition's first push is acknowledged before its second push starts.
 
-    An outcome is there once its push is acknowledged by all shards, in order. Whatever fails is raised
-    once, by the next of the methods; nothing works after it but close(), which leaves the calls that
-    are under way to themselves.
+    Outcomes become available in order, once all shards have acknowledged the push. The next method call
+    raises any error. After an error only close() works, and it abandons the calls in flight.
     """
 
     needs_lookups = True
@@ -61,16 +59,18 @@ class PipelinedLearner:
         stages: Stages,
         compensation: Compensation | None = None,
     ) -> None:
-        """model: this learner's own until it is closed. generation: of the stream's ownership."""
+        """`model` is used exclusively until close(). `generation` is the pushes' fencing number."""
         if staleness < 1:
-            raise ValueError(f"staleness must be 1 or more, not {staleness}; 0 is BatchLearner's")
+            raise ValueError(
+                f"staleness must be at least 1, not {staleness}; use BatchLearner for 0"
+            )
         self._model = model
         self._compensation = compensation
         self._client = client
         self._staleness = staleness
         self._generation = generation
         self._stages = stages
-        # The client is no two threads' at once. Taken before _changed where both are.
+        # Guards the client, which is not thread-safe. Acquire this lock before _changed.
         self._calling = threading.Lock()
         self._changed = threading.Condition()
         self._offered = self._acknowledged = 0
@@ -78,7 +78,7 @@ class PipelinedLearner:
         self._flying: deque[_Flight] = deque()
         self._uncollected: deque[tuple[_Flight, Step, Pending[PushReceipt]]] = deque()
         self._settled: list[Outcome] = []
-        # The number of the first batch of each partition that was pushed.
+        # The number of the first pushed batch of each partition.
         self._first: dict[str, int] = {}
         self._failure: BaseException | None = None
         self._closed = False
@@ -93,16 +93,15 @@ class PipelinedLearner:
 
     @property
     def is_full(self) -> bool:
-        """Whether as many batches wait to be computed as can be asked for ahead."""
+        """Whether the maximum number of batches is waiting to be computed."""
         return len(self._ahead) > self._staleness
 
     @property
     def has_next(self) -> bool:
-        """Whether a batch waits to be computed."""
         return bool(self._ahead)
 
     def offer(self, ready: Ready) -> None:
-        """The batch that comes next; its rows are asked for as soon as they may be."""
+        """Queue the next batch, and pull its rows as soon as the staleness bound allows."""
         with self._changed:
             self._ahead.append(_Flight(self._offered, ready))
             self._offered += 1
@@ -110,7 +109,7 @@ class PipelinedLearner:
             self._ask_ahead()
 
     def advance(self) -> None:
-        """Wait for the rows of the next batch, compute it, and begin its push; there must be one."""
+        """Wait for the next batch's rows, compute it, and start its push. Requires `has_next`."""
         with self._noting_failure():
             with self._stages.spent_on("pull"):
                 flight = self._next()
@@ -121,7 +120,7 @@ class PipelinedLearner:
                 self._send(flight, step)
 
     def collect(self) -> list[Outcome]:
-        """What has been acknowledged since, in order; raises what failed once that is all collected."""
+        """Return the newly acknowledged outcomes in order. Once none remain, raise any pending error."""
         with self._changed:
             settled, self._settled = self._settled, []
             if not settled:
@@ -129,17 +128,13 @@ class PipelinedLearner:
             return settled
 
     def land(self) -> None:
-        """Wait until no push is under way."""
+        """Wait until no push is in flight."""
         with self._stages.spent_on("push"), self._changed:
             self._changed.wait_for(lambda: not self._flying or self._failure is not None)
             self._raise_failure()
 
     def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
-        """Begin no call any more, and leave those under way to themselves.
-
-        Returns what was acknowledged and has not been collected, and what is in doubt: pushes begun
-        of which nobody knows whether any shard has applied them, each as if it had been.
-        """
+        """Stop making calls, and return the uncollected and the in-doubt outcomes. See Learner.close."""
         with self._calling, self._changed:
             self._closed = True
             settled, self._settled = self._settled, []
@@ -154,12 +149,12 @@ class PipelinedLearner:
         return settled, doubtful
 
     def sweep(self, deadline_s: float) -> bool:
-        """Once closed, wait until no push is under way any more; False where that takes longer."""
+        """After close(), wait until no push is in flight. Return False on timeout."""
         self._thread.join(deadline_s)
         return not self._thread.is_alive()
 
     def _next(self) -> _Flight:
-        """The next batch, once its turn has come."""
+        """Wait until the next batch is admitted, and return it."""
         with self._changed:
             flight = self._ahead[0]
             self._changed.wait_for(lambda: flight.admitted or self._failure is not None)
@@ -171,7 +166,7 @@ class PipelinedLearner:
             return empty_step(ready.prepared.batch)
         batch, lookups = ready.prepared.batch, ready.lookups
         step = step_of(self._model, batch, lookups, pulled.rows, pulled.dense)
-        # Looked at here, since a push that is refused takes those sent after it along.
+        # Check here, because a rejected push also fails the pushes sent after it.
         try:
             step.check()
         except NonFiniteGradientError as error:
@@ -182,8 +177,8 @@ class PipelinedLearner:
         return self._compensation.applied_to(step, ready.prepared, pulled)
 
     def _send(self, flight: _Flight, step: Step) -> None:
-        # A shard takes anything as the first of a partition: were that lost on its way, and the second
-        # not, nobody would miss it. Once it is there, what does not follow it is refused.
+        # A shard accepts any span as a partition's first, so it would not notice if the first push were lost
+        # and the second arrived. After the first push, it rejects gaps.
         firsts = [self._first.setdefault(span.partition, flight.number) for span in step.spans]
         first = max((number for number in firsts if number != flight.number), default=-1)
         with self._changed:
@@ -192,7 +187,7 @@ class PipelinedLearner:
         with self._calling:
             with self._changed:
                 self._ahead.popleft()
-                # Before the call: where that fails, some shard may have been reached all the same.
+                # Record it before the call, because even a failed call may have reached some shards.
                 self._flying.append(flight)
             push = self._client.begin_push(step.push(self._generation, flight.ready.state))
             with self._changed:
@@ -200,7 +195,7 @@ class PipelinedLearner:
                 self._changed.notify_all()
 
     def _ask_ahead(self) -> None:
-        """Pull for every batch whose turn it is."""
+        """Start the pulls that the staleness bound now allows."""
         with self._calling:
             while (flight := self._due()) is not None:
                 batch, lookups = flight.ready.prepared.batch, flight.ready.lookups
@@ -232,20 +227,20 @@ class PipelinedLearner:
             self._changed.notify_all()
 
     def _acknowledge(self) -> None:
-        """The second thread: wait for each push in turn, and ask for the rows that this allows.
+        """Run the second thread, which waits for each push in order and starts the pulls that it allows.
 
-        It collects all that was begun, whatever fails, and though nobody wants to know any more.
+        The thread collects every started push, even after an error or close().
         """
         while self._wait_for_push():
             flight, step, push = self._uncollected[0]
-            # It is noted, and raised in the thread that learns.
+            # The error is stored, and raised in the training thread.
             with suppress(BaseException), self._noting_failure():
                 self._settle(flight, step, push.result())
                 self._ask_ahead()
             self._uncollected.popleft()
 
     def _wait_for_push(self) -> bool:
-        """Wait until a push is to be collected; False once there will be none."""
+        """Wait for a push to collect. Return False if no more will come."""
         with self._changed:
             self._changed.wait_for(lambda: self._uncollected or self._closed)
             return bool(self._uncollected)

@@ -1,4 +1,4 @@
-"""One step of learning: from a batch and its parameters to what is pushed, and what becomes of it."""
+"""One training step, which turns a batch and its pulled parameters into a push."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ NO_STATE = BatchState()
 
 @dataclass(frozen=True, slots=True)
 class Learned:
-    """What became of a batch.
+    """The result of training on a batch.
 
-    probabilities: float32[size], what was predicted before learning; None: nothing was learned, because the
-    batch had been applied before, or was dropped whole. dropped: why it was. spoilers: int64[k], the rows
-    that were left out because they made the gradients of all others unusable. gradients: of dense variables,
-    by name; None: not known.
+    probabilities: The predictions before training, float32[size]. None if already applied, or dropped.
+    dropped: Why the whole batch was dropped, if it was.
+    spoilers: The rows excluded because they made the batch's gradients unusable, int64[k].
+    gradients: The gradients of dense variables by name, if known.
     """
 
     probabilities: F32 | None
@@ -62,7 +62,7 @@ class Learned:
     gradients: Mapping[str, F32] | None = None
 
     def of_first(self, count: int) -> Learned:
-        """What became of the first examples of the batch, so many."""
+        """Return the result for the first `count` examples of the batch."""
         return Learned(
             None if self.probabilities is None else self.probabilities[:count],
             self.dropped,
@@ -73,11 +73,12 @@ class Learned:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What one batch asks of the shards, and what was predicted of it.
+    """One batch's predictions and the updates to push for it.
 
-    spans, event_ts_us, ingest_us, rows, dense, origin: see ps.messages.Push. probabilities: float32[size], what was
-    predicted; empty for a batch without examples. dropped: why nothing is learned from the batch, of which
-    the position alone is pushed. spoilers: see Learned.
+    probabilities: The predictions, float32[size].
+    dropped: Why the batch is not trained on. Only its position is pushed then.
+
+    For `spoilers`, see Learned. For the other fields, see ps.messages.Push.
     """
 
     spans: Spans
@@ -92,31 +93,31 @@ class Step:
     names: Mapping[str, StateUpdate] = field(default_factory=dict)
 
     def without_gradients(self, reason: str) -> Step:
-        """The step that moves every shard's position past the batch and teaches nothing."""
+        """Return a step that only advances the shards' positions past the batch."""
         return replace(self, rows={}, dense={}, names={}, dropped=reason, spoilers=None)
 
     def push(self, generation: int, state: BatchState = NO_STATE) -> Push:
-        """Return the push for this step. `generation` is that of the sender's ownership of the stream."""
+        """Build the push for this step, with the sender's fencing number `generation`."""
         if self.dropped is not None and not state.survives_drop:
             state = NO_STATE
         head = self.spans, max(self.event_ts_us, state.event_ts_us), self.ingest_us, generation
         return Push(*head, self.rows, self.dense, self.origin, {**self.names, **state.updates})
 
     def check(self) -> None:
-        """Raise NonFiniteGradientError for what a shard would refuse."""
+        """Raise NonFiniteGradientError if a shard would reject these gradients."""
         for table, gradients in self.rows.items():
             check_gradient(f"table {table!r}", gradients.grads)
         for name, grad in self.dense.items():
             check_gradient(f"dense variable {name!r}", grad)
 
     def learned(self, *, applied: bool) -> Learned:
-        """What has become of the batch, if some shard applied the step, or if all had before.
+        """Return the batch's result. `applied` is False if all shards had already applied the step.
 
-        A batch that is dropped, and had been applied before, is no loss.
+        A dropped batch that was already applied does not count as dropped.
         """
         if self.dropped is not None:
             return Learned(None, self.dropped if applied else None)
-        # Nothing can be said of no examples but that they were seen.
+        # An empty batch has the same result either way.
         if not applied and self.probabilities.size:
             return Learned(None)
         return Learned(self.probabilities, spoilers=self.spoilers, gradients=self.dense)
@@ -124,9 +125,10 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Compensation:
-    """Adds to a push the data that shards need to compensate for its delay (ADR 0070).
+    """Delay compensation, which adds to a push the data that shards need to correct it (ADR 0070).
 
-    fields: the rows in an example. batch_size: smaller batches count proportionally less in a dense step; 1: all count alike.
+    fields: The number of rows per example.
+    batch_size: Smaller batches count proportionally less in a dense step. With 1, all count equally.
     """
 
     fields: int
@@ -151,7 +153,7 @@ def projected(gradients: RowGradients, rows: F32) -> RowGradients:
 
 
 def empty_step(batch: Batch) -> Step:
-    """The step of a batch without examples: positions move."""
+    """Return a step without examples, which only advances positions."""
     return Step(
         spans_of(batch),
         int(batch.event_ts_us.max(initial=0)),
@@ -167,10 +169,10 @@ def step_of(
     rows: Mapping[str, F32],
     dense: Mapping[str, F32],
 ) -> Step:
-    """Predict the batch's examples, at least one, and derive what they teach.
+    """Predict a non-empty batch and compute its gradients.
 
-    The model goes forward and backward over this one batch, and keeps nothing of it after. Raises
-    WorkerError for a batch that is no part of a stream.
+    The model runs forward and backward, and retains no part of the batch. Raises WorkerError if the batch
+    does not come from a stream.
     """
     inputs = Inputs(batch, lookups, rows, dense)
     logits = model.forward(inputs)
@@ -186,11 +188,11 @@ def step_of(
 
 
 def spared_step(model: Model, inputs: Inputs, reason: str) -> Step:
-    """The step of a batch without the records that make its gradients unusable: one huge number is enough.
+    """Compute a step without the records that make the gradients unusable, such as huge numbers.
 
-    Leaves out as few records as possible, those with the largest dense inputs first, until all gradients are
-    finite and within the limit. If half of the batch is not enough, the whole batch is dropped for this
-    reason. Runs the model forward and backward about log2(size) times.
+    Excludes as few records as possible, largest dense inputs first, until all gradients are finite and within
+    the limit. If excluding half is not enough, drops the whole batch with `reason`. Runs the model forward
+    and backward about log2(size) times.
     """
     batch = inputs.batch
     largest = np.nan_to_num(np.abs(batch.dense), nan=np.inf).max(axis=1, initial=0.0)
@@ -210,7 +212,7 @@ def spared_step(model: Model, inputs: Inputs, reason: str) -> Step:
 
 
 def _step_without(model: Model, inputs: Inputs, left_out: I64) -> Step | None:
-    """What a batch teaches without some of its rows; None: its gradients are of no use."""
+    """Compute a step without some rows. Return None if its gradients are still unusable."""
     dense = inputs.batch.dense.copy()
     dense[left_out] = 0.0
     logits = model.forward(replace(inputs, batch=replace(inputs.batch, dense=dense)))
@@ -248,21 +250,21 @@ def names_of(batch: Batch) -> dict[str, StateUpdate]:
 
 
 def not_finite(error: NonFiniteGradientError) -> str:
-    """The reason to drop a batch for."""
+    """Return the quarantine reason for a non-finite gradient."""
     return f"gradient for {error.where} is not finite"
 
 
 def spans_of(batch: Batch) -> Spans:
-    """Where in the stream the batch is from. Raises WorkerError where it is from none."""
+    """Return the batch's stream spans. Raises WorkerError if it has none."""
     if not batch.spans:
-        raise WorkerError("a batch to learn from needs its spans; assemble it from a stream")
+        raise WorkerError("a training batch needs spans; assemble the batch from a stream")
     return batch.spans
 
 
 def errors_of(batch: Batch, loss: Loss, logits: F32, predictions: F32) -> F32:
-    """The derivative of each example's loss by its logit, times its weight: float32[size], new.
+    """Return a new array of each example's weighted loss derivative with respect to its logit.
 
-    Raises WorkerError where the batch has no labels.
+    Raises WorkerError if the batch has no labels.
     """
     errors = loss.errors(logits, predictions, labels_of(batch))
     if batch.weights is not None:
@@ -272,7 +274,7 @@ def errors_of(batch: Batch, loss: Loss, logits: F32, predictions: F32) -> F32:
 
 
 def labels_of(batch: Batch) -> F32:
-    """The batch's labels. Raises WorkerError where it has none."""
+    """Return the batch's labels. Raises WorkerError if it has none."""
     if batch.labels is None:
-        raise WorkerError("a batch to learn from needs labels; assemble it from a stream")
+        raise WorkerError("a training batch needs labels; assemble the batch from a stream")
     return batch.labels

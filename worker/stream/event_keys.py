@@ -95,9 +95,11 @@ class EventKeys:
 
 @dataclass(frozen=True, slots=True)
 class UniqueEvents:
-    """column: whose value makes an event unique. within_s: among those whose times are so far apart at most; None: among
-    all. each: how many offsets of the stream an event has, one after another: more than one where a source makes several
-    records of it. missing: texts that stand for no value. name_in_source: the name that a partition has in every pass.
+    """The settings for detecting duplicate events by the value of `column`.
+
+    within_s, missing: The maximum time between duplicates (None for no limit), and the strings for no value.
+    each: The number of consecutive offsets per event, if a source expands it to several records.
+    name_in_source: Returns a partition's name without its pass suffix.
     """
 
     column: str
@@ -112,8 +114,10 @@ class UniqueEvents:
         return replace(state_table(_TABLE, _WIDTH, Overwrite(), {0: ttl_s}), is_served=False)
 
     def keys(self, raw: MicroBatch, places: I64, event_ts_us: I64) -> EventKeys:
-        """The keys of some records. raw: with all of them. places: int64[n], ascending, and event_ts_us: int64[n], of the
-        examples that they came to, of which a record may have several.
+        """Return the keys of some of the records in `raw`.
+
+        places, event_ts_us: The ascending positions and the times of the examples, possibly several per
+            record.
         """
         own, first = np.unique(places, return_index=True)
         rows = np.searchsorted(raw.places, own)
@@ -128,7 +132,7 @@ class UniqueEvents:
         return keys if present.all() else keys.chosen(np.flatnonzero(present))
 
     def _marks(self, raw: MicroBatch, places: I64) -> U32:
-        """A number for where each event lies in the source, the same in every pass: uint32[n], 24 bits, never 0."""
+        """Return a non-zero 24-bit hash of each event's source position, the same in every pass."""
         at = places - raw.begin
         names = map(self.name_in_source, raw.partitions)
         salts = np.array([xxh3_64_intdigest(name.encode()) for name in names], np.uint64)

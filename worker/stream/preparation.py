@@ -1,4 +1,4 @@
-"""From micro-batches of raw records to batches for training; unusable rows become misfits."""
+"""Conversion of micro-batches of raw records to training batches. Unusable rows are rejected."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ TOO_FAR_AHEAD = "event time too far ahead of the records around it, as those of 
 
 
 class Seen(NamedTuple):
-    """Examples as they are counted, also those that nothing is learned from.
+    """The examples that update state features, including those that are not trained on.
 
-    batch: their features. groups: n numbers, equal within a page. places: int64[n], the record that each is of. learned: int64[k], for
-    each example that is learned from its number here; -1: it is not counted, as what is known of it came before. None: they are
-    the same. numbers: whose means are taken (model.assemble); None: there are none. views: bool[n], what was shown then; of the
-    others is counted what became of them. None: all.
+    batch, groups, places: Their features, slate numbers and stream positions.
+    learned: Each training example's index here, or -1 if it was counted earlier. None if they are the same.
+    numbers: The values whose means are tracked (model.assemble), if any.
+    views: A mask of the rows that count as impressions, or None for all. The others count only outcomes.
     """
 
     batch: Batch
@@ -53,11 +53,11 @@ class Seen(NamedTuple):
     views: Bool | None = None
 
     def learning(self, rows: I64) -> Seen:
-        """With some of those that are learned from, int64[k]; counted are the same."""
+        """Restrict the training examples to these rows. The counted examples do not change."""
         return self._replace(learned=rows if self.learned is None else self.learned[rows])
 
     def without(self, places: I64, rows: I64) -> Seen:
-        """Without the examples of some records. rows: of those that are learned from the ones that are left."""
+        """Remove the examples of the records at `places`. `rows` are the remaining training examples."""
         left = ~np.isin(self.places, places)
         own, learned = np.flatnonzero(left), self.learned
         if learned is not None:
@@ -75,15 +75,13 @@ class Seen(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A batch and the records it was made of: row i of both is the same example.
+    """A training batch with the records it was made from. Row i of both is the same example.
 
-    A record that is exploded has a row for each of its examples. retimed: how many rows have the event
-    time of another, since their own is far ahead of all around. lookups: of the batch, where several models learn
-    from it and one has made them for all; None: whoever needs them makes them. replayed: how many examples at the
-    end of the batch are none of these records, and were learned from before (worker.stream.replay). keys: by what the
-    records are known that could be learned from, whether they are in the batch or not; None: nobody asks. repeated: how
-    many were left out, since they came before (worker.enrichment). seen: what is counted of the records, and not in the batch yet
-    (worker.enrichment); None: nothing.
+    retimed, repeated: The number of rows whose event time was replaced, and of dropped duplicates.
+    lookups: The batch's lookups, if they were built once for several models.
+    replayed: The number of replayed examples at the batch's end, which have no record (worker.stream.replay).
+    keys: The deduplication keys of all usable records, including those that were sampled out.
+    seen: The examples that update state features (worker.enrichment), until these are filled in.
     """
 
     records: MicroBatch
@@ -96,12 +94,12 @@ class Prepared:
     seen: Seen | None = None
 
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
-        """With the lookups of its batch."""
+        """Return a copy with the batch's lookups attached."""
         return replace(self, lookups=lookups)
 
     @property
     def slates(self) -> I64 | None:
-        """A number for each example of the batch, equal within a slate; None: each is a slate of its own."""
+        """Each example's slate number, or None if each example is its own slate."""
         records = self.records
         starts = records.slate_starts
         if records.slates is None and (starts[1:] != starts[:-1]).all():
@@ -110,20 +108,20 @@ class Prepared:
 
     @property
     def fresh(self) -> Prepared:
-        """Without what is replayed; a view."""
+        """A view of the batch without its replayed examples."""
         if not self.replayed:
             return self
         own = slice(0, self.batch.size - self.replayed)
         return replace(self, batch=self.batch.part(own, self.batch.spans), replayed=0)
 
     def without(self, rows: I64, reason: str) -> tuple[Prepared, I64]:
-        """With the records of some rows, int64[k], turned into misfits; and the rows that are left."""
+        """Reject the records of these rows, and return the result and the remaining row indices."""
         good = self.records.reject(dict.fromkeys(rows.tolist(), reason))
         left = np.flatnonzero(np.isin(self.records.places, good.places))
         return Prepared(good, select(self.batch, left), self.retimed, repeated=self.repeated), left
 
     def split_every(self, n: int) -> Iterator[Prepared]:
-        """Its records n at a time, each one example and none of them retimed; views, no copies."""
+        """Yield views of n records each. Every record must be one example, and none may be retimed."""
         keys = self.keys
         for rows, part in self.records.split_every(n):
             own = None if keys is None else keys.between(part.begin, part.end)
@@ -137,12 +135,10 @@ def prepare(
     batch_size: int | None = None,
     unique: UniqueEvents | None = None,
 ) -> Iterator[Prepared]:
-    """Make a batch of every micro-batch, stamped with the wall time at which it was read.
+    """Convert each micro-batch to a training batch, stamped with the wall time at which it was read.
 
-    batch_size: of more records than these a batch each is made, with what is done for all of them at
-    once: small batches cost a fraction so. None: there are none with more. unique: None: batches have no keys.
-
-    Raises model.errors.FeatureError if the records lack a column that the features need.
+    Micro-batches larger than `batch_size` are prepared at once and then split, which makes small batches much
+    cheaper. Raises model.errors.FeatureError if the records lack a column that the features need.
     """
     for prepared in _whole(stream, examples, clock, batch_size, unique):
         if examples.sampling is not None:
@@ -161,12 +157,12 @@ def _whole(
     batch_size: int | None,
     unique: UniqueEvents | None,
 ) -> Iterator[Prepared]:
-    """All examples; see prepare()."""
+    """Prepare batches as prepare() does, but without negative sampling."""
     for raw in stream:
         if batch_size is None or raw.end - raw.begin <= batch_size:
             yield _prepared(raw, examples, clock, unique)
         elif (raw.event_ts_us < 0).any():
-            # Whose time these records get is a matter of their batch.
+            # Replacement times depend on the batch, so split first.
             for _, part in raw.split_every(batch_size):
                 yield _prepared(part, examples, clock, unique)
         else:
@@ -193,7 +189,7 @@ def _prepared(
     bad, batch, numbers = assembled.bad_rows, assembled.batch, assembled.numbers
     good = records.reject({b.row: b.reason for b in bad}, {b.row: b.value for b in bad})
     if len(good.places) < batch.size:
-        # Some examples went because of others of their record.
+        # Some examples were rejected because of other examples of the same record.
         usable = np.ones(len(records.places), np.bool_)
         usable[[b.row for b in bad]] = False
         kept = np.isin(records.places[usable], good.places)
@@ -217,7 +213,7 @@ def _prepared(
 
 
 def _read_before_counted(seen: Seen) -> Seen:
-    """Return each example of overlapping slates twice: to get its inputs when its slate begins, and to be counted in its own turn."""
+    """List each example of overlapping slates twice: to read inputs at its slate's start, and to count."""
     batch, n = seen.batch, seen.batch.size
     _, first, slate = np.unique(seen.groups, return_index=True, return_inverse=True)
     order = np.argsort(np.append(2 * first[slate], 2 * np.arange(n) + 1), kind="stable")
@@ -240,9 +236,9 @@ def _read_before_counted(seen: Seen) -> Seen:
 def _with_tallies(
     seen: Seen | None, good: MicroBatch, tallies: MicroBatch, examples: ExampleSpec
 ) -> Seen | None:
-    """What is counted where records say how: not what is learned from, if it was counted before. None: nothing.
+    """Combine count-only records with the training examples that were not counted earlier.
 
-    Rows that no example could be made of are not counted, either: there will be none.
+    Unusable count-only records are dropped, because they will never have an example. Returns None if empty.
     """
     found = examples.assemble(tallies.columns, tallies.event_ts_us)
     if found.bad_rows:
@@ -265,9 +261,10 @@ def _with_tallies(
 
 
 def with_times_of_others(records: MicroBatch) -> tuple[MicroBatch, int]:
-    """Replace the times that are not believed, and return how many there were.
+    """Replace untrusted event times, and return the records and the number of replacements.
 
-    A row with NO_TIME gets the time of the row before it, or at the start of the next one. If no row has a time, all are rejected.
+    A row with NO_TIME gets the time of the previous row, or of the next one at the start of the batch. If no
+    row has a time, all are rejected.
     """
     times = replaced(records.event_ts_us)
     is_timed = times != NO_TIME
@@ -279,7 +276,7 @@ def with_times_of_others(records: MicroBatch) -> tuple[MicroBatch, int]:
 
 
 def exploded(records: MicroBatch, spec: ExplodeSpec) -> MicroBatch:
-    """A row for each example of each record; records without any become misfits."""
+    """Expand each record to one row per example. Records without an example are rejected."""
     found = spec.explode(records.columns)
     reasons = {row: rejection.reason for row, rejection in found.rejections.items()}
     values = {
