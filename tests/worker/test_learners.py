@@ -234,7 +234,7 @@ def test_learning_by_example_asks_for_one_shard_in_this_process() -> None:
     [leader] = elsewhere.routing_table.leaders
     assert leader is not None
     client = RoutingClient([elsewhere.connect(leader, 1)])
-    with pytest.raises(WorkerError, match="in the process of the worker"):
+    with pytest.raises(WorkerError, match="in the worker's process"):
         ExampleLearner(FEATURES.layout, client, 0, Stages(ManualClock()))
     elsewhere.close()
 
@@ -244,7 +244,7 @@ def test_learning_by_example_asks_for_one_shard_in_this_process() -> None:
 )
 def test_a_batch_to_predict_is_nothing_to_learn_from(batch: Batch) -> None:
     for learner, _ in learners():
-        with pytest.raises(WorkerError, match="assemble it from a stream"):
+        with pytest.raises(WorkerError, match="assemble the batch from a stream"):
             learn(learner, replace(FIRST, batch=batch))
 
 

@@ -330,7 +330,7 @@ def test_whatever_fails_is_raised_and_what_was_acknowledged_is_known(
 
 def test_a_pipeline_is_at_least_one_batch_ahead() -> None:
     client = RoutingClient([Shard(counting_specs(1)[0])])
-    with pytest.raises(ValueError, match="1 or more"):
+    with pytest.raises(ValueError, match="at least 1"):
         PipelinedLearner(
             Counting(FEATURES.layout),
             client,
