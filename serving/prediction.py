@@ -1,4 +1,4 @@
-"""A prediction and its wire form: what the predictor answers and the client receives."""
+"""The Prediction result type, and its conversion to and from protobuf responses."""
 
 from __future__ import annotations
 
@@ -28,34 +28,32 @@ _ONE_BYTE = tuple(bytes([byte]) for byte in range(256))
 
 
 class Known(NamedTuple):
-    """What the stream knew of candidates, as the model was given it. batch: completed."""
+    """A request's batch with the statistics, histories and attributes that the model saw filled in."""
 
     spec: FeatureSpec
     batch: Batch
 
     @property
     def nbytes(self) -> int:
-        """Of its columns, about."""
+        """The approximate size of the batch's columns in bytes."""
         return self.batch.dense.nbytes + sum(one.fids.nbytes for one in self.batch.columns.values())
 
     def columns(self) -> dict[str, Any]:
-        """For impressions: those of FeatureSpec.logged."""
+        """Return the FeatureSpec.logged columns, for the impression log."""
         return {n: c for one in self.spec.enrichers for n, c in one.logged(self.batch).items()}
 
 
 @dataclass(frozen=True, slots=True)
 class Prediction:
-    """What is predicted of n candidates.
+    """The predictions for the n candidates of a request.
 
-    probabilities: float32[n], in the order of the request, owned by the receiver; by a loss of numbers, the expected
-    labels. loss: its name, as in a job file. staleness_s: the age of
-    the weights, seconds since they were sealed, for the shard that is furthest behind; up to which event
-    they learned, version.newest_event_ts_us says. unknown_fids: by table, how many distinct fids of the
-    request have no row. request_id: by which what comes of it is told (feedback); "" where the server has
-    not said. heads: of a model of several labels, what is predicted of each, by name; probabilities are those of
-    the first. model: the name of the model that answered. slate: what is to be shown, where the request left that to the
-    server. deviations: float32[n], the standard deviations of the log-odds, where the server has them too. known: what the
-    stream knew of the candidates, in the server alone; None: nothing.
+    probabilities: float32[n] in request order, or expected values for a regression loss. The caller owns it.
+    loss: The loss's name in a job file. heads: Predictions by label; `probabilities` is the first label's.
+    staleness_s: The age in seconds of the oldest shard's weights; see also version.newest_event_ts_us.
+    unknown_fids: The number of distinct feature IDs without an embedding, by table.
+    request_id: The ID to use in feedback, or "" if the server gave none. model: The model that responded.
+    slate: The candidates to show, if the request explores. deviations: float32[n], the standard deviations of
+        the log odds, if available. known: The stateful features used (server side only).
     """
 
     probabilities: F32
@@ -71,16 +69,17 @@ class Prediction:
     known: Known | None = None
 
     def interval(self, share: float) -> tuple[F32, F32]:
-        """Where the probability of each candidate lies with a chance of `share`, in (0, 1): from and to, float32[n] each.
+        """Return the (low, high) bounds of each probability, float32[n] each, at confidence level `share`.
 
-        Raises ValueError for another share, and for an answer without deviations: the request must explore, and the job have
-        serve.uncertainty.
+        Raises ValueError if `share` is not in (0, 1), or if the response has no deviations. These need
+        `explore` in the request and serve.uncertainty in the job.
         """
         if not 0 < share < 1:
-            raise ValueError(f"share is {share}; it lies between 0 and 1, as in 0.8 for 80 %")
+            raise ValueError(f"share is {share}; it must be between 0 and 1, such as 0.8 for 80 %")
         if self.deviations is None:
             raise ValueError(
-                "this answer does not say how sure it is; set serve.uncertainty in the job, and explore in the request"
+                "this response has no uncertainty estimate; set serve.uncertainty in the job, and "
+                "explore in the request"
             )
         width = NormalDist().inv_cdf((1 + share) / 2) * self.deviations
         odds = self.probabilities / np.maximum(1 - self.probabilities, np.float32(1e-7))
@@ -89,13 +88,13 @@ class Prediction:
 
     @property
     def of_numbers(self) -> bool:
-        """Whether numbers are predicted, not probabilities."""
+        """Whether the predictions are expected values rather than probabilities."""
         return self.loss in LOSSES and LOSSES[self.loss].of_numbers
 
 
 @dataclass(frozen=True, slots=True)
 class ExplainedPrediction:
-    """Why one candidate has its probability, or what else is predicted of it. unknown_fids: by feature, how many of its ids have no row."""
+    """One candidate's prediction and its explanation. `unknown_fids` counts unknown IDs by feature."""
 
     probability: float
     explanation: Explanation
@@ -105,11 +104,10 @@ class ExplainedPrediction:
 
 
 class AnswerWriter:
-    """Writes predictions of one model as the bytes of a PredictResponse. For any thread.
+    """A thread-safe serializer of one model's predictions to PredictResponse bytes.
 
-    Messages that follow one another are one message: probabilities are copied as they lie in memory, what belongs to a
-    version of the weights is written once, and the few other fields are put down as protobuf would: making a message
-    takes a fifth of the time of a small request.
+    Concatenated protobuf messages merge, so it copies the probabilities from memory, caches the version
+    fields, and encodes the rest by hand. Building a message would take a fifth of a small request's time.
     """
 
     def __init__(self) -> None:
@@ -162,7 +160,7 @@ def _text(tag: bytes, text: str) -> bytes:
 
 
 def _rest_of(prediction: Prediction) -> bytes:
-    """What few models have."""
+    """Serialize the response fields that only a few models use."""
     rest = pb.PredictResponse(
         loss="" if prediction.loss == LOGISTIC.name else prediction.loss,
         heads=[
@@ -197,7 +195,7 @@ def _slate_of(choices: Sequence[pb.Choice]) -> Slate | None:
 
 
 def prediction_of(response: pb.PredictResponse) -> Prediction:
-    """The prediction in an answer. Seal times are not sent, so each sealed_us is 0."""
+    """Convert a PredictResponse to a Prediction. Seal times are not sent, so each sealed_us is 0."""
     count = len(response.probabilities)
     return Prediction(
         probabilities=np.fromiter(response.probabilities, dtype=np.float32, count=count),
@@ -217,7 +215,7 @@ def prediction_of(response: pb.PredictResponse) -> Prediction:
 
 
 def explain_response_of(found: ExplainedPrediction, request_id: str) -> pb.ExplainResponse:
-    """An explanation as the answer to a call."""
+    """Convert an explanation to an ExplainResponse."""
     return pb.ExplainResponse(
         probability=found.probability,
         logit=found.explanation.logit,
@@ -239,7 +237,7 @@ def explain_response_of(found: ExplainedPrediction, request_id: str) -> pb.Expla
 
 
 def explained_of(response: pb.ExplainResponse) -> ExplainedPrediction:
-    """The explanation in an answer. Seal times are not sent, as in prediction_of()."""
+    """Convert an ExplainResponse to an ExplainedPrediction. Each sealed_us is 0."""
     return ExplainedPrediction(
         probability=response.probability,
         explanation=Explanation(

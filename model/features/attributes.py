@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 # These settings do not affect the stored value.
 _BESIDE = ("name", "slot", "table", "missing", "attribute_of")
-# Arbitrary 48 bits each, which set the rows of an exact value apart.
+# Arbitrary 48-bit patterns that give the two parts of an exact value their own rows.
 _PARTS = (0xA5C3_17E9_4B6D, 0x6F1B_D283_9C57)
 
 

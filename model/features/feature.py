@@ -1,4 +1,4 @@
-"""What others ask of a feature, whichever kind it is."""
+"""The interfaces that all kinds of feature implement."""
 
 from __future__ import annotations
 
@@ -24,15 +24,17 @@ AnyPooling = Literal["sum", "mean", "attention"]
 
 
 def pooling_key() -> Any:
-    """A setting of several kinds."""
-    return key("How the embeddings of several ids become one.", "mean", default="sum")
+    """Return the job-file key `pooling`, which several feature kinds share."""
+    return key(
+        "How to pool the embeddings of an example's IDs into one vector.", "mean", default="sum"
+    )
 
 
 def attribute_key() -> Any:
-    """A setting of several kinds."""
+    """Return the job-file key `attribute_of`, which several feature kinds share."""
     return key(
-        "The feature whose id this says something of. The last value is kept by that id, for records and requests that do not say it. "
-        "null: each says it.",
+        "Name of the ID feature that this feature describes. The last value is stored per ID and "
+        "filled in for records and requests that omit it. If null, no value is stored.",
         "item",
         min_length=1,
         default=None,
@@ -40,18 +42,17 @@ def attribute_key() -> Any:
 
 
 class Feature:
-    """The base of all kinds. A kind is a frozen dataclass in a file of its own, and an entry of `KINDS`.
+    """The base class of all feature kinds. Each kind is a frozen dataclass that is registered in `KINDS`.
 
-    kind: its name in a job file; its docstring is what docs/reference/job-file.md says of it. Its fields that are a key() are
-    those of the job file, beside those of every kind (name, column, slot, table), which are in job.features. No
-    field is called like a property of the base that means something else.
+    kind: Its name in a job file. Its docstring and key() fields appear in the job-file reference, along with
+    the common keys in job.features. A field must not shadow a base property that has another meaning.
 
-    reads: what extract() takes from its rows. Whoever has no more than that can make it, such as serving.predict.direct.
-    - id: one column, and makes the ids of its values by model.fids: so does a kernel, from a request.
+    reads: The input that extract() needs, so that serving.predict.direct can compute it without Arrow:
+    - id: one column, hashed by model.fids, which a kernel can do directly from a request.
     - number: Rows.numbers() of its columns.
-    - time: the event time alone.
-    - features: ids of others, its members.
-    - values: anything else of its columns.
+    - time: only the event time.
+    - features: the IDs of its member features.
+    - values: anything else from its columns.
     """
 
     __slots__ = ()
@@ -67,13 +68,13 @@ class Feature:
 
         @property
         def name(self) -> str:
-            """By which stores and requests know it."""
+            """The feature's name in checkpoint stores and requests."""
 
     @classmethod
     def of_job(cls, settings: Mapping[str, Any], *, is_unscaled: bool) -> Self:
-        """The feature with the settings of a job file. is_unscaled: a store has learned its numbers as they are.
+        """Create the feature from its job-file settings. Raises FeatureError if they are invalid.
 
-        Raises FeatureError.
+        is_unscaled: True if an existing store was trained on the feature's numbers without normalization.
         """
         del is_unscaled
         make: Any = cls
@@ -82,30 +83,29 @@ class Feature:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The names of the raw columns it reads."""
+        """The names of the raw columns that the feature reads."""
         return ()
 
     @property
     def members(self) -> tuple[str, ...]:
-        """The names of the features whose ids it combines; in a job file, `of`."""
+        """The names of the features whose IDs this feature combines (`of` in a job file)."""
         return ()
 
     def among(self, others: Mapping[str, Feature]) -> Self:
-        """The feature, knowing the others of its specification, by name. Raises FeatureError where those that it names cannot be
-        used.
-        """
+        """Resolve this feature's references to `others`. Raises FeatureError if a reference is invalid."""
         if self.attribute_of is not None:
             found = with_one_id(self, "an attribute", self.attribute_of, others)
             if found.attribute_of is not None:
                 raise FeatureError(
                     self.name,
-                    f"is an attribute of {found.name!r}, which is one of {found.attribute_of!r}; name a feature that requests carry",
+                    f"is an attribute of {found.name!r}, which is itself an attribute of "
+                    f"{found.attribute_of!r}; use a feature that requests include",
                 )
         return self
 
     @property
     def attribute_of(self) -> str | None:
-        """The feature whose ids keep its last value, where an example has none; None: nobody does."""
+        """The ID feature under which this feature's last value is stored, or None if it is not an attribute."""
         return None
 
     @property
@@ -115,21 +115,21 @@ class Feature:
 
     @property
     def is_required(self) -> bool:
-        """Whether an example without a value cannot be used."""
+        """Whether examples without a value for this feature are rejected."""
         return False
 
     @property
     def loads(self) -> tuple[str, ...]:
-        """The names of what it runs beside Trilith's own code."""
+        """The names of the external models or code that the feature runs."""
         return ()
 
     def beside(self, folder: Path) -> Self:
-        """The feature, with the folder where it looks for those."""
+        """Return the feature with `folder` as the directory in which it finds its external files."""
         del folder
         return self
 
     def identity(self) -> dict[str, Any]:
-        """All that decides what it gives, for fingerprints: what is off is left out, as where it was not known yet."""
+        """Return the settings that determine the output, for fingerprints. Unused newer ones are omitted."""
         mine: Any = self
         settings = asdict(mine)
         if self.attribute_of is None:
@@ -137,7 +137,7 @@ class Feature:
         return settings
 
     def meaning(self) -> dict[str, str]:
-        """What decides the meaning of its rows and weights, in words, by the keys of job files: stores remember it."""
+        """Return the job-file settings that give the feature's weights their meaning. Stores record them."""
         return {
             name: number(value) if isinstance(value, float) else str(value)
             for name, value in self.identity().items()
@@ -146,7 +146,7 @@ class Feature:
 
 
 class FidFeature(Feature):
-    """A feature with ids, which have rows in a table. has_own_rows: whether it has a slot to itself, and not that of a member."""
+    """A feature whose IDs have embeddings. `has_own_rows` is False if it shares a member's slot."""
 
     __slots__ = ()
 
@@ -156,34 +156,34 @@ class FidFeature(Feature):
 
         @property
         def slot(self) -> int:
-            """The high 16 bits of its ids."""
+            """The slot number, which forms the high 16 bits of the feature's IDs."""
 
         @property
         def table(self) -> str:
-            """Where its rows are."""
+            """The name of the table that holds the feature's embeddings."""
 
     @property
     def pooling(self) -> AnyPooling | None:
-        """How a model reduces the vectors of several ids to one, where there may be several."""
+        """How a multi-valued feature's embeddings are pooled, or None for a single-valued feature."""
         return None
 
     @property
     def target(self) -> str | None:
-        """The feature of which its ids are earlier ones, latest first; None: they have no order."""
+        """The feature whose earlier IDs this one lists, latest first, or None if its IDs are unordered."""
         return None
 
     @property
     def longest(self) -> int | None:
-        """How many ids an example has at most, where it may have several; None: any number."""
+        """The maximum number of IDs per example of a multi-valued feature, or None if it is unlimited."""
         return None
 
     def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
-        """The fids. done: of its members, by name. Raises FeatureError for a missing column."""
+        """Return the feature IDs, given its members' IDs in `done`. Raises FeatureError for a missing column."""
         raise NotImplementedError
 
 
 class ValueFeature(FidFeature):
-    """A feature whose ids are those of the values of one column, so that their texts can be kept (`keep_names`)."""
+    """A feature whose IDs come from one column's values, so the original strings can be kept (`keep_names`)."""
 
     __slots__ = ()
 
@@ -191,7 +191,7 @@ class ValueFeature(FidFeature):
 
         @property
         def column(self) -> str:
-            """The column."""
+            """The name of the raw column that the feature reads."""
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -199,56 +199,56 @@ class ValueFeature(FidFeature):
 
     @property
     def separator(self) -> str | None:
-        """Where texts are split into values; None: nowhere."""
+        """The delimiter at which strings are split into values, or None."""
         return None
 
     def identified(self, rows: Rows) -> tuple[U64, Column]:
-        """The fids of all values of all rows, uint64[m], and these values, as text or integers, missing ones among them."""
+        """Return all values' feature IDs (uint64[m]) and the values themselves, including missing ones."""
         raise NotImplementedError
 
 
 class DenseFeature(Feature):
-    """A feature that is a number, or several, and has no rows."""
+    """A feature that consists of one or more dense inputs and has no embeddings."""
 
     __slots__ = ()
 
     @property
     def size(self) -> int:
-        """How many numbers it is."""
+        """The number of dense inputs that the feature produces."""
         return 1
 
     @property
     def inputs(self) -> tuple[str, ...]:
-        """Their names: its own, then as ps.dense.Parts calls what is made of a feature."""
+        """The names of the dense inputs: the feature's name, then derived names in ps.dense.Parts format."""
         return (self.name, *(f"{at}\t{self.name}" for at in range(1, self.size)))
 
     def check_request(self, rows: Rows) -> None:
-        """Raise FeatureError for rows of a request that would hold a server up."""
+        """Raise FeatureError if a request's rows would be too expensive for a server to process."""
 
     @property
     def normalised(self) -> bool:
-        """Whether the stream decides on its scale (model.normalised)."""
+        """Whether the feature is quantile-normalized from the stream (model.normalised)."""
         return False
 
     @property
     def without(self) -> float:
-        """The input where an example has no number, and nobody knows one."""
+        """The model input for a missing value that has no stored value either."""
         return self.unknown
 
     @property
     def unknown(self) -> float:
-        """The input of an example of whose number nothing is known."""
+        """The neutral model input, which carries no information about the value."""
         return 0.0
 
     def extract(self, rows: Rows) -> F32:
-        """The values, float32[n] or, of a vector, [n, size]; 0 for rejected rows. Raises FeatureError for a missing column."""
+        """Return float32[n] (or [n, size]) values, 0 if rejected. Raises FeatureError for a missing column."""
         raise NotImplementedError
 
 
 def with_one_id(
     feature: Feature, what: str, name: str, others: Mapping[str, Feature]
 ) -> FidFeature:
-    """The feature of a name, of which another is something. Raises FeatureError where it is not there, or may have several ids."""
+    """Return the feature `name` that `feature` refers to. Raises FeatureError unless it has exactly one ID."""
     found = others.get(name)
     if found is None:
         raise FeatureError(feature.name, f"is {what} of {name!r}, but there is no such feature")
@@ -257,11 +257,11 @@ def with_one_id(
     if several or not isinstance(found, FidFeature):
         raise FeatureError(
             feature.name,
-            f"is {what} of {name!r}, which is {found.kind}; name a feature with one id for each example",
+            f"is {what} of {name!r}, which is {found.kind}; use a feature with exactly one ID per example",
         )
     return found
 
 
 def number(value: float) -> str:
-    """Exactly, as people write it: 50, 0.1."""
+    """Format a number exactly and without a trailing ".0", such as 50 or 0.1."""
     return repr(float(value)).removesuffix(".0")

@@ -1,4 +1,4 @@
-"""Histories: the last things that an id acted on, as ids of a feature that names such things."""
+"""History features, which list the items that a user or other ID most recently acted on."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ if TYPE_CHECKING:
     from trilith.model.features.rows import Rows
     from trilith.model.features.spec import FeatureSpec
 
-# An odd number: each slot has a pattern of its own.
+# An odd multiplier, so that each slot gets a distinct key pattern.
 _PATTERN = 0x9E37_79B9_7F4B
 
 
 @section
 class History(FidFeature):
-    """The last things that somebody acted on, from the stream itself: records and requests only say who it is.
+    """The items that a user most recently acted on, tracked from the stream. Requests need only the user ID.
 
-    Each is an id of the feature `of`, whose rows it shares. To act is to have a positive label, the first of several.
+    The items are IDs of the feature `of` and share its embeddings. An action is a positive (first) label.
     """
 
     kind = "history"
@@ -58,11 +58,14 @@ class History(FidFeature):
     has_own_rows = False
 
     name: str
-    of: Name = key("The feature that says what was acted on.", "article")
-    by: Name = key("The feature that says who did.", "user")
-    last: int = key("How many of the latest are kept.", 20, ge=1, le=200, default=20)
+    of: Name = key("Name of the feature that identifies the item acted on.", "article")
+    by: Name = key("Name of the feature that identifies who acted, such as the user.", "user")
+    last: int = key(
+        "Number of most recent items to keep in the history.", 20, ge=1, le=200, default=20
+    )
     pooling: AnyPooling = key(
-        "How their embeddings become one. attention: each counts by how well it fits what is shown, and how late it is.",
+        "How to pool the history's embeddings. `attention` weights each item by its relevance to the "
+        "candidate and by its recency.",
         "attention",
         default="sum",
     )
@@ -86,7 +89,7 @@ class History(FidFeature):
         return self.last
 
     def meaning(self) -> dict[str, str]:
-        """Without how many: the same vectors are added up."""
+        """Return the settings without `last`, because the length does not change what the weights mean."""
         return {"pooling": self.pooling}
 
     def among(self, others: Mapping[str, Feature]) -> Self:
@@ -154,6 +157,6 @@ class Histories(Enricher):
                 served = MultiValued(one.name, name, one.slot).extract(rows, {})
                 both = FidColumn.concatenated([served, columns[one.name]])
                 lacks = nulls(rows.column(one.name, name))
-                # Another model may have been given more.
+                # The model that served this may have had a longer history.
                 columns[one.name] = both.take(np.arange(batch.size) + lacks * batch.size, one.last)
         return replace(batch, columns=columns)

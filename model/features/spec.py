@@ -1,4 +1,4 @@
-"""The feature specification: from raw columns to fids and floats, for training and serving."""
+"""The feature specification, which turns raw columns into model inputs in training and serving."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ if TYPE_CHECKING:
     from trilith.model.features.rows import Rejection
     from trilith.ps.features import Features
 
-# Part of every fingerprint: raise it when the same specification starts to give other fids.
+# Part of every fingerprint. Increment it if the same specification starts to produce different fids.
 _RULES_VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Extracted:
-    """The features of n raw rows; the caller owns the arrays.
+    """The features extracted from n raw rows. The caller owns the arrays.
 
-    columns: by feature name, in the order of the specification. dense: float32[n, dense_width].
-    rejections: row -> why it must not be used; the fids and floats of such a row are placeholders.
+    columns: Feature IDs by feature name, in specification order. dense: float32[n, dense_width].
+    rejections: The reason for each rejected row. The values of such rows are placeholders.
     """
 
     size: int
@@ -54,11 +54,10 @@ class Extracted:
 
 @dataclass(frozen=True)
 class FeatureSpec:
-    """Features in the order in which models see them. missing: the texts that stand for no value. computed:
-    columns that with_computed() adds to the raw ones before features are extracted.
+    """A job's features in model order, with its missing-value markers and computed columns.
 
-    Raises FeatureError if two features have one name, a slot is in two tables, or a cross has a
-    member that cannot be crossed.
+    Raises FeatureError if two features have the same name, a slot is in two tables, or a cross has a member
+    that cannot be crossed.
     """
 
     features: tuple[Feature, ...]
@@ -66,11 +65,11 @@ class FeatureSpec:
     computed: tuple[ComputedColumn, ...] = ()
     # These fill in the features that extract() leaves open, in this order.
     enrichers: tuple[Enricher, ...] = ()
-    # By feature, the value that it has where somebody asks for predictions, whatever the raw rows say.
+    # Fixed feature values for inference, by feature name. They override the raw rows.
     held: Mapping[str, float | str] = field(default_factory=dict)
     # Whether the job's own joiner writes records to be counted, with all columns that enrichers need.
     is_tallied: bool = False
-    # The feature whose ids servers recommend; None: none.
+    # The feature whose IDs servers recommend, if any.
     recommended: str | None = None
     # The columns that identify a record's slate; the first with a value counts. Empty: each record is a slate.
     slate_columns: tuple[str, ...] = ()
@@ -78,12 +77,12 @@ class FeatureSpec:
     def __post_init__(self) -> None:
         object.__setattr__(self, "features", tuple(self.features))
         if not self.features:
-            raise FeatureError("(none)", "a specification needs at least one feature")
+            raise FeatureError("(none)", "at least one feature is required")
         by_name: dict[str, Feature] = {}
         table_of: dict[int, tuple[str, str]] = {}
         for feature in self.features:
             if feature.name in by_name:
-                raise FeatureError(feature.name, "the name is given to two features")
+                raise FeatureError(feature.name, "two features have this name; rename one of them")
             by_name[feature.name] = feature
         object.__setattr__(self, "features", tuple(one.among(by_name) for one in self.features))
         for feature in self.features:
@@ -107,12 +106,12 @@ class FeatureSpec:
 
     @cached_property
     def columns(self) -> tuple[str, ...]:
-        """The names of the raw columns it reads, each once, in order of first use."""
+        """The distinct raw columns that the features read, in order of first use."""
         return self._columns_of(self.features)
 
     @cached_property
     def asked_columns(self) -> tuple[str, ...]:
-        """Those of them that predictions need."""
+        """The raw columns that inference needs."""
         return self._columns_of(f for f in self.features if f.name not in self.held)
 
     def _columns_of(self, features: Iterable[Feature]) -> tuple[str, ...]:
@@ -122,7 +121,7 @@ class FeatureSpec:
 
     @cached_property
     def _held_rows(self) -> Mapping[str, Rows]:
-        """For each feature that is held, one row with its value."""
+        """A single row with the fixed inference value, for each feature that has one."""
         of = {one.name: one.columns[0] for one in self.features if one.name in self.held}
         return {
             name: Rows(
@@ -150,12 +149,12 @@ class FeatureSpec:
 
     @property
     def counts_tallies(self) -> bool:
-        """Whether views and actions count as they come, where a stream has such records; else with their examples, as means do."""
+        """Whether view and action records, if any, are counted on arrival rather than with examples."""
         return not self.counted_numbers and (self.is_tallied or not self.served_columns)
 
     @property
     def logged(self) -> tuple[str, ...]:
-        """The columns that records may have, and need not: what the stream knew when they were served."""
+        """The optional record columns that hold the stateful features' values as they were served."""
         return (*believed(self.statistics), *self.served_columns)
 
     @property
@@ -174,7 +173,7 @@ class FeatureSpec:
         return tuple(one for one in numeric if one.attribute_of == self.recommended)
 
     def exact_numbers(self, rows: Rows) -> Exact | None:
-        """Return their values for Batch.exact. extract() rejects the invalid ones."""
+        """Return the values of filtered_numbers for Batch.exact. extract() rejects the invalid ones."""
         found = [
             exact_numbers(rows.aside().scalars(one.name, one.column), self.missing)
             for one in self.filtered_numbers
@@ -183,12 +182,12 @@ class FeatureSpec:
 
     @property
     def counted_numbers(self) -> tuple[str, ...]:
-        """The names of the columns that only the stream reads, for means."""
+        """The numeric columns that are read only in training, to compute mean statistics."""
         return () if self.statistics is None else self.statistics.numbers
 
     @cached_property
     def layout(self) -> FeatureLayout:
-        """The layout of the features, for models."""
+        """The feature layout that models are built for."""
         several = {f.name for f in self.with_fids if f.has_many}
         fields = tuple(
             FidField(
@@ -211,12 +210,12 @@ class FeatureSpec:
 
     @property
     def tables(self) -> dict[str, tuple[str, ...]]:
-        """Table -> names of the features in it."""
+        """The names of the features in each table."""
         return self.layout.tables
 
     @cached_property
     def slots(self) -> dict[int, str]:
-        """Slot -> its table."""
+        """The table of each slot."""
         return {f.slot: f.table for f in self.with_fids}
 
     @property
@@ -225,11 +224,11 @@ class FeatureSpec:
 
     @property
     def unknown_inputs(self) -> F32:
-        """The dense inputs of an example of whose numbers nothing is known: float32[dense_width]."""
+        """The dense inputs (float32[dense_width]) of an example whose numeric values are all unknown."""
         return np.array([one.unknown for one in self.dense for _ in range(one.size)], np.float32)
 
     def fingerprint(self) -> str:
-        """16 hex digits that differ if the same raw row may give other fids or floats."""
+        """Return 16 hex digits that change whenever the same raw row could produce different model inputs."""
         described: list[Any] = [[type(f).__name__, f.identity()] for f in self.features]
         if self.missing != USUAL_MISSING:
             described.append([self.missing.texts, self.missing.in_numbers])
@@ -241,7 +240,7 @@ class FeatureSpec:
     def with_computed(
         self, columns: pa.RecordBatch, shared: pa.RecordBatch | None = None
     ) -> tuple[pa.RecordBatch, pa.RecordBatch | None]:
-        """The raw columns as extract() wants them; see model.computed. Raises FeatureError."""
+        """Add the computed columns (model.computed) that extract() expects. Raises FeatureError."""
         if not self.computed:
             return columns, shared
         return with_computed(self.computed, columns, shared, self.missing)
@@ -255,13 +254,11 @@ class FeatureSpec:
         max_ids: int | None = None,
         asked: bool = False,
     ) -> Extracted:
-        """The fids and floats of n rows.
+        """Extract the feature IDs and dense inputs of n rows. Rows with invalid values are rejected.
 
-        columns: n rows. event_ts_us: int64[n]. shared: one row that holds for all n rows (the user
-        of a request with n candidates); a feature whose columns are all in it is extracted once. An
-        unusable value makes its row bad, with a reason. asked: for predictions, so that some features are held. max_ids: how many fids the rows may have together;
-        None: any number. Raises FeatureError for a missing column, and for the feature with which there are
-        more than max_ids, before they are made.
+        shared: One row that applies to all n, such as a request's user. Its features are extracted only once.
+        asked: True for inference, which uses the `held` values. max_ids: A limit on the total number of IDs.
+        Raises FeatureError if a column is missing, or before the number of IDs would exceed max_ids.
         """
         size = columns.num_rows
         budget = _IdBudget(max_ids, size)
@@ -304,32 +301,32 @@ class FeatureSpec:
 
     @cached_property
     def with_fids(self) -> tuple[FidFeature, ...]:
-        """Those with ids."""
+        """The categorical features, which have IDs."""
         return tuple(f for f in self.features if isinstance(f, FidFeature))
 
     @cached_property
     def dense(self) -> tuple[DenseFeature, ...]:
-        """Those that are dense inputs."""
+        """The features that are dense inputs."""
         return tuple(f for f in self.features if isinstance(f, DenseFeature))
 
     @property
     def given(self) -> tuple[Feature, ...]:
-        """Those that records and requests say something of: all but statistics."""
+        """The features that come from records and requests: all except statistics."""
         counted = 0 if self.statistics is None else len(self.statistics.inputs)
         return self.features[: len(self.features) - counted]
 
     @cached_property
     def in_order_of_need(self) -> tuple[FidFeature, ...]:
-        """Those with ids, members before what combines them."""
+        """The categorical features, with members ordered before the features that combine them."""
         ordered = tuple(sorted(self.with_fids, key=lambda f: bool(f.members)))
         return self.with_fids if ordered == self.with_fids else ordered
 
 
 class _IdBudget:
-    """How many fids the features of one extraction may still make.
+    """A limit on the number of feature IDs that one extraction may create.
 
-    A list in the shared row is repeated for every row, and a cross has an id for each of its member's: a few
-    kilobytes of input may ask for gigabytes.
+    A list in the shared row is repeated for every row, and crosses multiply it again, so a few kilobytes of
+    input could otherwise allocate gigabytes.
     """
 
     def __init__(self, max_ids: int | None, rows: int) -> None:
@@ -338,18 +335,18 @@ class _IdBudget:
         self._spent = 0
 
     def spend(self, feature: str, ids: int) -> None:
-        """Raises FeatureError if there are too many with these."""
+        """Count a feature's IDs against the limit. Raises FeatureError if it is exceeded."""
         self._spent += ids
         if self._max_ids is not None and self._spent > self._max_ids:
             raise FeatureError(
                 feature,
-                f"has {ids:,} ids over {self._rows:,} rows, which makes {self._spent:,} with the features before "
-                f"it; at most {self._max_ids:,} are taken at once: send shorter lists, or fewer rows",
+                f"has {ids:,} IDs in {self._rows:,} rows, which brings the total to {self._spent:,}; "
+                f"the limit is {self._max_ids:,}, so send shorter lists or fewer rows",
             )
 
 
 def describe_features(spec: FeatureSpec) -> Features:
-    """What a store remembers of the features, in their order: all that decides what their rows and weights mean."""
+    """Return the ordered feature descriptions that a store records to tell what its weights mean."""
     return tuple(
         FeatureDescription(
             name=one.name,
@@ -368,7 +365,7 @@ def _all_in(once: Rows, feature: Feature) -> bool:
 
 
 def _repeated(column: FidColumn, size: int) -> FidColumn:
-    """The fids of one row, repeated for size rows."""
+    """Repeat one row's feature IDs for `size` rows."""
     if column.offsets is None:
         return FidColumn(np.repeat(column.fids, size))
     offsets = np.arange(size + 1, dtype=np.int64) * len(column.fids)

@@ -1,4 +1,4 @@
-"""A number that the stream counted, as an input of a model, and of which ids it is."""
+"""A statistic feature, which is a model input counted from the stream, and the IDs it is counted for."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 
 Measure = Literal["count", "rate", "age", "since", "mean"]
 Context = Literal["", "lead", "rank", "size"]
-# The outcome that every example has: it was shown.
+# The outcome that every example has: the item was shown.
 VIEW = "view"
 
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """What is counted: the id of one feature, or a pair of ids. after: the first id's latest thing acted on takes its place."""
+    """The key of a statistic: one ID feature or a pair. With `after`, the first is its last acted-on item."""
 
     of: tuple[str, ...]
     after: bool = False
 
     @property
     def name(self) -> str:
-        """By which inputs say what they are of."""
+        """The key's name, which starts the names of its statistics."""
         return (" > " if self.after else " & ").join(self.of)
 
 
@@ -45,9 +45,9 @@ def _name(of: Counted, outcome: str, measure: str, window_s: int, context: str) 
 
 @section
 class Statistic(DenseFeature):
-    """A number that the stream counted. Its scale is learned, as that of any number. outcome: VIEW, a label, or the column of a mean.
+    """A normalized dense input counted from the stream. `outcome` is VIEW, a label or an averaged column.
 
-    A column of its name is believed: it has what was known when somebody else looked. Where it is null, it is filled in.
+    If a record has a column with the statistic's name, that logged value is used. Nulls are filled in.
     """
 
     kind = "statistic"
@@ -61,7 +61,7 @@ class Statistic(DenseFeature):
 
     @property
     def name(self) -> str:
-        """Such as "item click rate 1h rank"."""
+        """The statistic's name, such as "item click rate 1h rank"."""
         return _name(self.of, self.outcome, self.measure, self.window_s, self.context)
 
     @property
@@ -81,7 +81,7 @@ class Statistic(DenseFeature):
         column = rows.optional(self.name, self.name)
         if column is None:
             return np.full(rows.size, np.nan, np.float32)
-        # What a job's own numbers have for missing is none of these.
+        # The job's own missing-value markers do not apply to logged statistics.
         numbers = numbers_of(column)
         with np.errstate(over="ignore"):
             found = numbers.values.astype(np.float32)

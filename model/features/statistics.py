@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.ps.table.spec import TableSpec
 
 SUBJECT = "statistics"
-# What a job file calls these.
+# The job-file name of the view outcome.
 VIEWS = "views"
 
 _MEASURES = {
@@ -46,7 +46,7 @@ _MEASURES = {
     "mean": tallies.MEAN,
 }
 _CONTEXTS = {"": pages.PLAIN, "lead": pages.LEAD, "rank": pages.RANK, "size": pages.SIZE}
-# Slots of the table that no feature has: of what all examples share, of pairs, and of what is acted on after what.
+# Reserved slots: the global row, ID pairs, and pairs of (last item acted on, item shown).
 ALL_SLOT, PAIR_SLOT, AFTER_SLOT = 65_533, 65_534, 65_535
 _IDENTITY = np.uint64((1 << 48) - 1)
 EVERY_ID = np.uint64(ALL_SLOT << 48 | 1)
@@ -60,33 +60,34 @@ _NOTHING_COUNTED = np.empty((0, 0), np.float32)
 
 @section
 class StatisticsSection:
-    """What the stream counts of ids, which the model is given beside them."""
+    """Per-ID counts and rates that are computed from the stream and given to the model as extra inputs."""
 
     of: tuple[Name, ...] | None = key(
-        "Features whose ids are counted; crosses count pairs. null: all that have one id for each example, and pairs of who looks and "
-        "what is shown.",
+        "Features to compute statistics for. Use a cross to count pairs. If null, all single-valued ID "
+        "features and user-item pairs are counted.",
         ["user", "item"],
         min_length=1,
         default=None,
     )
     windows: tuple[Duration, ...] = key(
-        "Event time over which is counted, each an even number of seconds.",
+        "Event-time windows to count over. Each must be an even number of seconds.",
         ["1h", "1d"],
         min_length=1,
         max_length=8,
         default=(600.0, 3_600.0, 86_400.0, 604_800.0),
     )
     count: tuple[Text, ...] | None = key(
-        "What is measured of each id: `views` for how often and how lately it was shown, a label's name for how often and how lately "
-        "that came of it, also as a share of the views. All are counted whichever are measured, so a store goes on when this changes. "
-        "null: views and all labels.",
+        "Outcomes to give to the model for each ID: `views` (count and recency of impressions) or a "
+        "label name (its count, recency and rate). All outcomes are always counted, so this can change "
+        "without a reset. If null, views and all labels are used.",
         ["views", "click"],
         min_length=1,
         default=None,
     )
     mean: tuple[Text, ...] = key(
-        "Columns of numbers, such as ratings, whose mean over each window is given for each id; an id with few numbers is close to the "
-        "mean of all. Records have the column, requests need none. A record without a number counts in no mean.",
+        "Numeric columns, such as ratings, to average per ID over each window. IDs with few values are "
+        "smoothed toward the global mean. Requests do not need these columns, and missing values are "
+        "skipped.",
         ["rating"],
         max_length=8,
         default=(),
@@ -144,7 +145,7 @@ class Statistics(Enricher):
         return any(one.context for one in self.inputs)
 
     def numbers_of(self, rows: Rows) -> F64:
-        """What is in the columns of numbers, float64[n, columns]; NaN: nothing. Rejects rows with anything else."""
+        """Read the averaged columns as float64[n, columns], NaN if missing. Rejects invalid rows."""
         found = np.empty((rows.size, len(self.numbers)))
         for at, name in enumerate(self.numbers):
             numbers = rows.numbers(SUBJECT, name)
@@ -259,17 +260,17 @@ class Statistics(Enricher):
         return Keys(np.append(keys.fids, more), np.concatenate([keys.places, own[None]])), more
 
     def within(self, dense: F32) -> F32:
-        """The statistics among dense inputs, whose last ones they are: float32[n, k], a view."""
+        """Return a view (float32[n, k]) of the statistics, which are the last dense inputs."""
         return dense[:, dense.shape[1] - len(self.inputs) :]
 
     @cached_property
     def names(self) -> tuple[str, ...]:
-        """Of the inputs."""
+        """The names of the statistics inputs."""
         return tuple(one.name for one in self.inputs)
 
     @cached_property
     def _measured(self) -> list[tuple[int, int, int, int]]:
-        """Each measure once: number of the id, kind, outcome, window."""
+        """The distinct measures, each as (key index, kind, outcome, window)."""
         return [*dict.fromkeys(map(self._measure_of, self.inputs))]
 
     @cached_property
@@ -298,7 +299,7 @@ class Statistics(Enricher):
 
 
 def believed(statistics: Statistics | None) -> tuple[str, ...]:
-    """The columns that raw rows may have, and need not: what they say of statistics."""
+    """Return the names of the optional record columns that hold logged statistics."""
     return () if statistics is None else statistics.names
 
 

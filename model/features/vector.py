@@ -1,4 +1,4 @@
-"""Vectors: lists of numbers of one size, as other models make them of images and texts; and texts, which become such."""
+"""Vector features: precomputed embeddings of images or text, and text that an encoder embeds."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ _LARGEST_SIZE = 4_096
 _REPR = r"\b(?:array|tensor)\(|,\s*(?:dtype|device|shape|grad_fn)=[^\[]*$"
 _SCALAR_REPR = r"\b(?:np\.(?:float|u?int)\d+|tensor)\(([^()\[]*)\)"
 _SPARK_VECTOR = {"type", "size", "indices", "values"}
-# Each takes some milliseconds, in which nobody else is answered.
+# Encoding a text takes a few milliseconds, during which other requests wait.
 _MOST_NEW_TEXTS = 256
 
 
 class _VectorFeature(DenseFeature):
-    """What both kinds share. An example without a value has zeros."""
+    """The base class of vector features. An example without a value gets zeros."""
 
     __slots__ = ()
 
@@ -63,7 +63,7 @@ class _VectorFeature(DenseFeature):
 
         @property
         def column(self) -> str:
-            """The column."""
+            """The name of the raw column that the feature reads."""
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -75,29 +75,29 @@ class _VectorFeature(DenseFeature):
         return np.nan_to_num(found, copy=False) if self.attribute_of is None else found
 
     def given(self, rows: Rows) -> F32:
-        """The vectors, float32[n, size], new; NaN where a row has none."""
+        """Return the vectors as a new float32[n, size] array, with NaN for rows that have none."""
         raise NotImplementedError
 
 
 @section
 class Vector(_VectorFeature):
-    """A list of numbers of one size, as a model of images or texts makes them. It has no rows."""
+    """A fixed-size list of numbers, such as an image or text embedding from another model. It uses no table."""
 
     kind = "vector"
     has_many = True
 
     name: str
     column: str
-    size: int = key("How many numbers a vector has.", 512, ge=1, le=_LARGEST_SIZE)
+    size: int = key("Number of dimensions of the vector.", 512, ge=1, le=_LARGEST_SIZE)
     unit_length: bool = key(
-        "Whether each vector is scaled to length 1, so that its direction alone counts.",
+        "Whether to scale each vector to unit length, so that only its direction matters.",
         False,
         default=True,
     )
     attribute_of: Name | None = attribute_key()
 
     def given(self, rows: Rows) -> F32:
-        """Read lists, Spark vectors, and strings such as [0.1, 0.2] or 0.1 0.2. Reject other sizes and non-finite values."""
+        """Read lists, Spark vectors and strings such as "[0.1, 0.2]". Reject wrong sizes and invalid values."""
         lists = _split(rows.column(self.name, self.column), self.size, rows.missing.texts)
         lengths = np.diff(lists.offsets)
         whole = lengths == self.size
@@ -118,7 +118,7 @@ class Vector(_VectorFeature):
 
 
 def _split(column: Column, size: int, missing: tuple[str, ...]) -> Lists:
-    """The values of each row."""
+    """Convert a column in any supported vector format to a list of values per row."""
     given: Any = plain(column)
     if pt.is_struct(given.type) and {one.name for one in given.type} == _SPARK_VECTOR:
         given = pa.array(
@@ -160,43 +160,45 @@ def _of_spark(vector: Mapping[str, Any] | None, size: int) -> Any:
 
 @section
 class EncodedText(_VectorFeature):
-    """A title or description, as the vector that a language model makes of it. It has no rows, and needs the extra `text`."""
+    """Text, such as a title, that a sentence encoder turns into a vector. Requires the `text` extra."""
 
     kind = "text"
 
     name: str
     column: str
     encoder: Text = key(
-        "The language model: its name on huggingface.co, or a folder with tokenizer.json and onnx/model.onnx.",
+        "Sentence encoder to use: a model name on the Hugging Face Hub, or a folder with "
+        "tokenizer.json and onnx/model.onnx.",
         "models/minilm",
         default=DEFAULT_ENCODER,
     )
     size: int = key(
-        "How many numbers the encoder makes of a text.", 768, ge=1, le=_LARGEST_SIZE, default=384
+        "Number of dimensions of the encoder's output.", 768, ge=1, le=_LARGEST_SIZE, default=384
     )
     attribute_of: Name | None = attribute_key()
-    # Where a relative path begins.
+    # The base directory for a relative encoder path.
     folder: str = ""
     revision: Text | None = key(
-        "The commit or tag of an encoder on huggingface.co. null: the commit that the store remembers; for a new store, the cached or "
-        "the latest one.",
+        "Commit or tag of the encoder on the Hugging Face Hub. If null, the commit recorded in the "
+        "checkpoint store is used; a new store uses the cached or latest commit.",
         "v1.0",
         default=None,
     )
     prompt: str | None = key(
-        "A string that is put before each text. null: the encoder's default prompt, if it declares one.",
+        "Prefix added to each text before encoding. If null, the encoder's default prompt is used, if "
+        "it has one.",
         "passage: ",
         default=None,
     )
     max_tokens: int | None = key(
-        "How many tokens of a text count. null: as many as the encoder declares, up to 512.",
+        "Maximum number of tokens encoded per text. If null, the encoder's own limit is used, up to 512.",
         64,
         ge=2,
         le=8_192,
         default=None,
     )
     unit_length: bool = key(
-        "Whether each vector is scaled to length 1, even if the encoder does not declare that.",
+        "Whether to scale each vector to unit length, even if the encoder does not.",
         False,
         default=True,
     )
@@ -213,7 +215,7 @@ class EncodedText(_VectorFeature):
         return replace(self, folder=str(folder))
 
     def identity(self) -> dict[str, Any]:
-        """The checksum stands for the other settings of the encoder. A legacy feature keeps the identity that its store knows."""
+        """Return the settings with the checksum in place of the encoder's. Legacy features omit it."""
         kept = ["name", "column", "encoder", "size", "attribute_of"]
         kept += [] if self.is_legacy else ["checksum"]
         return {name: one for name, one in DenseFeature.identity(self).items() if name in kept}
@@ -224,19 +226,19 @@ class EncodedText(_VectorFeature):
         return DenseFeature.meaning(self) | {name: one for name, one in pin.items() if one}
 
     def pinned(self, stored: Mapping[str, str] | None) -> Self:
-        """Return the feature with the version of its encoder fixed.
+        """Return the feature with its encoder pinned to one version.
 
-        stored: its meaning() in a store; None: it is new or reset, and takes the version that is available now. Raises FeatureError
-        if the encoder differs from the stored one, and ModelError.
+        stored: The feature's meaning() in the store, or None to pin the version that is available now.
+        Raises FeatureError if the encoder differs from the stored one, or ModelError if it cannot load.
         """
         if stored is None:
             files = encoder_files(self.encoder_spec())
             found = replace(self, commit=files.revision, checksum=files.checksum)
-            found.load()  # a store must not remember an encoder that cannot work
+            found.load()  # a store must not record an encoder that does not work
             return found
         is_legacy = stored.get("pooling") != "declared"
         commit, checksum = stored.get("commit"), stored.get("checksum")
-        # The comparison with the store reports another encoder. A plan that was never pinned has no checksum.
+        # The store comparison reports a different encoder. A plan that was never pinned has no checksum.
         if stored.get("encoder") != self.encoder or not (is_legacy or checksum):
             return self
         found = replace(self, commit=commit, checksum=checksum, is_legacy=is_legacy)
@@ -253,8 +255,8 @@ class EncodedText(_VectorFeature):
             raise found.mismatch()
         if is_legacy and self.encoder != DEFAULT_ENCODER:
             logger.warning(
-                "feature %s keeps the mean of the first %d tokens, with which its store was trained. To use the pooling that %s "
-                "declares, start once with --reset %s",
+                "feature %s still uses mean pooling over the first %d tokens, because its store was "
+                "trained that way. To use the pooling that %s declares, start once with --reset %s",
                 *(self.name, FALLBACK_TOKENS, self.encoder, self.name),
             )
         return replace(found, commit=commit or files.revision, checksum=files.checksum)
@@ -285,14 +287,14 @@ class EncodedText(_VectorFeature):
         if new > _MOST_NEW_TEXTS:
             raise FeatureError(
                 self.name,
-                f"has {new:,} texts that this server has not met; send at most {_MOST_NEW_TEXTS} at once, or have the stream keep "
-                "them (attribute_of)",
+                f"has {new:,} texts that this server has not encoded yet; send at most "
+                f"{_MOST_NEW_TEXTS} new texts per request, or store them per ID with attribute_of",
             )
 
     def given(self, rows: Rows) -> F32:
-        """Raises ModelError for an encoder that cannot be had, or makes another size."""
+        """Encode the texts. Raises ModelError if the encoder is unavailable or has the wrong output size."""
         distinct, codes = self._texts(rows)
-        # The last is for rows without a text.
+        # The last row stays NaN, for examples without a text.
         found = np.full((len(distinct) + 1, self.size), np.nan, np.float32)
         for at, text in enumerate(distinct):
             if text not in rows.missing.texts:
@@ -300,7 +302,7 @@ class EncodedText(_VectorFeature):
         return found[codes]
 
     def _texts(self, rows: Rows) -> tuple[list[Any], I64]:
-        """Each text once, and which of them each row has; -1: none."""
+        """Return the distinct texts, and each row's index among them or -1."""
         column, failed = texts(rows.scalars(self.name, self.column))
         if failed is not None:
             rows.reject(failed, self.name, self.column, NOT_TEXT)
@@ -312,7 +314,7 @@ class EncodedText(_VectorFeature):
         found = text_encoder(self.encoder_spec())
         if found.size != self.size:
             raise FeatureError(
-                self.name, f"{self.encoder} makes {found.size} numbers; set size: {found.size}"
+                self.name, f"{self.encoder} outputs {found.size} dimensions; set size: {found.size}"
             )
         return found
 

@@ -1,7 +1,8 @@
-"""The direct way of a request: from its bytes to fids and numbers, by kernels over all values at once.
+"""The fast path for requests, which computes feature IDs and dense inputs from raw bytes with kernels.
 
-It takes most requests of most jobs and says nothing of the others: whatever is unusual, or wrong, goes the ordinary way
-(serving.predict.query, model.features), which is the reference and has the words for it. Both give the same features.
+It handles most requests of most jobs. Anything unusual or invalid falls back to the general path
+(serving.predict.query, model.features), which is the reference and reports errors. Both give the same
+features.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ _MISSING = np.uint64(MISSING_IDENTITY)
 
 
 class WireRequest(NamedTuple):
-    """A PredictRequest whose values are in cells (serving.kernels.wire), and whose body can be decoded.
+    """A valid PredictRequest whose values were parsed into cells by serving.kernels.wire.
 
-    event_ts_us: None: not given. order, shared, fids: of its categorical features, by serving.kernels.ids.
+    event_ts_us: None if not given. order, shared, fids: Its categorical features (serving.kernels.ids).
     """
 
     body: bytes
@@ -52,14 +53,14 @@ class WireRequest(NamedTuple):
     fids: U64
 
     def message(self) -> pb.PredictRequest:
-        """The same, decoded."""
+        """Decode the request into a regular protobuf message."""
         return pb.PredictRequest.FromString(self.body)
 
 
 class RequestFeatures(NamedTuple):
-    """The features of n candidates, each with one fid.
+    """The features of a request's n candidates, with one feature ID per field.
 
-    order, shared: as in model.candidates. fids: uint64[shared + others * n], not unique. numbers: float32[n, width].
+    order, shared: As in model.candidates. fids: uint64[shared + others * n]. numbers: float32[n, width].
     """
 
     size: int
@@ -69,7 +70,7 @@ class RequestFeatures(NamedTuple):
     numbers: F32
 
     def ids(self, number: int) -> U64:
-        """Those of a feature, by its number in the layout: one for all candidates, or one for each."""
+        """Return the IDs of the layout's field `number`: one shared ID, or one per candidate."""
         at = self.order.tolist().index(number)
         if at < self.shared:
             return self.fids[at : at + 1]
@@ -78,10 +79,10 @@ class RequestFeatures(NamedTuple):
 
 
 class DirectReader:
-    """Reads requests for one specification of features. For any thread."""
+    """The thread-safe fast-path request parser for one feature specification."""
 
     def __init__(self, spec: FeatureSpec, max_candidates: int, max_ids: int | None) -> None:
-        """max_candidates, max_ids: what a request may have; one with more is left to the ordinary way."""
+        """Create a parser. Requests above max_candidates or max_ids are left to the general path."""
         self._features = _Features(spec)
         self._max_candidates = max_candidates
         self._max_ids = max_ids
@@ -92,7 +93,7 @@ class DirectReader:
 
     @staticmethod
     def can_read(spec: FeatureSpec) -> bool:
-        """Whether there is a direct way for these features: each of one value, ids of one table, nothing computed or held."""
+        """Return whether the fast path applies: single-valued, plain features in a single table."""
         return (
             not spec.computed
             and not spec.held
@@ -102,13 +103,11 @@ class DirectReader:
         )
 
     def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
-        """A request, in cells if they can hold it. Raises protobuf's DecodeError."""
+        """Parse a request into cells if possible, or else into a message. Raises protobuf's DecodeError."""
         return self._read(body) or decoded(pb.PredictRequest, body)
 
     def rehearsals(self) -> list[bytes]:
-        """Requests that between them need every kernel of this way: two candidates that share nothing, two that share all
-        but one column, and so many that kernels for few ids do not take them.
-        """
+        """Return warm-up requests that together exercise every kernel of the fast path."""
         columns = self._features.columns
         many = min(BRIEF + 1, self._max_candidates)
         if self._max_ids is not None:
@@ -122,7 +121,7 @@ class DirectReader:
         ]
 
     def features(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
-        """The features at a time; None: a value is unusual, or wrong."""
+        """Return the request's features at an event time, or None if it needs the general path."""
         if request.event_ts_us is not None and is_wrong_unit(request.event_ts_us):
             return None  # serving.predict.query reports it
         return self._features.extract(request, event_ts_us)
@@ -185,7 +184,7 @@ class _Plain(NamedTuple):
 
 
 class _Features:
-    """The features of a specification, from cells: ids by one kernel, all others by their own extract()."""
+    """Extracts features from parsed cells: plain IDs with one kernel, and others with their extract()."""
 
     def __init__(self, spec: FeatureSpec) -> None:
         self.columns = spec.columns
@@ -214,7 +213,7 @@ class _Features:
             self._numbers[request.order],
             shared,
             request.fids[: shared + (len(self._numbers) - shared) * size],
-            # Statistics, which are the last ones, stay open.
+            # The trailing statistics are filled in later.
             np.full((size, self._width), np.nan, np.float32),
         )
         if not self._others and not self._dense:
@@ -224,7 +223,7 @@ class _Features:
     def _with_others(
         self, found: RequestFeatures, request: WireRequest, event_ts_us: int
     ) -> RequestFeatures | None:
-        """The same with features that are no plain ids; None: a value is unusual, or wrong."""
+        """Add the features that are not plain IDs, or return None if a value needs the general path."""
         size = found.size
         # Columns in which the candidates differ.
         origins = request.origins.tolist()
@@ -249,7 +248,7 @@ class _Features:
             done[feature.name] = feature.extract(once if is_shared else each, members)
         if once.is_odd or each.is_odd or once.rejections or each.rejections:
             return None
-        # Of a single candidate, everything is shared.
+        # With a single candidate, every field counts as shared.
         ordered = sorted(done.items(), key=lambda one: len(one[1].fids) > 1)
         return RequestFeatures(
             size,
@@ -265,9 +264,9 @@ def _repeated(column: FidColumn, size: int) -> FidColumn:
 
 
 class _CellRows(Rows):
-    """Cells as the rows of an extraction: `rows` candidates, or the single row that they share.
+    """Parsed cells presented as extraction rows: either `rows` candidates or the one shared row.
 
-    is_odd: a number was asked for and is a text, which the ordinary way can read.
+    is_odd: Set if a numeric feature received a string, which only the general path can parse.
     """
 
     def __init__(
@@ -278,7 +277,7 @@ class _CellRows(Rows):
         rows: int,
         event_ts_us: int,
     ) -> None:
-        """own: the columns in which candidates differ."""
+        """Wrap a request. `own` lists the columns whose values differ between candidates."""
         self.size = rows
         self.event_ts_us = np.full(rows, event_ts_us, np.int64)
         self.missing = USUAL_MISSING
@@ -290,7 +289,7 @@ class _CellRows(Rows):
 
     def numbers(self, feature: str, name: str) -> Numbers:  # noqa: ARG002
         begin = self._places[name] * self._request.size
-        # What the candidates share is in one cell.
+        # A shared value occupies a single cell.
         count = self.size if name in self._own else 1
         cells = slice(begin, begin + count)
         kinds, words = self._request.kinds[cells], self._request.words[cells]

@@ -1,4 +1,4 @@
-"""The predictor: computes probabilities from a query, a model and a replica."""
+"""The predictor, which scores a query with a model and a replica's weights."""
 
 from __future__ import annotations
 
@@ -46,16 +46,16 @@ if TYPE_CHECKING:
     from trilith.serving.replica.weights import ModelWeights, WeightSource
 
 
-# Of a matrix that fills the memory of OpenBLAS: 400 are enough.
+# A matrix size that fills OpenBLAS's packing buffers. 400 would be enough.
 _BLAS_SIDE = 512
 _NO_TIMES = np.empty(0, np.int64)
 
 
 class Predictor:
-    """Columns -> fids -> rows -> logits -> probabilities, by the same code as in training.
+    """Runs inference from columns to probabilities, using the same code as training. Thread-safe.
 
-    Any number of threads may predict. Each call has a Model object to itself, which holds scratch memory: the one used
-    last, so that there are as many as were ever needed at once.
+    Each call borrows its own Model object, which holds scratch memory. The most recently used one is reused,
+    so the pool only grows to the peak concurrency.
     """
 
     def __init__(
@@ -68,8 +68,8 @@ class Predictor:
         name: str | None = None,
         weights: WeightSource | None = None,
     ) -> None:
-        """name: what requests call the model; None: as the replica does, which may be a fingerprint. weights: where they are
-        read; None: from the replica alone.
+        """Create a predictor. name: The model's name in requests (default: the replica's, which may be a
+        fingerprint). weights: The source of weights (default: the replica).
         """
         self.name = name or replica.model
         self.replica = replica
@@ -85,19 +85,19 @@ class Predictor:
         self._key_fields = {f.name: at for at, f in enumerate(spec.layout.fields) if f.name in keys}
 
     def predict(self, query: Query) -> Prediction:
-        """The probability of each candidate.
+        """Score each candidate of a query.
 
-        Raises NotReadyError before the replica is ready; FeatureValueError for a value that the
-        features cannot use; ServingError if the model's answer is not finite.
+        Raises NotReadyError before the replica is ready, FeatureValueError for an invalid feature value, or
+        ServingError if the model's output is not finite.
         """
         batch = self.batch_of(query)
         return self.with_known(self.predict_batch(batch), batch)
 
     def explore(self, query: Query, explore: Explore, request_id: str) -> Prediction:
-        """What predict() says, with the candidates that a policy chooses; the request's id decides what is left to chance.
+        """Score candidates and choose a slate with an exploration policy, seeded by the request ID.
 
-        Raises BadRequestError for a model that predicts no single probability, and for a policy that needs to know how sure
-        the model is where the replica does not; and what predict raises.
+        Raises like predict(), or BadRequestError if the model does not predict a single probability, or if
+        the policy needs uncertainty estimates that the replica lacks.
         """
         batch = self.batch_of(query)
         with self._tools() as (model, lookups):
@@ -106,13 +106,14 @@ class Predictor:
             found = self._prediction(model, logits, weights)
         if found.of_numbers or found.heads:
             raise BadRequestError(
-                "explore needs a model that predicts one probability; leave it out"
+                "explore needs a model that predicts a single probability; remove explore from the "
+                "request"
             )
         known = uncertainty(self.spec.layout, inputs, self.replica.stores, self.weights)
         if known is None and explore.policy.needs_deviations:
             raise BadRequestError(
-                "this model does not know how sure it is; set serve: {uncertainty: true} in its job file, or explore with "
-                "epsilon_greedy"
+                "this model has no uncertainty estimates; set serve: {uncertainty: true} in its job "
+                "file, or explore with epsilon_greedy"
             )
         own = np.zeros(query.size) if known is None else known.own
         slate = choose(explore, log_odds(found.probabilities).astype(np.float64), own, request_id)
@@ -121,13 +122,13 @@ class Predictor:
         return self.with_known(found, batch)
 
     def explain(self, query: Query, label: str = "") -> ExplainedPrediction:
-        """Return each feature's contribution to the logit of the first candidate. The others are the rest of its slate.
+        """Return each feature's contribution to the first candidate's logit. The rest complete its slate.
 
-        label: which one, of a model of several; "": the first. Raises BadRequestError if there is no such label, or
-        several candidates for a model that does not depend on slates; and what predict raises.
+        label: The label of a multi-task model (default: the first). Raises like predict(), or BadRequestError
+            for an unknown label or for several candidates if the model ignores slates.
         """
         if query.size != 1 and not self.depends_on_slate:
-            raise BadRequestError(f"there are {query.size} candidates; one is explained at a time")
+            raise BadRequestError(f"Explain takes one candidate, but the request has {query.size}")
         batch = select(self.batch_of(query), np.zeros(1, np.int64))
         with self._tools() as (model, lookups):
             return self._explained(batch, model, lookups, label)
@@ -158,7 +159,7 @@ class Predictor:
         )
 
     def batch_of(self, query: Query) -> Batch:
-        """The features of a query. Raises BadRequestError, FeatureValueError."""
+        """Extract and fill in the features of a query. Raises BadRequestError or FeatureValueError."""
         event_ts_us = np.full(query.size, query.event_ts_us, dtype=np.int64)
         try:
             candidates, context = self.spec.with_computed(query.candidates, query.context)
@@ -176,7 +177,7 @@ class Predictor:
     def completed(self, batch: Batch, slates: I64 | None = None) -> Batch:
         """Return the batch with its statistics, histories and attributes. Raises NotReadyError.
 
-        slates: where each slate begins, and the end of the last. None: the batch is one slate.
+        slates: The slate offsets, including the end of the last. If None, the batch is one slate.
         """
         if not self.spec.enrichers:
             return batch
@@ -192,32 +193,29 @@ class Predictor:
         return self.weights.read(fids).rows
 
     def with_known(self, found: Prediction, batch: Batch) -> Prediction:
-        """The prediction, with what the stream knew of its candidates, for whoever learns from them."""
+        """Attach the batch's stateful feature values to a prediction, for the impression log."""
         return replace(found, known=Known(self.spec, batch)) if self.spec.is_live else found
 
     def predict_batch(self, batch: Batch) -> Prediction:
-        """The probability of each example of a batch that the model's features were extracted into.
+        """Score each example of a batch whose features are already extracted.
 
-        Raises NotReadyError; ServingError if the model's answer is not finite.
+        Raises NotReadyError, or ServingError if the model's output is not finite.
         """
         with self._tools() as (model, lookups):
             inputs, weights = self.inputs(batch, lookups)
             return self._prediction(model, model.forward(inputs), weights)
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
-        """Complete a batch, then predict it. See completed() and predict_batch()."""
+        """Fill in a batch's stateful features and score it. See completed() and predict_batch()."""
         return self.predict_batch(self.completed(batch, slates) if batch.size else batch)
 
     def logits(self, batch: Batch) -> F32:
-        """The logits of such a batch, float32[size] or [size, heads]. Raises NotReadyError."""
+        """Return an extracted batch's logits, float32[size] or [size, heads]. Raises NotReadyError."""
         with self._tools() as (model, lookups):
             return model.forward(self.inputs(batch, lookups)[0])
 
     def predict_features(self, features: RequestFeatures) -> Prediction:
-        """The probability of each candidate, of features that came the direct way.
-
-        Raises as predict_batch does.
-        """
+        """Score the candidates of a request parsed by the fast path. Raises like predict_batch()."""
         table = self._table
         tools = self._take_tools()
         try:
@@ -246,7 +244,7 @@ class Predictor:
             self._idle.append(tools)
 
     def _prediction(self, model: Model, logits: F32, weights: ModelWeights) -> Prediction:
-        """What logits, float32[n] or [n, heads], say."""
+        """Convert logits (float32[n] or [n, heads]) to a Prediction."""
         loss = loss_of(model)
         found = finite_predictions(loss, logits)
         if found is None:
@@ -262,34 +260,34 @@ class Predictor:
         )
 
     def inputs(self, batch: Batch, lookups: LookupBuilder) -> tuple[Inputs, ModelWeights]:
-        """What the model is given for a batch. Raises NotReadyError."""
+        """Read the weights for a batch and return the model's inputs. Raises NotReadyError."""
         found = lookups.build(batch)
         weights = self.weights.read({table: lookup.fids for table, lookup in found.items()})
         return Inputs(batch, found, weights.rows, weights.dense), weights
 
     def rehearse(self) -> Prediction:
-        """Predict for one candidate in each way, and explain it, so that no user waits for the compiler.
+        """Warm up prediction, explanation and exploration, so that no request waits for compilation.
 
-        The replica must be ready. Raises as predict does.
+        The replica must be ready. Raises the same errors as predict().
         """
         one = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
         _touch_blas_memory()
         with self._tools() as (model, _):
             prepare_to_serve(model)
-        for kind in (pa.string(), pa.int64()):  # texts and integers go through kernels of their own
+        for kind in (pa.string(), pa.int64()):  # strings and integers use different kernels
             zero: Column = pa.array([0]).cast(kind)
             columns = [zero] * len(self.fields)
             context = pa.RecordBatch.from_arrays(columns, names=list(self.fields))
             query = Query(one, context, self._clock.now_us(), made_up=True)
             prediction = self.predict(query)
         self.explain(query)
-        with suppress(BadRequestError):  # of a model that does not know how sure it is
+        with suppress(BadRequestError):  # raised if the model has no uncertainty estimates
             self.explore(query, Explore(Thompson()), "")
         return prediction
 
     @contextmanager
     def _tools(self) -> Iterator[tuple[Model, LookupBuilder]]:
-        """A model and a lookup builder that no other call uses meanwhile."""
+        """Borrow a model and a lookup builder for exclusive use."""
         tools = self._take_tools()
         try:
             yield tools
@@ -305,10 +303,10 @@ class Predictor:
 
 @cache
 def _touch_blas_memory() -> None:
-    """Have OpenBLAS write to all of the memory that it packs matrices in; once, also for processes forked later.
+    """Make OpenBLAS touch all of its packing buffers once, which also benefits processes forked later.
 
-    Its kernels ask for what lies behind the packed part. Where nobody has written yet, each such prefetch is a walk through
-    the page tables in vain: the products of 100 candidates took 3.5 times as long (Zen, virtual machine).
+    Its kernels prefetch beyond the packed data, and each prefetch of an untouched page is a wasted page-table
+    walk. That made scoring 100 candidates 3.5 times slower (Zen CPU, virtual machine).
     """
     square = np.ones((_BLAS_SIDE, _BLAS_SIDE), np.float32)
     np.matmul(square, square)
@@ -316,14 +314,14 @@ def _touch_blas_memory() -> None:
 
 def _not_finite(version: ModelVersion) -> ServingError:
     return ServingError(
-        f"the model's answer is not finite at {version}; roll back to an older epoch"
+        f"the model's output is NaN or infinite at {version}; roll back to an earlier model version"
     )
 
 
 def _unusable(
     extracted: Extracted, candidates: pa.RecordBatch, context: pa.RecordBatch
 ) -> FeatureValueError:
-    """The error for the first candidate that cannot be used."""
+    """Return the error for the first rejected candidate."""
     candidate = min(extracted.rejections)
     found = extracted.rejections[candidate]
     shared = found.column in context.schema.names

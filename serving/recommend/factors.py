@@ -1,9 +1,9 @@
-"""What factorises of any model: logit(context, item) = worth(item) + taste(context) . vector(item) + what no item changes.
+"""Approximate any model for retrieval: logit = bias(item) + user(context) . embedding(item) + a constant.
 
-worth: what the item, its attributes and its statistics add to the logit for somebody of whom nothing is known. vector: the sum
-of their embeddings. taste: how much more the logit rises along each axis of an item's vector for this context than for that
-stranger. All is measured by forward(). For logistic regression and a factorisation machine the equation is exact, but for
-crosses and statistics of context and item; of layers it keeps the first order.
+The bias is what the item, its attributes and its statistics add to the logit for an unknown user. Its
+embedding is the sum of their embeddings. The user vector (`taste`) is the logit's extra slope along each
+embedding axis for this context. All are measured with forward(). This is exact for logistic regression and
+FMs, except for context-item crosses and statistics, and is a first-order approximation of layers.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ if TYPE_CHECKING:
     from trilith.model.features import Feature, FeatureSpec
     from trilith.serving.predict.predictor import Predictor
 
-# How far along an axis taste is measured: about as far as learned vectors reach.
+# The finite-difference step for the user vector, about the magnitude of trained embeddings.
 _STEP = np.float32(0.25)
 
 
 class ItemFactors(NamedTuple):
-    """Of n items. factors: float32[n, 1 + dim], worth and vector. attributes: see attributes_in()."""
+    """The biases and embeddings (float32[n, 1 + dim]) of n items, and their attributes_in() values."""
 
     factors: F32
     attributes: Mapping[str, F64]
 
 
 def attributes_of_items(spec: FeatureSpec) -> dict[str, Feature]:
-    """The features by which items can be filtered."""
+    """Return the features by which items can be filtered."""
     own = (one for one in spec.features if one.attribute_of == spec.recommended)
     return {one.name: one for one in own if not one.is_vector}
 
@@ -75,11 +75,11 @@ def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
 
 
 class Factoriser:
-    """For one thread at a time. dim: of vectors."""
+    """Computes item and user vectors of size `dim` for retrieval. Not thread-safe."""
 
     def __init__(self, predictor: Predictor) -> None:
         model, spec = predictor.make_model(), predictor.spec
-        # Calibration changes no order within a segment, and would put worth and taste on two scales.
+        # Skip calibration: it keeps a segment's order, but would scale bias and user vector differently.
         self._model = model.inner if isinstance(model, ScaledModel) else model
         self._predictor, self._spec, self._layout = predictor, spec, spec.layout
         self._lookups = LookupBuilder(spec.tables)
@@ -89,16 +89,16 @@ class Factoriser:
         own = {self.item.name, *(f.name for f in spec.features if f.attribute_of == self.item.name)}
         own |= {f.name for f in spec.features if isinstance(f, Cross) and own.issuperset(f.of)}
         counted = () if spec.statistics is None else spec.statistics.inputs
-        # Pairs as a stranger has them: unknown would be the middle, which says of a rare item that somebody loves it.
+        # Use an unknown user's pair statistics. The median would make a rare item look like a favorite.
         own |= {one.name for one in counted if not one.context}
         self._own = own
         self._own_inputs = np.array([f.name in own for f in spec.dense for _ in f.inputs], np.bool_)
         self._unknown = spec.unknown_inputs
 
     def of_items(self, fids: U64) -> ItemFactors:
-        """Raises NotReadyError."""
+        """Return the retrieval factors and attributes of the given items. Raises NotReadyError."""
         batch = self._completed(fids)
-        # One more, which is no item: what all logits share moves on between two calls.
+        # Add a no-item example as the baseline, because the shared part of the logit drifts between calls.
         is_item = np.arange(len(fids) + 1) < len(fids)
         more = select(batch, np.arange(len(is_item)) * is_item)
         inputs = self._inputs(more, item=is_item, context=np.zeros_like(is_item))
@@ -115,11 +115,11 @@ class Factoriser:
         return ItemFactors(factors[:-1], attributes_in(self._predictor, batch))
 
     def taste(self, context: Batch) -> F32:
-        """Of a completed example without an item, float32[dim]."""
+        """Return the user vector (float32[dim]) of a completed example that has no item."""
         dim, table = self.dim, self.item.table
         if not dim:
             return np.empty(0, np.float32)
-        # A step forward and back along each axis: with the context, and without.
+        # Take central differences along each axis, with and without the context.
         each = np.arange(4 * dim)
         inputs = self._inputs(select(context, each * 0), item=each < 0, context=each < 2 * dim)
         steps = np.eye(dim, self._lead + dim, self._lead, np.float32) * _STEP
@@ -135,7 +135,7 @@ class Factoriser:
         return np.asarray(rise / (2 * _STEP), np.float32)
 
     def _completed(self, fids: U64) -> Batch:
-        """Examples that name an item and nothing else, with what the stream knows of it."""
+        """Return examples that contain only an item, with its attributes and statistics filled in."""
         n = len(fids)
         columns = {
             field.name: FidColumn.empty(n)
@@ -148,7 +148,7 @@ class Factoriser:
         return self._predictor.completed(Batch(n, columns, dense, np.zeros(n, np.int64)))
 
     def _inputs(self, batch: Batch, *, item: Bool, context: Bool) -> Inputs:
-        """Where an example is to be without its item or its context, bool[n] each, their rows are zeros and numbers unknown."""
+        """Return model inputs with the item or context masked out where `item` or `context` is False."""
         there = np.where(self._own_inputs, item[:, None], context[:, None])
         batch = replace(batch, dense=np.where(there, batch.dense, self._unknown))
         inputs, _ = self._predictor.inputs(batch, self._lookups)
@@ -165,5 +165,5 @@ class Factoriser:
         return replace(inputs, lookups=lookups, rows=rows)
 
     def _logits(self, inputs: Inputs) -> F32:
-        """Of the first label."""
+        """Return the logits of the first label."""
         return self._model.forward(inputs).reshape(inputs.batch.size, -1)[:, 0]

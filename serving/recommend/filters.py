@@ -1,4 +1,4 @@
-"""The filters of a request, as tests of what the stream keeps of items."""
+"""The filters of a Recommend request, applied to the stored attributes of items."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
 
     Values = np.ndarray[Any, Any]
 
-# Each goes through all items.
+# Each filter scans all items.
 _MOST_FILTERS = 32
 
 
 class Filter(NamedTuple):
-    """A test of one attribute, in the values of serving.recommend.factors.attributes_in().
+    """A condition on one attribute, in the representation of serving.recommend.factors.attributes_in().
 
-    any_of, none_of: ascending; NaN stands for an unknown number. at_least, at_most: one bound each. An empty array tests
-    nothing. All four are complex if an integer needs its remainder (model.features.exact_numbers), and else float64.
+    any_of, none_of: Sorted values, where NaN means unknown. at_least, at_most: One bound each. An empty array
+        is no condition. All four are complex if an integer needs a remainder (model.features.exact_numbers).
     """
 
     feature: str
@@ -43,7 +43,7 @@ class Filter(NamedTuple):
 
 
 def passes(filters: Sequence[Filter], attributes: Mapping[str, F64], among: Bool) -> Bool:
-    """Return which of some items, bool[n], pass all filters. An unknown number lies within no bounds."""
+    """Return a mask of the items in `among` that pass all filters. An unknown number fails any bound."""
     for one in filters:
         values: Values = attributes[one.feature]
         if np.iscomplexobj(one.any_of):
@@ -61,7 +61,7 @@ def passes(filters: Sequence[Filter], attributes: Mapping[str, F64], among: Bool
 
 
 def _is_in(values: Values, ascending: Values) -> Bool:
-    """Not np.isin() for many: it would sort all items."""
+    """Test membership by binary search for long lists, because np.isin() would sort all items."""
     found: Bool = (
         np.isin(values, ascending)
         if len(ascending) < 10
@@ -71,18 +71,20 @@ def _is_in(values: Values, ascending: Values) -> Bool:
 
 
 def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Filter]:
-    """Raises BadRequestError."""
+    """Parse and validate a request's filters. Raises BadRequestError."""
     if len(messages) > _MOST_FILTERS:
-        raise BadRequestError(f"there are {len(messages)} filters; send at most {_MOST_FILTERS}")
+        raise BadRequestError(
+            f"the request has {len(messages)} filters; send at most {_MOST_FILTERS}"
+        )
     known = attributes_of_items(spec)
-    # Requests call features by their columns.
+    # Requests refer to features by their column names.
     by_name = {one.columns[0]: one for one in known.values()} | known
     for one in messages:
         if one.feature not in by_name:
             raise FeatureValueError(
                 one.feature,
-                f"is nothing to filter by; those are the categorical and numeric features with attribute_of: {spec.recommended} "
-                f"({', '.join(known) or 'the job has none'})",
+                "cannot be used in a filter; only categorical and numeric features with attribute_of: "
+                f"{spec.recommended} can ({', '.join(known) or 'the job has none'})",
             )
     return [_filter(one, by_name[one.feature], spec) for one in messages]
 
@@ -91,12 +93,11 @@ def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Filter:
     least = [message.at_least] if message.HasField("at_least") else []
     most = [message.at_most] if message.HasField("at_most") else []
     if not (least or most or message.any_of or message.none_of):
-        raise FeatureValueError(
-            message.feature, "its filter names no value; give one, or leave it out"
-        )
+        raise FeatureValueError(message.feature, "the filter is empty; give a value or remove it")
     if any(isinstance(feature, FidFeature) or math.isnan(one) for one in (*least, *most)):
         raise FeatureValueError(
-            message.feature, "bounds are numbers, for a numeric feature; name values"
+            message.feature,
+            "bounds must be numbers and need a numeric feature; list values instead",
         )
     given = [np.sort(values_of(feature, one, spec)) for one in (message.any_of, message.none_of)]
     given += [np.array(least), np.array(most)]

@@ -1,7 +1,7 @@
-"""Keeping a catalog as its replica is: new items first, then those that learned something, then all others in turn.
+"""Keep the item catalog in sync with its replica: new items first, then changed ones, then all the rest.
 
-It reads the replica's rows and is told nothing. So it is the same after a rollback or a resharding, and in a process that only maps
-the rows.
+It polls the replica's rows rather than receiving updates, so it also works after a rollback or resharding,
+and in a process that only maps the rows.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Items of one step.
+# Items processed per step.
 _CHUNK = 1_024
-# Groups are found anew once the catalog has doubled, or each item has moved so often.
+# The IVF index is retrained when the catalog has doubled, or after this many updates per item.
 _MOVES = 8
 
 
 def are_items(fids: U64, weights: WeightSource) -> Bool:
-    """Return which IDs can be recommended. The name of an expired item is gone, and a placeholder or a cut name identifies none."""
+    """Return a mask of the recommendable IDs: those with a complete stored name that are not placeholders."""
     return have_whole_names(fids, partial(read_rows, weights)) & ~identify_nothing(fids)
 
 
@@ -50,7 +50,7 @@ def read_rows(weights: WeightSource, table: str, fids: U64) -> F32:
 
 
 class CatalogKeeper:
-    """One thread calls look() and the steps. Others read catalog, and groups where it is too large for an exact search."""
+    """Maintains `catalog` and, for large catalogs, the IVF index `groups`. One writer, many readers."""
 
     def __init__(self, predictor: Predictor, exact_up_to: int | None) -> None:
         self._replica = predictor.replica
@@ -64,14 +64,14 @@ class CatalogKeeper:
         self._learned: object = None
         self._new: deque[U64] = deque()
         self._changed: deque[U64] = deque()
-        # By place, whether it is among those.
+        # Whether the item at each position is queued as changed.
         self._waits = np.zeros(0, np.bool_)
-        # The place whose turn is next, and how many have had none since the model last changed.
+        # The sweep's next position, and how many are not refreshed since the model last changed.
         self._hand = self._stale = 0
         self._has_warned = False
 
     def look(self) -> None:
-        """Find out what has changed in the replica."""
+        """Scan the replica for new and changed items, and queue them."""
         item, catalog = self._factoriser.item, self.catalog
         tables = (*name_tables_in(self._replica.stores), item.table)
         readers = [one for name in tables for one in self._replica.readers(name)]
@@ -83,7 +83,7 @@ class CatalogKeeper:
         places, size = catalog.places(fids), len(catalog.items.fids)
         if len(self._waits) < size:
             self._waits = np.append(self._waits, np.zeros(size, np.bool_))
-        # The latest first: after a base, everything has changed.
+        # Newest first, because everything counts as changed after a base snapshot.
         self._new.extendleft(_chunks(fids[places < 0]))
         changed = np.sort(places[places >= 0])
         changed = changed[~self._waits[changed]]
@@ -97,7 +97,7 @@ class CatalogKeeper:
             self._learned, self._stale = learned, size
 
     def forget(self) -> None:
-        """Have the next look() find everything again."""
+        """Make the next look() rescan all items."""
         self._watched = {}
         self._new.clear()
 
@@ -107,7 +107,7 @@ class CatalogKeeper:
         return not self._new
 
     def catch_up(self) -> bool:
-        """Take a step with what look() has found; False: nothing was left."""
+        """Refresh one chunk of the queued items. Return False if none were left."""
         if self._new:
             self._refresh(self._new.popleft())
         elif self._changed:
@@ -117,7 +117,7 @@ class CatalogKeeper:
         return True
 
     def sweep(self) -> bool:
-        """Take a step through all items: layers, attributes and the clock move without their rows. False: all are current."""
+        """Refresh the next chunk of items, since scores drift without writes. False if all are current."""
         items = self.catalog.items
         if self._stale <= 0:
             return False
@@ -127,7 +127,7 @@ class CatalogKeeper:
         return True
 
     def regroup(self) -> bool:
-        """Take a step towards new groups, beside those in use; False: none are due."""
+        """Do one step of rebuilding the IVF index in the background. Return False if no rebuild is due."""
         items, groups = self.catalog.items, self.groups
         if (
             self._exact_up_to is None
@@ -143,7 +143,7 @@ class CatalogKeeper:
             try:
                 self._next_groups, self._moves = Groups(items), 0
             except MissingExtraError as error:
-                logger.warning("all %d items are searched for each request: %s", size, error)
+                logger.warning("using exact search over all %d items: %s", size, error)
                 self._exact_up_to = None
         elif self._next_groups.extend(items, 16 * _CHUNK):
             self.groups, self._next_groups = self._next_groups, None
@@ -158,7 +158,7 @@ class CatalogKeeper:
         ):
             self._has_warned = True
             logger.warning(
-                "items whose IDs have more than %d bytes are never recommended; give them shorter ones",
+                "items with IDs longer than %d bytes are never recommended; use shorter IDs",
                 MOST_NAME_BYTES,
             )
         self.catalog.remove(fids[~there])

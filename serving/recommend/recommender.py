@@ -1,4 +1,4 @@
-"""The best items for a context: a shortlist from the catalog, checked against the replica, and ordered by the whole model."""
+"""Top-k recommendation: retrieve a shortlist from the catalog, recheck it, and rank it with the full model."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ logger = logging.getLogger(__name__)
 DEFAULT_K = 10
 # See RecommendSettings.shortlist.
 _LISTED, _LISTED_COUNTED = 500, 2_000
-# Of a round of keeping: the pause after it, and how long it may catch up, regroup and sweep. A sweep takes a tenth of a core.
+# The pause between maintenance rounds, and each phase's time budget. Sweeping takes a tenth of a core.
 _PAUSE_S, _CATCH_UP_S, _REGROUP_S, _SWEEP_S = 0.05, 0.25, 0.1, 0.005
 _AFTER_FAILURE_S = 5.0
-# How many more are asked of an approximate search that filters thin out.
+# The oversampling factor of an approximate search with filters.
 _SPARE = 8
 
 
 class Best(NamedTuple):
-    """items: best first. query, prediction: of these, as if Predict had been asked. among: how many items there are."""
+    """The top items, best first, with their equivalent Predict query and result. `among`: catalog size."""
 
     items: list[str]
     query: Query
@@ -56,12 +56,12 @@ class Best(NamedTuple):
 
 
 class Recommender:
-    """For any thread. One of its own keeps the catalog, from start() until close(), or until nobody has this any more."""
+    """A thread-safe top-k recommender. A background thread maintains its catalog until it is closed or freed."""
 
     def __init__(
         self, predictor: Predictor, settings: RecommendSettings, clock: Clock, most: int
     ) -> None:
-        """most: candidates that the model may be asked about at once."""
+        """Create a recommender that scores at most `most` candidates at once."""
         self._predictor, self._clock, self._most = predictor, clock, most
         self._spec = spec = predictor.spec
         self._listed = settings.shortlist or (
@@ -78,7 +78,7 @@ class Recommender:
         weakref.finalize(self, self._closed.set)
 
     def start(self) -> None:
-        """Idempotent."""
+        """Start the catalog thread. Idempotent."""
         with self._lock:
             if self._thread is None:
                 given = self.keeper, self._clock, self._loaded, self._closed
@@ -93,16 +93,17 @@ class Recommender:
             self._thread.join(_AFTER_FAILURE_S)
 
     def wait_loaded(self, timeout_s: float) -> None:
-        """Raises NotReadyError unless the catalog has had all items by then."""
+        """Wait until the catalog has loaded all items. Raises NotReadyError on timeout."""
         if self._predictor.replica.ready:
             self.start()
         if not self._loaded.wait(timeout_s):
             raise NotReadyError(
-                f"this server is still reading its items, and has {len(self.keeper.catalog):,}; try again soon"
+                f"this server is still loading its items ({len(self.keeper.catalog):,} so far); try "
+                "again shortly"
             )
 
     def rehearse(self) -> None:
-        """Call each kernel once, so that nobody waits for the compiler."""
+        """Call each kernel once, so that no request waits for compilation."""
         other, fids = (
             Catalog(self._factoriser.dim, attribute_names(self._spec)),
             self._fids(["0"]),
@@ -114,18 +115,19 @@ class Recommender:
         other.rehearse_changes()
 
     def recommend(self, request: pb.RecommendRequest, context: Query) -> Best:
-        """context: the request's, with one candidate that says nothing. Raises BadRequestError, and as Predictor.predict does."""
+        """Return the top items, given the request's query with one empty candidate. Raises like predict()."""
         k = request.k or min(DEFAULT_K, self._most)
         if k > self._most:
             raise BadRequestError(
-                f"k is {k}; this server takes {self._most} at most (serve.max_candidates)"
+                f"k is {k}, but this server's limit is {self._most} (serve.max_candidates)"
             )
         if len(request.exclude) > self._most:
             raise BadRequestError(
-                f"{len(request.exclude)} items are excluded; this server takes {self._most} at most (serve.max_candidates)"
+                f"the request excludes {len(request.exclude)} items, but this server's limit is "
+                f"{self._most} (serve.max_candidates)"
             )
         for column in self._of_items.intersection(request.context):
-            raise FeatureValueError(column, "belongs to the items; leave it out of the context")
+            raise FeatureValueError(column, "is an item feature; remove it from the context")
         filters, batch = filters_of(request.where, self._spec), self._predictor.batch_of(context)
         had = (
             []
@@ -146,7 +148,7 @@ class Recommender:
                 return self._best([], context, batch, np.empty(0, np.int64), k)
             query = self._query(context, names)
             listed = self._predictor.batch_of(query)
-            # The catalog may be a moment behind.
+            # Recheck the filters, since the catalog may lag behind the replica.
             there = passes(
                 filters,
                 attributes_in(self._predictor, listed) if filters else {},
@@ -159,11 +161,11 @@ class Recommender:
     def _shortlist(
         self, taste: F32, wanted: int, filters: Sequence[Filter], excluded: U64
     ) -> tuple[U64, list[str]]:
-        """The best items by what factorises, of those that the replica has now, and their names."""
+        """Return the IDs and names of the top items by dot product that the replica still has."""
         asked = wanted + wanted // 8 + len(excluded)
         while True:
             found = self._search(taste, asked, filters)
-            # An item that went and came back meanwhile has had two places.
+            # An item that was removed and re-added during the search can appear twice.
             fids = found[np.sort(np.unique(found, return_index=True)[1])]
             fids = fids[~np.isin(fids, excluded)]
             names, whole = decoded_names(fids, partial(read_rows, self._predictor.weights))
@@ -173,7 +175,7 @@ class Recommender:
             asked *= 4
 
     def _search(self, taste: F32, k: int, filters: Sequence[Filter]) -> U64:
-        """Fewer than k only where there are no more."""
+        """Return the feature IDs of the top k items that pass the filters, or all if there are fewer."""
         groups = self.keeper.groups
         if groups is not None:
             places = groups.best(taste, k * (_SPARE if filters else 2))
@@ -220,7 +222,7 @@ def _keep(
     keeper: CatalogKeeper, clock: Clock, loaded: threading.Event, closed: threading.Event
 ) -> None:
     def repeat(step: Callable[[], bool], longest_s: float) -> bool:
-        """Whether there is more to do."""
+        """Repeat `step` for up to `longest_s`, and return whether work remains."""
         until_s = clock.monotonic_s() + longest_s
         while not closed.is_set() and step():
             if clock.monotonic_s() > until_s:
@@ -238,6 +240,6 @@ def _keep(
                 repeat(keeper.sweep, _SWEEP_S)
             pause_s = 0.0 if is_behind else _PAUSE_S
         except Exception:
-            logger.exception("the catalog of items cannot be kept current; it is read again")
+            logger.exception("cannot update the item catalog; reloading it")
             keeper.forget()
             pause_s = _AFTER_FAILURE_S

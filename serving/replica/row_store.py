@@ -1,4 +1,4 @@
-"""Row stores: where a replica keeps the rows of one table, without optimizer state."""
+"""Row stores, in which a replica keeps one table's weights without optimizer state."""
 
 from __future__ import annotations
 
@@ -29,73 +29,72 @@ if TYPE_CHECKING:
 
 # last_seen_s is an unsigned 32-bit number of seconds.
 _LAST_SECOND = (1 << 32) - 1
-# How much larger than its rows need an index is made: a new one takes some 20 ns a row.
+# The spare capacity of a rebuilt index. Rebuilding takes about 20 ns per row.
 _SPARE = 0.3
 _SPARE_AFTER_BASE = 0.05
 
 
 class RowStore(Protocol):
-    """Weights by fid. One thread writes while any number read, and each row reads as before or after."""
+    """Weights by feature ID, with one writer and many readers. Each row is updated atomically."""
 
     @property
     def width(self) -> int:
-        """Floats per row."""
+        """The number of floats per row."""
         ...
 
     def __len__(self) -> int:
-        """How many rows there are."""
+        """Return the number of rows."""
         ...
 
     def reserve_rows(self, rows: int) -> None:
-        """Say how many rows will come, before a base is written."""
+        """Preallocate space for `rows` rows before a base snapshot is written."""
         ...
 
     def upsert(self, fids: U64, weights: F32, last_seen_s: U32) -> None:
-        """Set rows, and create those that are new: fids uint64[n], unique; weights float32[n, width].
+        """Insert or update the rows of unique fids (uint64[n]) with weights (float32[n, width]).
 
-        last_seen_s: uint32[n], event time from which a row's time to live counts.
+        last_seen_s: uint32[n], the event time from which each row's TTL counts.
         """
         ...
 
     def set_clock(self, now_s: int) -> None:
-        """Set event time, in seconds, forward or back. Rows that have expired by it read as missing.
+        """Move the event clock (in seconds) forward or back. Expired rows read as missing.
 
-        Expired rows stay until removed, and can be read again if the clock goes back.
+        They remain stored until removed, so they reappear if the clock moves back.
         """
         ...
 
     def remove(self, fids: U64) -> None:
-        """Remove the rows of fids uint64[n]. A fid without a row is no error."""
+        """Remove the rows of the given feature IDs, ignoring IDs that have no row."""
         ...
 
     def read(self, fids: U64, out: F32 | None = None) -> tuple[F32, int]:
-        """Rows for fids uint64[n], and how many were missing: (float32[n, width], count).
+        """Return the rows of `fids` as float32[n, width], and the number of missing rows.
 
-        A fid that is missing or expired reads as in training: as its initial value, a function of
-        (seed, fid), or as zeros if its slot has admission. out: where to write them, float32[n, width],
-        contiguous; None: to a new array, which belongs to the caller.
+        As in training, a missing or expired row reads as its initial value, or as zeros if its slot has
+        admission. out: A contiguous array to write to. By default, the caller gets a new array.
         """
         ...
 
 
 class StoreFactory(Protocol):
-    """Makes the empty store of a table. Called whenever a shard starts over from a base."""
+    """A factory of empty row stores for one table, called whenever a shard reloads from a base snapshot."""
 
     def __call__(self) -> RowStore:
-        """A store with no rows."""
+        """Return an empty row store."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class ServingTable:
-    """A table as a replica keeps it. spec, seed: as on the shards."""
+    """A table's configuration in a replica. `spec` and `seed` are the same as on the shards."""
 
     spec: TableSpec
     seed: int
 
     @property
     def encoding(self) -> Encoding:
-        """How its weights are kept."""
+        """The encoding of the table's weights."""
         return Encoding(self.spec.served_as)
 
     @property
@@ -104,7 +103,7 @@ class ServingTable:
 
     @property
     def form(self) -> layout.RowFormat:
-        """Where things stand in a row."""
+        """The memory layout of a row."""
         weights_at = layout.KEY_WORDS + self.spec.expires
         return layout.RowFormat(
             stride=weights_at + self.encoding.words(self.spec.width),
@@ -115,7 +114,7 @@ class ServingTable:
         )
 
     def rules(self) -> row_values.ReadRules:
-        """What fids read as that have no row, or an overdue one."""
+        """Return the rules for reading missing and expired rows."""
         admission = AdmissionFilter({one.slot: one.admission for one in self.spec.slots})
         policies = slot_policies(self.spec, self.seed, admission)
         return row_values.ReadRules(
@@ -130,7 +129,7 @@ class ServingTable:
 
 
 class _Scratch(threading.local):
-    """What a thread reads with."""
+    """Per-thread scratch memory for reads."""
 
     def __init__(self) -> None:
         self.homes = np.empty(reading.HOMES, dtype=np.int64)
@@ -141,9 +140,9 @@ _scratch = _Scratch()
 
 
 class RowReader:
-    """Reads the rows of one table while its writer, here or in another process, changes them.
+    """A lock-free reader of one table's rows, whose writer may be in another process.
 
-    Each row reads as it was before a change or after, and never waits for anything.
+    Each row reads as it was either before or after a concurrent change.
     """
 
     def __init__(self, table: ServingTable, memory: RowMemory) -> None:
@@ -162,7 +161,7 @@ class RowReader:
 
     @property
     def writes(self) -> int:
-        """How many rows were written or removed so far."""
+        """The number of rows written or removed so far."""
         return int(self._arrays.header[layout.WRITES])
 
     def read(self, fids: U64, out: F32 | None = None) -> tuple[F32, int]:
@@ -175,20 +174,20 @@ class RowReader:
 
 
 class RowChanges:
-    """Finds the rows of a slot that were written, by a copy of the table's index. For one thread."""
+    """Detects the changed rows of a slot by comparing with a copy of the index. Not thread-safe."""
 
     def __init__(self, reader: RowReader, slot: int) -> None:
         self._reader, self._slot = reader, slot
         self._seen: U64 = np.empty(0, np.uint64)
-        # The index and the count of writes, at the last two looks.
+        # The index word and the write count at the last two scans.
         self._looks = [(-1, -1)] * 2
 
     def since_last(self) -> U64:
-        """Their fids; at first, and after the index has grown, all."""
+        """Return the feature IDs written since the last call, or all at first and after an index rebuild."""
         arrays, form = self._reader.memory.arrays, self._reader.table.form
         word = int(arrays.header[layout.INDEX])
         now = word, self._reader.writes
-        # Two, since a write is counted before it shows.
+        # Require two equal scans, because a write is counted before it becomes visible.
         if self._looks == [now, now]:
             return self._seen[:0]
         if word != self._looks[1][0]:
@@ -199,13 +198,10 @@ class RowChanges:
 
 
 class TableStore(RowReader):
-    """A RowStore whose readers need no lock. One thread writes.
-
-    A missing fid reads exactly as in training.
-    """
+    """A RowStore with one writer and lock-free readers. A missing row reads exactly as in training."""
 
     def __init__(self, spec: TableSpec, *, seed: int, memory: RowMemory | None = None) -> None:
-        """spec, seed: as on the shards. memory: for this table, all zeros; None: of this process alone."""
+        """Create an empty store in `memory`, which must be zeroed. By default, private memory is used."""
         table = ServingTable(spec, seed)
         memory = memory or RowMemory.private(table.capacity_rows, table.form.stride)
         super().__init__(table, memory)
@@ -215,7 +211,7 @@ class TableStore(RowReader):
         header[layout.INDEX] = lines_for(0)
 
     def upsert(self, fids: U64, weights: F32, last_seen_s: U32) -> None:
-        """Raises TableFullError."""
+        """Insert or update rows. Raises TableFullError if the table is at capacity."""
         table, header = self.table, self._arrays.header
         encoded = for_kernel(table.encoding.encode(weights, fids, last_seen_s).reshape(-1))
         fids, done = as_fids(fids), 0
@@ -240,8 +236,8 @@ class TableStore(RowReader):
             self._grow(len(self) + (fids.size - done))
 
     def set_clock(self, now_s: int) -> None:
-        """Expired rows are not freed here: shards that roll back to an earlier time may still have
-        them. They go when a block of the shard removes them.
+        """Set the event clock without freeing expired rows, which a shard that rolls back may still have.
+        Only the shard's blocks remove them.
         """
         self._arrays.header[layout.CLOCK_S] = min(max(now_s, 0), _LAST_SECOND)
 
@@ -249,12 +245,12 @@ class TableStore(RowReader):
         writing.remove(self._arrays, self._form, as_fids(fids))
 
     def reserve_rows(self, rows: int) -> None:
-        """The index is made large enough at once, instead of step by step."""
+        """Grow the index to its final size at once, rather than step by step."""
         if lines_for(rows) > int(self._arrays.header[layout.INDEX]) & layout.LINES_MASK:
             self._grow(rows, spare=_SPARE_AFTER_BASE)
 
     def _grow(self, rows: int, spare: float = _SPARE) -> None:
-        """Make a larger index beside the present one, or one without the entries of removed rows."""
+        """Rebuild the index in the inactive area, sized for `rows` and without tombstones."""
         writing.rebuild_index(self._arrays, self._form, lines_for(int(rows * (1 + spare))))
         in_use = int(self._arrays.header[layout.INDEX]) >> layout.LINES_BITS & 1
         self.memory.discard(1 - in_use)
@@ -262,13 +258,13 @@ class TableStore(RowReader):
 
 @dataclass(frozen=True, slots=True)
 class TableStores:
-    """A StoreFactory of TableStores. shared: in memory that other processes can map."""
+    """A StoreFactory of TableStore objects. If `shared`, other processes can map their memory."""
 
     table: ServingTable
     shared: bool = False
 
     def __call__(self) -> TableStore:
-        """Raises SpecError."""
+        """Return an empty store. Raises SpecError if its memory cannot be reserved."""
         table = self.table
         memory = None
         if self.shared:
@@ -277,14 +273,14 @@ class TableStores:
 
 
 def shared_stores(stores: Mapping[str, StoreFactory]) -> dict[str, TableStores]:
-    """Those whose rows are in memory that other processes can map."""
+    """Return the store factories that use shared memory."""
     return {
         name: made for name, made in stores.items() if isinstance(made, TableStores) and made.shared
     }
 
 
 def stores_of(specs: Sequence[ShardSpec], *, shared: bool = False) -> dict[str, TableStores]:
-    """Makes the store of each table, sized for one of these shards, and those of evidence. shared: see TableStores."""
+    """Return a store factory for each table and evidence table, sized for one of these shards."""
     tables: dict[str, TableSpec] = {
         table.name: table for s in specs for table in s.tables if table.is_served
     }

@@ -1,7 +1,7 @@
-"""What is served of a job's blocks, and the replica that they are applied to: here is all that only some jobs need of it.
+"""Build a job's replica, and the job-specific preprocessing of its blocks.
 
-Rows of other buckets are left out where others hold them, the evidence of rows is kept beside them, and a frozen model is
-there before anything that was learned over it.
+Preprocessing drops the rows of other parts, derives the evidence tables, and loads a frozen base model before
+any weights that were trained on top of it.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ def replica_of(
     buckets: BucketRange | None = None,
     awaits_news: bool = False,
 ) -> Replica:
-    """An empty replica of these shards, one specification for each.
+    """Return an empty replica for these shards, given one spec per shard.
 
-    make_model: the model that predicts with it; None: nobody predicts here. shared: see stores_of. buckets: whose rows it
-    holds; None: all. awaits_news: see Replica.
+    make_model: The model that will use it, if any. shared: Whether to use shared memory.
+    buckets: The range of rows to hold (default: all). awaits_news: See Replica.
     """
     return Replica(
         specs[0].model,
@@ -71,7 +71,7 @@ def served_blocks(
     make_model: Callable[[], Model] | None = None,
     buckets: BucketRange | None = None,
 ) -> Callable[[Block], Block]:
-    """Makes of each block, whole or selected, what a replica is given. See replica_of()."""
+    """Return the function that preprocesses each block for a replica. See replica_of()."""
     model = None if make_model is None else make_model()
     tiers = model if isinstance(model, TieredModel) else None
     uncertain = {one.name: one for spec in specs for one in spec.tables if one.serves_evidence}

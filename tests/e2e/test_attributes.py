@@ -176,7 +176,7 @@ def test_a_request_that_names_ids_alone_gets_what_was_last_said_and_its_own_word
         ),
         (
             {"features": [*FEATURES[:3], {**PRICE, "attribute_of": "brand"}]},
-            "is an attribute of 'brand', which is one of 'item'; name a feature that requests carry",
+            "is an attribute of 'brand', which is itself an attribute of 'item'; use a feature that requests include",
         ),
         (
             {"features": [*FEATURES[:2], {**WEIGHT, "missing": None}]},

@@ -189,7 +189,7 @@ def test_a_store_of_an_earlier_release_keeps_its_pooling_and_is_pinned(tmp_path,
         release.setattr(EncodedText, "pinned", lambda self, _: replace(self, is_legacy=True))
         train(job)
     assert served(job) == [unit(TOKENS.mean(0))] * 2
-    assert "keeps the mean of the first 128 tokens" in caplog.text
+    assert "still uses mean pooling over the first 128 tokens" in caplog.text
     train(job := titled_job(tmp_path, str(tmp_path / "words"), count=9))
     assert served(job) == [unit(TOKENS.mean(0))] * 2
     write_encoder(tmp_path / "words", FIRST_TOKEN, -ROWS)

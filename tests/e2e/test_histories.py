@@ -209,7 +209,7 @@ def test_a_store_goes_on_with_other_histories(
         ),
         (
             {"features": [*FEATURES, {**HISTORY, "name": "deeper", "of": "before"}]},
-            "is a history of 'before', which is history; name a feature with one id for each example",
+            "is a history of 'before', which is history; use a feature with exactly one ID per example",
         ),
     ],
 )

@@ -191,14 +191,14 @@ def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where
 @pytest.mark.parametrize(
     ("asked", "says"),
     [
-        ({"k": 10_001}, "takes 10000 at most"),
-        ({"exclude": range(10_001)}, "10001 items are excluded"),
+        ({"k": 10_001}, "k is 10001, but this server's limit is 10000"),
+        ({"exclude": range(10_001)}, "excludes 10001 items"),
         ({"context": {"usr": 1}}, "is not an input of this model"),
-        ({"context": {"brand": "b1"}}, "belongs to the items"),
-        ({"where": {"look": 1}}, r"is nothing to filter by; .* \(brand, price\)"),
-        ({"where": {"brand": []}}, "names no value"),
-        ({"where": {"brand": Between(1)}}, "bounds are numbers, for a numeric feature"),
-        ({"where": {"price": Between(float("nan"))}}, "bounds are numbers"),
+        ({"context": {"brand": "b1"}}, "is an item feature"),
+        ({"where": {"look": 1}}, r"cannot be used in a filter; .* \(brand, price\)"),
+        ({"where": {"brand": []}}, "the filter is empty"),
+        ({"where": {"brand": Between(1)}}, "bounds must be numbers and need a numeric feature"),
+        ({"where": {"price": Between(float("nan"))}}, "bounds must be numbers"),
         ({"where": {"price": "cheap"}}, "'cheap' in its filter is not a number"),
     ],
 )

@@ -187,9 +187,9 @@ def test_each_text_is_encoded_once(tmp_path, monkeypatch) -> None:
 
 
 def test_what_is_wrong_with_texts_or_their_encoder_is_told(encoder, tmp_path) -> None:
-    with pytest.raises(FeatureError, match="makes 3 numbers; set size: 3"):
+    with pytest.raises(FeatureError, match="outputs 3 dimensions; set size: 3"):
         extracted(EncodedText("v", "v", encoder), ["red"])
-    with pytest.raises(FeatureError, match="300 texts that this server has not met"):
+    with pytest.raises(FeatureError, match="300 texts that this server has not encoded yet"):
         extracted(EncodedText("v", "v", encoder, 3), [*map(str, range(300))], max_ids=1_000)
     with pytest.raises(ModelError, match=r"cannot be used: .* it needs onnx/model\.onnx"):
         extracted(EncodedText("v", "v", str(tmp_path)), ["red"])

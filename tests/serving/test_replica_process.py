@@ -266,7 +266,7 @@ def test_a_process_takes_any_free_port_if_its_own_is_taken(
         with running(leaders, FakeCoordinator(leaders), config) as second:
             assert second.address != first.address
             assert f":{port}" in caplog.text
-            assert "any free port" in caplog.text
+            assert "using a free port instead" in caplog.text
 
 
 @pytest.mark.parametrize(

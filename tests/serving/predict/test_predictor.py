@@ -143,7 +143,7 @@ def test_nothing_is_predicted_before_the_replica_is_ready() -> None:
 def test_an_answer_that_is_not_finite_is_an_error() -> None:
     world = make_world()
     world.replica.apply(block(2, scale=float("inf")))
-    with pytest.raises(ServingError, match="not finite"), np.errstate(all="ignore"):
+    with pytest.raises(ServingError, match="NaN or infinite"), np.errstate(all="ignore"):
         _predict(world, item_id=1)
 
 
@@ -199,5 +199,5 @@ def test_a_request_has_as_many_ids_as_it_may() -> None:
         if max_ids == fits:
             assert len(WORLD.predictor.predict(query).probabilities) == 3
         else:
-            with pytest.raises(BadRequestError, match="24 with the features before it"):
+            with pytest.raises(BadRequestError, match="brings the total to 24"):
                 WORLD.predictor.predict(query)
