@@ -56,13 +56,13 @@ class Origin:
 
 @dataclass(frozen=True, slots=True)
 class Push:
-    """Everything one batch asks of one shard; applied whole or not at all.
+    """One batch's updates for one shard, which are applied atomically.
 
-    spans: where in the stream the batch came from, one a partition. generation: of the sender's
-    ownership of those partitions. event_ts_us: the largest event time in the batch. ingest_us: wall time at which the
-    batch's oldest example was read from the stream (what staleness is measured from), if known.
-    A shard that owns none of the batch's fids still gets the push, so that its positions move.
-    rows: gradients by embedding table. state: updates by state table. origin: None: the gradients are not delayed.
+    Every shard gets the push, even if it owns none of the fids, so that its stream positions advance.
+    spans: The batch's offsets in each partition. generation: The sender's generation as their owner.
+    event_ts_us: The batch's largest event time. origin: None if the gradients cannot be stale.
+    ingest_us: The wall time at which the oldest example was read, if known. Staleness is measured from it.
+    rows: Gradients by embedding table. state: Updates by state table.
     """
 
     spans: Spans
@@ -89,21 +89,19 @@ class Pulled:
 
 @dataclass(frozen=True, slots=True)
 class ExamplePush:
-    """Examples that are learned from one after another, in one table.
+    """A batch of raw examples that the shard trains on one at a time, in one table.
 
-    fids: uint64[m], the examples' one after another, field by field; offsets: int64[n + 1], where each
-    begins. fields: how many each has; field_offsets: int64[n * fields + 1], where each field begins, None
-    where each has one fid. values: float32[m] by which the weights are multiplied, None where all are 1.
-    distinct: no example has the same fid twice; what is known of the features, not looked for.
-    inputs: float32[n, k] dense inputs of the variable `dense`, float32[1 + k], bias first.
-    labels: float32[n], as loss (one of ps.kernels.losses) takes them. known: the dense variable of what is known of
-    all labels, which is left out where there is none. importance: float32[n], how many examples each stands for; None: one.
-    logits: float32[n], what something else adds to each logit, as the layers of a deep model; None: nothing.
-    vectors: what that teaches the rows, applied after the examples to the rows that there are then.
-    statistics: gradients of other dense variables, applied with the examples. observed: gives more of them, by what was
-    predicted of each example before it was learned from, float32[n]; None: there are none.
-    slates: int64[n], equal for examples that are all predicted before any of them is learned from; None: each is alone.
-    spans to generation, and state: as in Push. origin: of `vectors` and `statistics`, as in Push.
+    fids: uint64[m], ordered by example and then by field. offsets: int64[n + 1], the start of each example.
+    fields: Fields per example. field_offsets: int64[n * fields + 1], or None if each field has one fid.
+    values: float32[m] multipliers of the weights, None for 1. distinct: No example repeats a fid (unchecked).
+    inputs: float32[n, k], the inputs to the variable `dense`, which is float32[1 + k] with the bias first.
+    labels: float32[n], in the form that `loss` (ps.kernels.losses) expects.
+    known: The dense variable with overall label statistics, which is skipped if it does not exist.
+    importance: Optional float32[n] sample weights. logits: Optional float32[n] logit terms from other layers.
+    vectors: Those layers' row gradients, applied after the examples to the rows that exist by then.
+    statistics: Gradients of other dense variables. observed: Derives more from the pre-update predictions.
+    slates: Optional int64[n] slate IDs. All examples of a slate are predicted before any is trained on.
+    origin: The origin of `vectors` and `statistics`. The first four fields and `state` are as in Push.
     """
 
     spans: Spans

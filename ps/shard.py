@@ -96,10 +96,10 @@ class Shard:
         return dict(self._progress.owners)
 
     def push(self, push: Push) -> PushReceipt:
-        """Apply one batch's gradients and state updates, unless their position was applied before.
+        """Apply one batch's gradients and state updates, unless its offsets were already applied.
 
-        Raises StaleGenerationError, PositionGapError, UnknownTableError, ShapeError,
-        NonFiniteGradientError, TableFullError; then nothing has changed.
+        Raises StaleGenerationError, PositionGapError, UnknownTableError, ShapeError, NonFiniteGradientError or
+        TableFullError, and then leaves the shard unchanged.
         """
         if self._is_repeat(push):
             return PushReceipt(applied=False)

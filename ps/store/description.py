@@ -24,9 +24,9 @@ _TTL = re.compile(r"\bkept (\d+) s\b")
 
 @dataclass(frozen=True, slots=True)
 class TableDescription:
-    """The meaning of a table's rows. optimizer: its kind, or MergeRule.stored_as. initializer: kind and scale, in words.
+    """The stored description of a table's rows.
 
-    slots: by number, ttl and admission in words; they may change between runs.
+    optimizer: Its name, or MergeRule.stored_as. initializer, slots: Settings as text. Those of slots may change.
     """
 
     width: int

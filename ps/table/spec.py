@@ -52,15 +52,14 @@ class SlotPolicy:
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:
-    """A table with rows of `width` words, shared by the given slots.
+    """The configuration of a table with `width` words per row, shared by the given slots.
 
-    rule: The optimizer of an embedding table, or the merge rule of a state table.
-    is_served: Whether replicas hold the table.
-    capacity_rows: rows it may hold; None: as many as memory allows, up to 2^28.
-    on_full: at capacity, "error" refuses the push, "evict" frees the longest unseen rows.
-    remembered_fids, admission_window_s: memory of the admission filter (ps.admission).
-    served_as: how replicas keep the weights; shards keep float32. serves_evidence: whether they also keep how much is known
-    of each row (serving.replica.evidence).
+    rule: An embedding table's optimizer, or a state table's merge rule. is_served: Whether replicas hold it.
+    capacity_rows: The maximum number of rows, by default as many as memory allows up to 2^28.
+    on_full: At capacity, "error" rejects the push, and "evict" frees the least recently seen rows.
+    remembered_fids, admission_window_s: The admission filter's size and time window (ps.admission).
+    served_as: The number format on replicas. Shards always keep float32.
+    serves_evidence: Whether replicas also keep each row's uncertainty estimate (serving.replica.evidence).
     """
 
     name: str
