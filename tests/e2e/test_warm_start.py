@@ -105,7 +105,7 @@ def test_another_optimizer_keeps_the_weights_and_begins_its_own_state(
 ) -> None:
     ftrl = {"kind": "ftrl", "alpha": 0.1, "beta": 1.0}
     said = begun(tmp_path / "new", learned, tables={"default": {"optimizer": ftrl}})
-    assert any("state begins afresh: default: it is learned by ftrl in the job" in s for s in said)
+    assert any("state reset: default: the optimizer is ftrl in the job" in s for s in said)
     before, after = held_in(learned)[0]["default"], held_in(tmp_path / "new")[0]["default"]
     np.testing.assert_array_equal(before.weights, after.weights)
     np.testing.assert_allclose(after.state[:, :5], -10 * after.weights, rtol=1e-6)
@@ -118,9 +118,9 @@ def test_features_that_changed_or_went_are_named_and_the_others_go_over(
     by_comma, kept = {**TAGS, "separator": ","}, {**USER, "ttl": "1h"}
     said = begun(tmp_path / "new", learned, features=[by_comma, kept, AGE])
     assert [line for line in said if "starting from" not in line] == [
-        "begins afresh: tags: separator is ',' in the job, '|' in the store",
-        "left out, as the job does not have it: item",
-        "other settings for user: kept 3600 s, all admitted; kept for ever, all admitted before",
+        "reset: tags: separator is ',' in the job, '|' in the store",
+        "not copied, because the job does not have them: item",
+        "changed settings for user: kept 3600 s, all admitted; previously kept for ever, all admitted",
     ]
     before, after = held_in(learned)[0]["default"], held_in(tmp_path / "new")[0]["default"]
     users = before.fids >> SLOTS == 1
@@ -130,7 +130,7 @@ def test_features_that_changed_or_went_are_named_and_the_others_go_over(
 
 def test_other_dimensions_begin_afresh(learned: Path, tmp_path: Path) -> None:
     said = begun(tmp_path / "new", learned, model={**DEEP, "dim": 6})
-    assert "begins afresh: default: a row has 7 weights in the job, 5 in the store" in said
+    assert "reset: default: a row has 7 weights in the job, 5 in the store" in said
     rows, header = held_in(tmp_path / "new")
     assert rows == {}
     assert {"mlp.0.weight", "mlp.0.bias"} - header.dense.keys() == {"mlp.0.weight"}

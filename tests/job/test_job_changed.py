@@ -132,11 +132,11 @@ def test_order_names_and_slots_follow_the_store(store: Path) -> None:
     both = {**BOTH, "of": ["uid", "price"]}
     fitted = check_plan(plan_of(store, [new, both, CENTS, PRICE, AGE, uid]), ResumeSpec())
     assert fitted.changes == (
-        "features reordered: both, cents, price, age; the store knows them by name, nothing changes",
-        "features added: segment (slot 5); what was learned of the others is kept",
-        "feature renamed: user is uid now, and keeps its rows",
+        "features reordered: both, cents, price, age; this has no effect, as they are stored by name",
+        "features added: segment (slot 5); the other features keep their weights",
+        "feature renamed: user is now uid, and keeps its embeddings",
         (
-            "features removed: item, tags, hour; rows stay reserved until they are dropped "
+            "features removed: item, tags, hour; their embeddings are kept until you drop them "
             "(--reset default.2 --reset default.4 --reset default.7)"
         ),
     )
@@ -157,7 +157,8 @@ def test_a_slot_with_rows_of_another_meaning_is_refused(store: Path) -> None:
     other = {"name": "segment", "kind": "categorical", "column": "user_segment", "slot": 1}
     plan = plan_of(store, [ITEM, other])
     with pytest.raises(
-        IncompatibleModelError, match="feature segment: has slot 1, where rows of user are"
+        IncompatibleModelError,
+        match="feature segment: has slot 1, which holds the embeddings of user",
     ):
         check_plan(plan, ResumeSpec())
     assert check_plan(plan, ResumeSpec(reset=("user",))).changes
@@ -182,7 +183,9 @@ def test_crosses_that_feed_the_deep_layers_are_no_raw_inputs(tmp_path: Path) -> 
     model = {"kind": "dcn", "dim": 4, "hidden": [8], "structure": "stacked"}
     run_on(plan_of(tmp_path, FEATURES, model=model))
     parallel = plan_of(tmp_path, FEATURES, model={**model, "structure": "parallel"})
-    with pytest.raises(IncompatibleModelError, match=r"mlp\.0\.weight: nothing that it reads"):
+    with pytest.raises(
+        IncompatibleModelError, match=r"mlp\.0\.weight: its stored weights were trained on none"
+    ):
         check_plan(parallel, ResumeSpec())
 
 

@@ -147,4 +147,4 @@ def test_a_feature_that_comes_back_has_its_slot_and_rows(
     without = gone_on(begun, features, 1)
     assert any("features removed: user_tag" in line for line in without.said)
     again = Ended(folder / "changed", 1, features=others, **changes)
-    assert any("features back: user_tag (slot 6)" in line for line in again.said)
+    assert any("features restored: user_tag (slot 6)" in line for line in again.said)

@@ -102,7 +102,7 @@ class TestOneStore:
         assert run("inspect", "fid", "1:2", "--table", "x", "-t", store).exit_code == 2
         assert "no table has that slot" in run("inspect", "slot", 9, "-t", store).output
         result = run("inspect", "slot", "user", "-t", store)
-        assert (result.exit_code, "'user' is no feature" in result.stderr) == (2, True)
+        assert (result.exit_code, "'user' is not a feature" in result.stderr) == (2, True)
 
     def test_expired_rows_are_counted_and_stay(self, store: Path) -> None:
         found = json.loads(run("expire", "--dry-run", "-t", store, "--json").stdout)

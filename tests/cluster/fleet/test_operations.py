@@ -260,7 +260,7 @@ def test_tables_rows_and_slots_can_be_looked_at(job: RunningCounts) -> None:
     assert row.weights[0] > 0
     assert target.inspect_slot("user", None, 5) == [slot]
     assert target.inspect_fid(row.fid & (1 << 48) - 1, None, "user") == [row]
-    with pytest.raises(SpecError, match=r"'usr' is no feature; .* one of: user, item"):
+    with pytest.raises(SpecError, match=r"'usr' is not a feature; .* one of: user, item"):
         target.inspect_slot("usr", None, 5)
     assert target.expire(dry_run=True) == target.expire() == {table.name: 0}
 

@@ -108,7 +108,7 @@ def test_allowed_changes_are_no_differences(job: ShardSpec) -> None:
             [
                 (
                     "the seed is 3 in the job, 0 in the store; it determines the "
-                    "initial values of fids without a row"
+                    "initial values of new embeddings"
                 )
             ],
         ),
