@@ -181,7 +181,9 @@ def test_a_small_request_for_too_many_ids_is_refused_before_they_are_made(
     query = read_query(request, rules, NOW_US)
     tracemalloc.start()
     try:
-        with pytest.raises(BadRequestError, match=f"feature '{named}': has .* at most 100,000"):
+        with pytest.raises(
+            BadRequestError, match=f"feature '{named}': has .* the limit is 100,000"
+        ):
             WORLD.predictor.predict(query)
         _, peak = tracemalloc.get_traced_memory()
     finally:
