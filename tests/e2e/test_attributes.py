@@ -168,8 +168,8 @@ def test_a_request_that_names_ids_alone_gets_what_was_last_said_and_its_own_word
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"event_time": None}, "brand goes by event time, but events have none"),
-        ({"train": {"passes": 2}}, "leave passes out, or brand"),
+        ({"event_time": None}, "brand needs event time, but events have none"),
+        ({"train": {"passes": 2}}, "remove train.passes or brand"),
         (
             {"features": [*FEATURES[:2], {**BRAND, "attribute_of": "thing"}]},
             "is an attribute of 'thing', but there is no such feature",

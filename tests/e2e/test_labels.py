@@ -177,7 +177,7 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
         ),
         (
             {"tables": {"default": {"optimizer": {"kind": "kalman"}}}},
-            "found kalman, which learns one label",
+            "found kalman, which supports only one label",
         ),
     ],
 )

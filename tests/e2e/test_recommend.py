@@ -269,7 +269,7 @@ def test_new_items_come_and_what_was_recommended_is_learned_from(tmp_path, proce
 def test_a_job_that_cannot_recommend_is_refused() -> None:
     for serve, says in (
         ({"recommend": {"item": "itm"}}, "did you mean item"),
-        ({**SERVE, "parts": 2}, "needs all rows"),
+        ({**SERVE, "parts": 2}, "needs all embeddings"),
     ):
         with pytest.raises(JobFileError, match=says):
             resolve(parse_job(job_text(serve=serve)))

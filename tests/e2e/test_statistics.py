@@ -209,8 +209,8 @@ def test_validate_says_what_statistics_are_for(tmp_path: Path) -> None:
     write_log(tmp_path)
     job = tmp_path / "job.yaml"
     job.write_text(NEWS.replace("statistics: auto\n", ""))
-    assert "statistics  off; for pages, `statistics: auto` tells" in said("job", "validate", job)
+    assert "statistics  off; for slates, `statistics: auto` gives" in said("job", "validate", job)
     job.write_text(NEWS.replace("kind: deepfm", "kind: logistic"))
     told = said("job", "validate", job)
     assert "deepfm suits statistics better" in told
-    assert "counted of ids over 10m, 1h, 1d, 1w" in told
+    assert "counted per ID over 10m, 1h, 1d, 1w" in told

@@ -134,7 +134,7 @@ def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
                 },
                 "event_time": {"column": "at"},
             },
-            "stages.history.unique: holds for the whole stream: set it in source",
+            "stages.history.unique: applies to the whole stream: set it in source",
         ),
     ],
 )

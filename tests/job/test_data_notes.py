@@ -78,8 +78,8 @@ def test_ids_that_only_look_the_same_are_told(tmp_path: Path) -> None:
     lines = records(9)
     lines[1:3] = [lines[1].replace(",u", ", u"), lines[2].replace(",u", ",e\u0301")]
     for output in outputs(tmp_path, lines):
-        assert "user has blanks around ' u1', which is another id than 'u1'" in output
-        assert "user has accents as signs of their own" in output
+        assert "user has spaces around ' u1', which is a different ID from 'u1'" in output
+        assert "user has combining accents" in output
 
 
 def id_notes(folder: Path, users: list[Any], **changes: Any) -> str:
@@ -151,8 +151,8 @@ def test_validate_reports_an_id_once_wherever_its_samples_have_it(tmp_path: Path
     lines = [line.replace(",u6,", ",undefined,") for line in records(40)]
     lines[-1] = lines[-1].replace(",u", ",\u200bu")
     validated, trained = outputs(tmp_path, lines, order_by="ts")
-    assert validated.count("U+200B") == validated.count("has placeholders") == 1
-    assert "has placeholders" in trained
+    assert validated.count("U+200B") == validated.count("seems to have placeholders") == 1
+    assert "seems to have placeholders" in trained
 
 
 def test_ordinary_ids_are_not_reported(tmp_path: Path) -> None:

@@ -158,4 +158,4 @@ def test_the_schema_and_validate_show_the_section(tmp_path: Path) -> None:
 
 def test_validate_says_why_a_job_cannot_run_on_a_cluster() -> None:
     assert "it needs a store" in cluster_facts(plan_of())
-    assert "by example" in cluster_facts(plan_of(train={"grain": "example"}))
+    assert "per-example updates" in cluster_facts(plan_of(train={"grain": "example"}))

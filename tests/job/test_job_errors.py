@@ -125,7 +125,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
                 }
             },
         },
-        ["tables.default.initializer", "starts from zeros"],
+        ["tables.default.initializer", "start from zeros"],
     ),
     (
         {

@@ -227,7 +227,7 @@ def test_a_job_may_say_what_is_missing() -> None:
 def test_files_without_lists_need_a_separator() -> None:
     tags = {"name": "tags", "kind": "multi_valued"}
     source = {"format": "csv", "path": "x"}
-    with pytest.raises(JobFileError, match=r"tags has no separator.* where its values are split"):
+    with pytest.raises(JobFileError, match=r"tags has no separator.* set one, such as separator"):
         plan_of(source=source, label={"column": "y"}, features=[tags])
     plan_of(source=source, label={"column": "y"}, features=[{**tags, "separator": "|"}])
 
