@@ -195,7 +195,7 @@ def test_a_reset_feature_begins_afresh_and_all_others_go_on(tmp_path: Path) -> N
     said = run_on(plan_of(tmp_path, changed), reset=("age", "user"))
     assert any(", and reset age, user" in line for line in said)
     assert check_plan(plan_of(tmp_path, changed), ResumeSpec()).changes == ()
-    with pytest.raises(SpecError, match="there is no 'ages' to reset"):
+    with pytest.raises(SpecError, match="cannot reset 'ages'"):
         check_plan(plan_of(tmp_path, changed), ResumeSpec(reset=("ages",)))
 
 
