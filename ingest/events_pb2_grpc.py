@@ -60,48 +60,47 @@ class EventsServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Append(self, request, context):
-        """Appends all records of a request, or none. Once it answers, they are durable.
+        """Appends the records of a request atomically. They are durable when the response arrives.
 
-        INVALID_ARGUMENT: the request is wrong, or the job can never train on its records (see `on_unusable`); the
+        INVALID_ARGUMENT: the request is invalid, or the job can never train on its records (see `on_unusable`). The
         message names the field. Do not retry.
-        RESOURCE_EXHAUSTED: with the trailing metadata grpc-retry-pushback-ms: the server has enough to do, or its
-        disk is full; retry after so many milliseconds. Without it: the request is too large, or too many calls
-        are running.
+        RESOURCE_EXHAUSTED: if the trailing metadata has grpc-retry-pushback-ms, the server is busy or its disk is
+        full; retry after that delay. Otherwise the request is too large, or too many calls are running.
         UNAVAILABLE: the server is starting or stopping, or cannot write. Retry.
         UNAUTHENTICATED: the token is missing or wrong.
-        INTERNAL: a fault of the server, logged there under the id in the message.
+        INTERNAL: a server error. The server's log has the details under the incident ID in the message.
 
-        After any other status than OK and INVALID_ARGUMENT the records may be in the stream all the same. Send the
-        same request again: `producer` and `sequence` keep it from being appended twice.
+        After any error except INVALID_ARGUMENT, the records may still have been appended. Resend the same request:
+        `producer` and `sequence` prevent duplicates.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Describe(self, request, context):
-        """The logs of a stream: one, or one for each part of it. A stream that does not exist begins to.
+        """Lists the logs of a stream, one per partition. Creates the stream if it does not exist.
 
-        Statuses of this call and of those below are as for Append, and any of them may be repeated.
+        Describe, Read and Keep use the same status codes as Append, and are safe to retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Read(self, request, context):
-        """The records of a log from an offset on, first those that are there, then others as they come.
+        """Streams the records of a log from an offset: first the existing records, then new ones as they arrive.
 
-        The call needs a deadline of at most 300 s, and ends with it: go on with another call from the offset after
-        the last record received. So a client that no longer reads holds nothing for longer.
+        The call needs a deadline of at most 300 s, which limits how long a stalled client holds resources. When the
+        call ends, resume with a new call at the offset after the last record received.
 
-        FAILED_PRECONDITION: the next record was deleted, is damaged, or never was; the message says which.
-        RESOURCE_EXHAUSTED: as many clients read as the server bears; retry after grpc-retry-pushback-ms.
+        FAILED_PRECONDITION: the next record was deleted, is corrupt, or never existed; the message says which.
+        RESOURCE_EXHAUSTED: too many clients are reading; retry after grpc-retry-pushback-ms.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Keep(self, request, context):
-        """Has the records of a stream stay from some offsets on, until the same consumer names others.
+        """Retains a stream's records from the given offsets on, until the same consumer sends new offsets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,7 +3,7 @@
 isort:skip_file
 The Predict service: scores many candidates for one user context in one call.
 
-A call by hand (features have the names of the job file's columns):
+An example request (features are named after the job file's columns):
 
   grpcurl -plaintext -d '{
     "context":    {"user_id": {"int": 42}, "country": {"string": "SE"}},
@@ -97,22 +97,22 @@ class PredictRequest(google.protobuf.message.Message):
     LABEL_FIELD_NUMBER: builtins.int
     EXPLORE_FIELD_NUMBER: builtins.int
     model: builtins.str
-    """The model's name, or its label: live, candidate. Empty: the server splits requests between its models."""
+    """The model's name, or the alias live or candidate. If empty, the server's traffic split chooses the model."""
     request_id: builtins.str
-    """Returned unchanged in the answer. May be empty. Where a server has several models, requests are split by a
-    hash of it: requests of one id are answered by one model.
+    """An optional ID that the response echoes. If a server has several models, it splits traffic by a hash of
+    this ID, so requests with the same ID reach the same model.
     """
     event_ts_us: builtins.int
-    """The time of the prediction, in microseconds since the Unix epoch; absent: now. Features of the
-    time of day or of the week use it.
+    """The time of the prediction, in microseconds since the Unix epoch. The default is the current time.
+    The hour_of_day and day_of_week features use it.
     """
     ignore_unknown_features: builtins.bool
-    """Ignore features that the model does not have; otherwise they are refused."""
+    """If true, features that the model does not have are ignored. Otherwise the request is rejected."""
     label: builtins.str
-    """For Explain, of a model of several labels: the name of the one to explain. Empty: the first."""
+    """The label that Explain explains, in a model with several labels. The default is the first label."""
     @property
     def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]:
-        """Features that all candidates share (of the user, the page, the device). A feature is sent either
+        """Features that all candidates share (such as the user or the device). A feature is sent either
         here or in the candidates, not in both. It may be left out if the model has a default for it.
         """
 
@@ -126,7 +126,7 @@ class PredictRequest(google.protobuf.message.Message):
 
     @property
     def explore(self) -> Global___Explore:
-        """Have the server choose what is shown. Absent: it only predicts."""
+        """If set, the server also chooses which candidates to show, using an exploration policy."""
 
     def __init__(
         self,
@@ -179,23 +179,23 @@ class RecommendRequest(google.protobuf.message.Message):
     EXCLUDE_FIELD_NUMBER: builtins.int
     INCLUDE_HAD_FIELD_NUMBER: builtins.int
     model: builtins.str
-    """These five are as in PredictRequest."""
+    """These five fields mean the same as in PredictRequest."""
     request_id: builtins.str
     event_ts_us: builtins.int
     ignore_unknown_features: builtins.bool
     k: builtins.int
-    """How many items are wanted. 0: ten."""
+    """The number of items to return. 0 means 10."""
     include_had: builtins.bool
-    """Also items that are in a history of the context; otherwise they are left out."""
+    """If true, items in the user's history can also be returned. By default they are excluded."""
     @property
     def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]: ...
     @property
     def where(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Filter]:
-        """Items must pass all of these."""
+        """Filters that every returned item must pass."""
 
     @property
     def exclude(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """Items to leave out, by their ids as texts."""
+        """The IDs of items to exclude, as strings."""
 
     def __init__(
         self,
@@ -218,7 +218,7 @@ Global___RecommendRequest: typing_extensions.TypeAlias = RecommendRequest
 
 @typing.final
 class Filter(google.protobuf.message.Message):
-    """What an attribute of an item must be. Values are texts: "12" is 12."""
+    """A condition that an item attribute must meet. Values are strings, and "12" matches the number 12."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -261,14 +261,14 @@ class RecommendResponse(google.protobuf.message.Message):
     PREDICTION_FIELD_NUMBER: builtins.int
     AMONG_FIELD_NUMBER: builtins.int
     among: builtins.int
-    """How many items the server knows."""
+    """The number of items in the server's catalog."""
     @property
     def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """Their ids, best first; fewer than k where no more pass."""
+        """The item IDs, best first. There are fewer than k if too few items pass the filters."""
 
     @property
     def prediction(self) -> Global___PredictResponse:
-        """What the model says of them, in the same order."""
+        """The predictions for these items, in the same order."""
 
     def __init__(
         self,
@@ -284,8 +284,8 @@ Global___RecommendResponse: typing_extensions.TypeAlias = RecommendResponse
 
 @typing.final
 class Explore(google.protobuf.message.Message):
-    """How to choose candidates, each at most once. All chance is a function of request_id: a request that is sent again gets
-    the same answer, as long as the weights are the same.
+    """The exploration policy that chooses distinct candidates to show. request_id seeds all randomness, so a repeated
+    request gets the same response as long as the weights are unchanged.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -295,7 +295,7 @@ class Explore(google.protobuf.message.Message):
     EPSILON_GREEDY_FIELD_NUMBER: builtins.int
     PLACES_FIELD_NUMBER: builtins.int
     places: builtins.int
-    """How many candidates are shown. 0: one."""
+    """The number of candidates to show. 0 means 1."""
     @property
     def thompson(self) -> Global___Thompson: ...
     @property
@@ -318,13 +318,13 @@ Global___Explore: typing_extensions.TypeAlias = Explore
 
 @typing.final
 class Thompson(google.protobuf.message.Message):
-    """Each place gets the candidate with the best score, drawn for each from what is known of it."""
+    """Thompson sampling: each position gets the candidate with the best score sampled from its posterior."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     SCALE_FIELD_NUMBER: builtins.int
     scale: builtins.float
-    """What standard deviations are multiplied by. 0: one."""
+    """The multiplier for the standard deviations. 0 means 1."""
     def __init__(
         self,
         *,
@@ -336,13 +336,13 @@ Global___Thompson: typing_extensions.TypeAlias = Thompson
 
 @typing.final
 class UpperConfidenceBound(google.protobuf.message.Message):
-    """Each place gets the candidate with the best score, where that is so many standard deviations above the prediction."""
+    """Ranks candidates by their prediction plus a multiple of its standard deviation."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     DEVIATIONS_FIELD_NUMBER: builtins.int
     deviations: builtins.float
-    """0: one."""
+    """The number of standard deviations to add. 0 means 1."""
     def __init__(
         self,
         *,
@@ -354,7 +354,7 @@ Global___UpperConfidenceBound: typing_extensions.TypeAlias = UpperConfidenceBoun
 
 @typing.final
 class EpsilonGreedy(google.protobuf.message.Message):
-    """Each place gets the candidate with the best prediction, or with this probability any."""
+    """Each position gets a random candidate with probability epsilon, and otherwise the best remaining one."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -558,7 +558,7 @@ class Column(google.protobuf.message.Message):
     def bools(self) -> Global___Bools: ...
     @property
     def lengths(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """How many values each example has, 0 or more. Empty: exactly one each."""
+        """The number of values of each example, which may be 0. If empty, each example has exactly one."""
 
     def __init__(
         self,
@@ -608,41 +608,41 @@ class PredictResponse(google.protobuf.message.Message):
     CHOICES_FIELD_NUMBER: builtins.int
     DEVIATIONS_FIELD_NUMBER: builtins.int
     loss: builtins.str
-    """The job's label.loss. Empty: logistic."""
+    """The job's label.loss. Empty means logistic."""
     staleness_s: builtins.float
-    """The age of the weights: seconds since they were sealed, for the shard that is furthest behind. It grows
-    while nothing reaches the replica.
+    """The age of the weights in seconds, for the shard that is furthest behind. It grows while the replica
+    receives no updates.
     """
     newest_event_ts_us: builtins.int
-    """The event time of the newest event that they learned from, in microseconds since the Unix epoch. It
-    stands still while the stream does, however young the weights are.
+    """The event time of the newest event trained on, in microseconds since the Unix epoch. It stops
+    advancing if the stream pauses, even if the weights are fresh.
     """
     request_id: builtins.str
     model: builtins.str
-    """The name of the model that answered."""
+    """The name of the model that made the predictions."""
     @property
     def probabilities(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
-        """One per candidate, in the order of the request: the probability, in [0, 1], or for a label that is a number
-        its expected value (see loss). Of a model of several labels, the first.
+        """Each candidate's probability in [0, 1], in request order, or its expected value for a numeric label (see
+        loss). If the model has several labels, these are the predictions for the first.
         """
 
     @property
     def heads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Head]:
-        """All labels of a model of several, in the job's order; empty for others."""
+        """The predictions for every label, in job-file order. Empty if the model has only one label."""
 
     @property
     def version(self) -> Global___ModelVersion: ...
     @property
     def unknown_fids(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
-        """By table: how many distinct feature ids of this request have no row (new, or not yet admitted)."""
+        """The number of distinct feature IDs in the request that have no embedding (new or not yet admitted), by table."""
 
     @property
     def choices(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Choice]:
-        """With explore: what is to be shown, the first place first."""
+        """The candidates to show, in display order, if the request sets explore."""
 
     @property
     def deviations(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
-        """With explore, where the job has serve.uncertainty: the standard deviation of each candidate's log-odds."""
+        """The standard deviation of each candidate's log odds, if the request sets explore and the job serve.uncertainty."""
 
     def __init__(
         self,
@@ -666,7 +666,7 @@ Global___PredictResponse: typing_extensions.TypeAlias = PredictResponse
 
 @typing.final
 class Choice(google.protobuf.message.Message):
-    """What one place shows."""
+    """The candidate chosen for one position of the slate."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -674,11 +674,11 @@ class Choice(google.protobuf.message.Message):
     SCORE_FIELD_NUMBER: builtins.int
     PROPENSITY_FIELD_NUMBER: builtins.int
     candidate: builtins.int
-    """Its place in the request, from 0 on."""
+    """The candidate's zero-based index in the request."""
     score: builtins.float
-    """The probability by which it was chosen: drawn, raised, or for epsilon_greedy the prediction itself."""
+    """The probability by which it was ranked: a sample (thompson), an upper bound (ucb) or the prediction itself."""
     propensity: builtins.float
-    """How probable this choice was, given the places above it."""
+    """The probability that the policy makes this choice, given the choices above it."""
     def __init__(
         self,
         *,
@@ -692,7 +692,7 @@ Global___Choice: typing_extensions.TypeAlias = Choice
 
 @typing.final
 class Head(google.protobuf.message.Message):
-    """What is predicted of one label of several."""
+    """The predictions for one label of a model with several labels."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -728,17 +728,17 @@ class ExplainResponse(google.protobuf.message.Message):
     NEWEST_EVENT_TS_US_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
     probability: builtins.float
-    """As in PredictResponse; the first label's."""
+    """The prediction for the explained label, as in PredictResponse."""
     logit: builtins.float
     baseline: builtins.float
-    """The logit where the model knows none of the features."""
+    """The logit with all features absent."""
     staleness_s: builtins.float
     """As in PredictResponse."""
     newest_event_ts_us: builtins.int
     request_id: builtins.str
     @property
     def contributions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Contribution]:
-        """In the order in which the model has the features."""
+        """One contribution per feature, in the model's feature order."""
 
     @property
     def version(self) -> Global___ModelVersion: ...
@@ -761,7 +761,7 @@ Global___ExplainResponse: typing_extensions.TypeAlias = ExplainResponse
 
 @typing.final
 class Contribution(google.protobuf.message.Message):
-    """What a feature adds to the logit: its Shapley value, alone + together."""
+    """A feature's contribution to the logit: its Shapley value, alone + together."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -771,11 +771,11 @@ class Contribution(google.protobuf.message.Message):
     UNKNOWN_FIDS_FIELD_NUMBER: builtins.int
     feature: builtins.str
     alone: builtins.float
-    """What it adds where it is the only feature that the model knows."""
+    """The main effect: the feature's contribution if all other features are absent."""
     together: builtins.float
-    """What it adds beyond that, together with the others; half of what a pair does is each one's."""
+    """The feature's share of its interactions with other features. A pair's effect is split evenly."""
     unknown_fids: builtins.int
-    """How many of its ids have no row: they are new, expired, or not yet admitted."""
+    """The number of the feature's IDs that have no embedding because they are new, expired, or not yet admitted."""
     def __init__(
         self,
         *,
@@ -790,14 +790,14 @@ Global___Contribution: typing_extensions.TypeAlias = Contribution
 
 @typing.final
 class ModelVersion(google.protobuf.message.Message):
-    """The version of a replica's weights. A lower bound: part of the next block may be applied already."""
+    """The version of a replica's weights. It is a lower bound, since part of the next update may already be applied."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     MODEL_FIELD_NUMBER: builtins.int
     SHARDS_FIELD_NUMBER: builtins.int
     model: builtins.str
-    """The shards' name of the model. It changes when the job's features or model change."""
+    """The model's fingerprint. It changes when the job's features or model change."""
     @property
     def shards(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ShardVersion]: ...
     def __init__(
@@ -821,7 +821,7 @@ class ShardVersion(google.protobuf.message.Message):
     shard: builtins.int
     generation: builtins.int
     epoch: builtins.int
-    """The last epoch that was applied completely."""
+    """The shard's last sync epoch that the replica has completely applied."""
     event_ts_us: builtins.int
     """The shard's event clock when that epoch was sealed, in microseconds since the Unix epoch."""
     def __init__(
@@ -842,7 +842,7 @@ class GetModelRequest(google.protobuf.message.Message):
 
     MODEL_FIELD_NUMBER: builtins.int
     model: builtins.str
-    """The model's name, or its label. Empty: the live one."""
+    """The model's name, or the alias live or candidate. The default is the live model."""
     def __init__(
         self,
         *,
@@ -866,7 +866,7 @@ class GetModelResponse(google.protobuf.message.Message):
     FEATURES_FIELD_NUMBER: builtins.int
     MODELS_FIELD_NUMBER: builtins.int
     name: builtins.str
-    """The model's name, as requests give it."""
+    """The name by which requests select the model."""
     staleness_s: builtins.float
     """As in PredictResponse."""
     newest_event_ts_us: builtins.int
@@ -901,7 +901,7 @@ Global___GetModelResponse: typing_extensions.TypeAlias = GetModelResponse
 
 @typing.final
 class Arm(google.protobuf.message.Message):
-    """A model among those of a server, and its part of the requests that name none."""
+    """A model on the server, and its share of the requests that do not name a model."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -910,7 +910,7 @@ class Arm(google.protobuf.message.Message):
     SHARE_FIELD_NUMBER: builtins.int
     name: builtins.str
     label: builtins.str
-    """live: answers what is no other's share; candidate: any other."""
+    """"live" for the model that gets all unassigned traffic, and "candidate" for a challenger."""
     share: builtins.float
     def __init__(
         self,
@@ -937,14 +937,14 @@ class Feature(google.protobuf.message.Message):
     SIZE_FIELD_NUMBER: builtins.int
     name: builtins.str
     kind: builtins.str
-    """How the model uses it: categorical, multi_valued, numeric, ..."""
+    """How the model uses the column: categorical, multi_valued, numeric, ..."""
     multi_valued: builtins.bool
     required: builtins.bool
     size: builtins.int
-    """Of a vector, how many numbers it has. 0: it is none."""
+    """The number of dimensions if the column is a vector, and otherwise 0."""
     @property
     def types(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """The types of values it takes, of: string, int, number, bool."""
+        """The accepted value types, out of string, int, number, bool."""
 
     def __init__(
         self,

@@ -60,42 +60,40 @@ class PredictServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Predict(self, request, context):
-        """Returns the probability of each candidate, in the order of the request, or what else the job predicts.
+        """Returns each candidate's probability (or expected value, for a regression loss), in request order.
         The candidates are one slate. If the model's statistics compare them, splitting a request changes the predictions.
 
-        INVALID_ARGUMENT: the request is wrong. The message names the feature, the candidate and what is
-        allowed. Do not retry.
+        INVALID_ARGUMENT: the request is invalid. The message names the feature and the candidate. Do not retry.
         NOT_FOUND: this server does not have the model that the request names.
-        RESOURCE_EXHAUSTED: the message exceeds the server's size limit ("larger than max"); or the server has as much
-        to do as it can, and the trailing metadata grpc-retry-pushback-ms says when it may have less. Try another replica.
+        RESOURCE_EXHAUSTED: the message exceeds the server's size limit ("larger than max"); or the server is
+        overloaded, and the trailing metadata grpc-retry-pushback-ms gives the time to wait. Try another replica.
         UNAVAILABLE: the replica has no model yet, or is shutting down. Try another replica.
-        DEADLINE_EXCEEDED: the deadline passed before the answer was ready.
-        INTERNAL: a fault of the server, logged there under the id in the message.
+        DEADLINE_EXCEEDED: the deadline passed before the response was ready.
+        INTERNAL: a server error. The server's log has the details under the incident ID in the message.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Returns what each feature adds to the logit of the first candidate. If the model's statistics compare the items of a
-        slate, the other candidates are the rest of that slate; other models take a single candidate. The server
-        computes a few thousand predictions for it; ask for answers to look at, not for every user. Statuses
-        are those of Predict.
+        """Returns each feature's contribution to the logit of the first candidate. If the model's statistics compare the items of a
+        slate, the other candidates are the rest of that slate; other models take a single candidate. An explanation costs a
+        few thousand predictions, so use it for debugging, not for every user. The status codes are those of Predict.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Recommend(self, request, context):
-        """Returns the best of all items that the model has learned from, where its job has serve.recommend. Statuses are those
-        of Predict; a server that is still reading its items is UNAVAILABLE.
+        """Returns the top-k items among all that the model was trained on. Requires serve.recommend in the job file. The
+        status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetModel(self, request, context):
-        """Returns what is served: the features that a request may carry, and how fresh the weights are.
+        """Describes the served model: the features that a request may carry, and how fresh the weights are.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -274,8 +272,8 @@ class ReceiptsServicer(object):
     """
 
     def Report(self, request, context):
-        """Takes the receipts of any number of calls. It is safe to repeat. It needs the token of Predict, but does not count
-        toward that token's rate.
+        """Reports the receipts of any number of requests. This is idempotent. It needs the same token as Predict, but does
+        not count toward that token's rate limit.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,7 +3,7 @@
 isort:skip_file
 The Predict service: scores many candidates for one user context in one call.
 
-A call by hand (features have the names of the job file's columns):
+An example request (features are named after the job file's columns):
 
   grpcurl -plaintext -d '{
     "context":    {"user_id": {"int": 42}, "country": {"string": "SE"}},
@@ -140,33 +140,31 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
     ], channel: grpc.aio.Channel) -> None: ...
 
     Predict: _PredictPredictType
-    """Returns the probability of each candidate, in the order of the request, or what else the job predicts.
+    """Returns each candidate's probability (or expected value, for a regression loss), in request order.
     The candidates are one slate. If the model's statistics compare them, splitting a request changes the predictions.
 
-    INVALID_ARGUMENT: the request is wrong. The message names the feature, the candidate and what is
-      allowed. Do not retry.
+    INVALID_ARGUMENT: the request is invalid. The message names the feature and the candidate. Do not retry.
     NOT_FOUND: this server does not have the model that the request names.
-    RESOURCE_EXHAUSTED: the message exceeds the server's size limit ("larger than max"); or the server has as much
-      to do as it can, and the trailing metadata grpc-retry-pushback-ms says when it may have less. Try another replica.
+    RESOURCE_EXHAUSTED: the message exceeds the server's size limit ("larger than max"); or the server is
+      overloaded, and the trailing metadata grpc-retry-pushback-ms gives the time to wait. Try another replica.
     UNAVAILABLE: the replica has no model yet, or is shutting down. Try another replica.
-    DEADLINE_EXCEEDED: the deadline passed before the answer was ready.
-    INTERNAL: a fault of the server, logged there under the id in the message.
+    DEADLINE_EXCEEDED: the deadline passed before the response was ready.
+    INTERNAL: a server error. The server's log has the details under the incident ID in the message.
     """
 
     Explain: _PredictExplainType
-    """Returns what each feature adds to the logit of the first candidate. If the model's statistics compare the items of a
-    slate, the other candidates are the rest of that slate; other models take a single candidate. The server
-    computes a few thousand predictions for it; ask for answers to look at, not for every user. Statuses
-    are those of Predict.
+    """Returns each feature's contribution to the logit of the first candidate. If the model's statistics compare the items of a
+    slate, the other candidates are the rest of that slate; other models take a single candidate. An explanation costs a
+    few thousand predictions, so use it for debugging, not for every user. The status codes are those of Predict.
     """
 
     Recommend: _PredictRecommendType
-    """Returns the best of all items that the model has learned from, where its job has serve.recommend. Statuses are those
-    of Predict; a server that is still reading its items is UNAVAILABLE.
+    """Returns the top-k items among all that the model was trained on. Requires serve.recommend in the job file. The
+    status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
     """
 
     GetModel: _PredictGetModelType
-    """Returns what is served: the features that a request may carry, and how fresh the weights are."""
+    """Describes the served model: the features that a request may carry, and how fresh the weights are."""
 
 PredictAsyncStub: typing_extensions.TypeAlias = PredictStub[
     grpc.aio.UnaryUnaryMultiCallable[
@@ -194,17 +192,16 @@ class PredictServicer(metaclass=abc.ABCMeta):
         request: trilith.serving.predict_pb2.PredictRequest,
         context: _ServicerContext,
     ) -> typing.Union[trilith.serving.predict_pb2.PredictResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.PredictResponse]]:
-        """Returns the probability of each candidate, in the order of the request, or what else the job predicts.
+        """Returns each candidate's probability (or expected value, for a regression loss), in request order.
         The candidates are one slate. If the model's statistics compare them, splitting a request changes the predictions.
 
-        INVALID_ARGUMENT: the request is wrong. The message names the feature, the candidate and what is
-          allowed. Do not retry.
+        INVALID_ARGUMENT: the request is invalid. The message names the feature and the candidate. Do not retry.
         NOT_FOUND: this server does not have the model that the request names.
-        RESOURCE_EXHAUSTED: the message exceeds the server's size limit ("larger than max"); or the server has as much
-          to do as it can, and the trailing metadata grpc-retry-pushback-ms says when it may have less. Try another replica.
+        RESOURCE_EXHAUSTED: the message exceeds the server's size limit ("larger than max"); or the server is
+          overloaded, and the trailing metadata grpc-retry-pushback-ms gives the time to wait. Try another replica.
         UNAVAILABLE: the replica has no model yet, or is shutting down. Try another replica.
-        DEADLINE_EXCEEDED: the deadline passed before the answer was ready.
-        INTERNAL: a fault of the server, logged there under the id in the message.
+        DEADLINE_EXCEEDED: the deadline passed before the response was ready.
+        INTERNAL: a server error. The server's log has the details under the incident ID in the message.
         """
 
     @abc.abstractmethod
@@ -213,10 +210,9 @@ class PredictServicer(metaclass=abc.ABCMeta):
         request: trilith.serving.predict_pb2.PredictRequest,
         context: _ServicerContext,
     ) -> typing.Union[trilith.serving.predict_pb2.ExplainResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.ExplainResponse]]:
-        """Returns what each feature adds to the logit of the first candidate. If the model's statistics compare the items of a
-        slate, the other candidates are the rest of that slate; other models take a single candidate. The server
-        computes a few thousand predictions for it; ask for answers to look at, not for every user. Statuses
-        are those of Predict.
+        """Returns each feature's contribution to the logit of the first candidate. If the model's statistics compare the items of a
+        slate, the other candidates are the rest of that slate; other models take a single candidate. An explanation costs a
+        few thousand predictions, so use it for debugging, not for every user. The status codes are those of Predict.
         """
 
     @abc.abstractmethod
@@ -225,8 +221,8 @@ class PredictServicer(metaclass=abc.ABCMeta):
         request: trilith.serving.predict_pb2.RecommendRequest,
         context: _ServicerContext,
     ) -> typing.Union[trilith.serving.predict_pb2.RecommendResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.RecommendResponse]]:
-        """Returns the best of all items that the model has learned from, where its job has serve.recommend. Statuses are those
-        of Predict; a server that is still reading its items is UNAVAILABLE.
+        """Returns the top-k items among all that the model was trained on. Requires serve.recommend in the job file. The
+        status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
         """
 
     @abc.abstractmethod
@@ -235,7 +231,7 @@ class PredictServicer(metaclass=abc.ABCMeta):
         request: trilith.serving.predict_pb2.GetModelRequest,
         context: _ServicerContext,
     ) -> typing.Union[trilith.serving.predict_pb2.GetModelResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.GetModelResponse]]:
-        """Returns what is served: the features that a request may carry, and how fresh the weights are."""
+        """Describes the served model: the features that a request may carry, and how fresh the weights are."""
 
 def add_PredictServicer_to_server(servicer: PredictServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 
@@ -280,8 +276,8 @@ class ReceiptsStub(typing.Generic[_ReceiptsReportType]):
     ], channel: grpc.aio.Channel) -> None: ...
 
     Report: _ReceiptsReportType
-    """Takes the receipts of any number of calls. It is safe to repeat. It needs the token of Predict, but does not count
-    toward that token's rate.
+    """Reports the receipts of any number of requests. This is idempotent. It needs the same token as Predict, but does
+    not count toward that token's rate limit.
     """
 
 ReceiptsAsyncStub: typing_extensions.TypeAlias = ReceiptsStub[
@@ -305,8 +301,8 @@ class ReceiptsServicer(metaclass=abc.ABCMeta):
         request: trilith.serving.predict_pb2.ReportRequest,
         context: _ServicerContext,
     ) -> typing.Union[trilith.serving.predict_pb2.ReportResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.ReportResponse]]:
-        """Takes the receipts of any number of calls. It is safe to repeat. It needs the token of Predict, but does not count
-        toward that token's rate.
+        """Reports the receipts of any number of requests. This is idempotent. It needs the same token as Predict, but does
+        not count toward that token's rate limit.
         """
 
 def add_ReceiptsServicer_to_server(servicer: ReceiptsServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -45,11 +45,11 @@ class RowsServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Read(self, request, context):
-        """Returns the rows of feature ids, each as it was before a block or after it.
+        """Returns the rows of the given feature IDs. Each row is read either before or after a concurrent update.
 
         INVALID_ARGUMENT: this server has no such table.
         FAILED_PRECONDITION: this server holds another part of the model.
-        RESOURCE_EXHAUSTED, UNAVAILABLE, DEADLINE_EXCEEDED, INTERNAL: as of Predict. Ask another server of the same part.
+        RESOURCE_EXHAUSTED, UNAVAILABLE, DEADLINE_EXCEEDED, INTERNAL: as for Predict. Try another server of the same part.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

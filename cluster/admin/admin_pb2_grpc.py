@@ -26,21 +26,21 @@ if _version_not_supported:
 
 
 class AdminStub(object):
-    """Status codes of every call:
+    """Any call may return these status codes:
 
-    INVALID_ARGUMENT: the request cannot be met; the message says what can. Do not retry.
-    NOT_FOUND: no such table, or no such checkpoint.
-    FAILED_PRECONDITION: not in the job's present state (it has no store, say); see the message.
+    INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
+    NOT_FOUND: the table or checkpoint does not exist.
+    FAILED_PRECONDITION: the job's state does not allow the call, for example because it has no store.
     ABORTED: the job is busy with another operation, or a batch did not end in time. Nothing was done;
     try again later.
     DATA_LOSS: a file of the store is damaged; the message names it.
     UNAVAILABLE: the store or the job could not be reached, or is shutting down.
     UNAUTHENTICATED: the token is missing or wrong.
-    DEADLINE_EXCEEDED: the deadline passed. An operation that has begun goes on: see GetStatus.
-    INTERNAL: a fault of the job, logged there under the id in the message.
+    DEADLINE_EXCEEDED: the deadline passed. An operation that has started continues: see GetStatus.
+    INTERNAL: an unexpected error, which the job logs under the ID in the message.
 
-    The trailing metadata of an error have its class (trilith-error), and its whole message and its
-    facts as a JSON object (trilith-facts-bin).
+    An error's trailing metadata contains its class (trilith-error), and a JSON object with its full
+    message and details (trilith-facts-bin).
     """
 
     def __init__(self, channel):
@@ -127,81 +127,81 @@ class AdminStub(object):
 
 
 class AdminServicer(object):
-    """Status codes of every call:
+    """Any call may return these status codes:
 
-    INVALID_ARGUMENT: the request cannot be met; the message says what can. Do not retry.
-    NOT_FOUND: no such table, or no such checkpoint.
-    FAILED_PRECONDITION: not in the job's present state (it has no store, say); see the message.
+    INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
+    NOT_FOUND: the table or checkpoint does not exist.
+    FAILED_PRECONDITION: the job's state does not allow the call, for example because it has no store.
     ABORTED: the job is busy with another operation, or a batch did not end in time. Nothing was done;
     try again later.
     DATA_LOSS: a file of the store is damaged; the message names it.
     UNAVAILABLE: the store or the job could not be reached, or is shutting down.
     UNAUTHENTICATED: the token is missing or wrong.
-    DEADLINE_EXCEEDED: the deadline passed. An operation that has begun goes on: see GetStatus.
-    INTERNAL: a fault of the job, logged there under the id in the message.
+    DEADLINE_EXCEEDED: the deadline passed. An operation that has started continues: see GetStatus.
+    INTERNAL: an unexpected error, which the job logs under the ID in the message.
 
-    The trailing metadata of an error have its class (trilith-error), and its whole message and its
-    facts as a JSON object (trilith-facts-bin).
+    An error's trailing metadata contains its class (trilith-error), and a JSON object with its full
+    message and details (trilith-facts-bin).
     """
 
     def GetStatus(self, request, context):
-        """The job's status. Never waits for training.
+        """Return the job's status without waiting for training.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTables(self, request, context):
-        """Every table.
+        """Return the status of every embedding table.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InspectFid(self, request, context):
-        """A fid in every table that has its slot, or in one table.
+        """Look up a feature ID (fid) in one table, or in every table that has its slot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InspectSlot(self, request, context):
-        """A slot in every table that has it, or in one table, with the rows seen last.
+        """Summarize a feature's slot in one table or in all tables, with example rows.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListCheckpoints(self, request, context):
-        """The checkpoints of the store, oldest first.
+        """List the checkpoints in the store, oldest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateSnapshot(self, request, context):
-        """Seal all shards at the same positions, make a checkpoint, and pin it under a name.
+        """Write a checkpoint with all shards at the same stream positions, and pin it under a name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Prune(self, request, context):
-        """Delete what retention does not keep.
+        """Delete the checkpoints and files that exceed the retention limits.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Rollback(self, request, context):
-        """Go back to a checkpoint, and read the stream again from there without the skips.
+        """Restore a checkpoint and replay the stream from there, leaving out the given ranges.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Reshard(self, request, context):
-        """Go on with another number of shards.
+        """Change the number of shards.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -215,14 +215,14 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Pause(self, request, context):
-        """Stop training, or publishing to replicas; serving goes on. Idempotent.
+        """Pause training, or publishing to replicas. Serving continues. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Resume(self, request, context):
-        """Go on with it. Idempotent.
+        """Resume training or publishing. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -236,14 +236,14 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Cancel an operation that only waits; returns once it has ended, with nothing changed.
+        """Cancel an operation that is still waiting. Returns once it has ended, with the job unchanged.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ServeModels(self, request, context):
-        """The models that the job's servers answer with, the live one first; after a change of them, if one is asked for.
+        """Apply an optional change to the served models, and list them with the live model first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -336,21 +336,21 @@ def add_AdminServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Admin(object):
-    """Status codes of every call:
+    """Any call may return these status codes:
 
-    INVALID_ARGUMENT: the request cannot be met; the message says what can. Do not retry.
-    NOT_FOUND: no such table, or no such checkpoint.
-    FAILED_PRECONDITION: not in the job's present state (it has no store, say); see the message.
+    INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
+    NOT_FOUND: the table or checkpoint does not exist.
+    FAILED_PRECONDITION: the job's state does not allow the call, for example because it has no store.
     ABORTED: the job is busy with another operation, or a batch did not end in time. Nothing was done;
     try again later.
     DATA_LOSS: a file of the store is damaged; the message names it.
     UNAVAILABLE: the store or the job could not be reached, or is shutting down.
     UNAUTHENTICATED: the token is missing or wrong.
-    DEADLINE_EXCEEDED: the deadline passed. An operation that has begun goes on: see GetStatus.
-    INTERNAL: a fault of the job, logged there under the id in the message.
+    DEADLINE_EXCEEDED: the deadline passed. An operation that has started continues: see GetStatus.
+    INTERNAL: an unexpected error, which the job logs under the ID in the message.
 
-    The trailing metadata of an error have its class (trilith-error), and its whole message and its
-    facts as a JSON object (trilith-facts-bin).
+    An error's trailing metadata contains its class (trilith-error), and a JSON object with its full
+    message and details (trilith-facts-bin).
     """
 
     @staticmethod
