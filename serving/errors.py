@@ -88,7 +88,9 @@ class IncidentError(ServingError):
 
     def __init__(self, incident: str) -> None:
         self.incident = incident
-        super().__init__(f"internal server error; see incident {incident} in the server's log")
+        super().__init__(
+            f"internal error; the server's log has the details under incident {incident}"
+        )
 
 
 class PredictError(ServingError):

@@ -59,7 +59,7 @@ class RowsService(pb_grpc.RowsServicer):
         except Exception:
             incident = uuid.uuid4().hex
             logger.exception("cannot read rows, incident %s", incident)
-            why = f"internal server error; see incident {incident} in the server's log"
+            why = f"internal error; the server's log has the details under incident {incident}"
             _abort(context, grpc.StatusCode.INTERNAL, why)
 
     def rehearse(self) -> None:

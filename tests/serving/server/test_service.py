@@ -161,7 +161,7 @@ def test_more_candidates_than_allowed_are_refused(world: World) -> None:
     with (
         world.server(ServingConfig(max_candidates=2)) as server,
         PredictClient(server.target, timeout_s=DEADLINE_S) as client,
-        pytest.raises(RequestRefusedError, match="takes 2 at once"),
+        pytest.raises(RequestRefusedError, match="accepts at most 2"),
     ):
         client.predict(CONTEXT, [{}] * 3)
 
@@ -183,7 +183,7 @@ def test_a_fault_is_logged_under_an_id_and_keeps_its_secrets(
         PredictServer(predictor, world.clock) as server,
         PredictClient(server.target, timeout_s=DEADLINE_S) as client,
     ):
-        with pytest.raises(ServerFaultError, match=r"INTERNAL: .* under [0-9a-f]{32}") as fault:
+        with pytest.raises(ServerFaultError, match=r"INTERNAL: .* incident [0-9a-f]{32}") as fault:
             client.predict(CONTEXT, TWO)
         assert "secret" not in str(fault.value)
         incident = str(fault.value)[-32:]

@@ -285,7 +285,7 @@ def test_the_version_of_an_answer_is_the_oldest_of_each_shard() -> None:
 @pytest.mark.parametrize(
     ("tables", "said"),
     [
-        ([pb.WantedRows(table="other")], "no table 'other'"),
+        ([pb.WantedRows(table="other")], "unknown table 'other'"),
         ([pb.WantedRows(table=TABLE, fids=b"123")], "3 bytes are not a whole number of IDs"),
         ([pb.WantedRows(table=TABLE)] * 2, "is requested twice"),
     ],
