@@ -109,7 +109,8 @@ class Joiner:
         if actions is not None and self._takes_unused:
             acted = self._take_unused(actions, acted)
         tallies = [] if self.spec.tallied is None else self._tally(rows, new, touched)
-        watermark_us = max(self.watermark_us, watermark_us)
+        # Windows include their end, and more records may still arrive at the watermark itself.
+        watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
         self.watermark_us = max(
             self.watermark_us, self._entries.reach_us(watermark_us, MOST_EXAMPLES)
         )

@@ -106,6 +106,13 @@ def test_each_impression_gives_one_example_with_the_labels_of_its_windows(
     )
 
 
+def test_an_action_at_the_end_of_its_window_counts_when_the_watermark_is_there() -> None:
+    joiner = Joiner(JoinSpec((LabelSpec("click", "click", 10),)))
+    assert joiner.step(records([Impression("a", 1, 5)]), None, 15).examples is None
+    examples = joiner.step(None, records([Action("a", 1, 15, "click")]), 16).examples
+    assert examples["click"].to_pylist() == [1]
+
+
 @given(steps=deliveries(), parts=st.integers(2, 3))
 def test_parts_together_write_what_one_joiner_writes(
     steps: list[list[Impression | Action]], parts: int
@@ -194,9 +201,9 @@ def test_actions_without_an_impression_are_given_up_and_counted() -> None:
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", 10),), remember_us=100))
     alone = Action("a", 1, 5, "click")
     joiner.step(None, records([alone, alone]), 0)
-    joiner.step(None, None, 104)
-    assert joiner.counts.actions_alone == 0
     joiner.step(None, None, 105)
+    assert joiner.counts.actions_alone == 0
+    joiner.step(None, None, 106)
     assert (joiner.counts.actions, joiner.counts.actions_alone) == (2, 2)
 
 
