@@ -126,7 +126,6 @@ def _without_encoders(plan: Plan) -> Plan:
 
 
 def _warm_up_metrics(spec: MetricsSpec) -> None:
-    """Compile the kernels of the ranking metrics."""
     if spec.impressions:
         one = ProgressiveMetrics(replace(spec, heads=(), group_by=(), impression_column=None))
         half = np.full(2, 0.5, np.float32)
@@ -210,7 +209,6 @@ def warm_up_learner(
 
 
 def _no_records() -> MicroBatch:
-    """Return the empty source records of a synthetic batch."""
     nothing = np.empty(0, dtype=np.int64)
     empty = pa.RecordBatch.from_pylist([], schema=pa.schema([]))
     return MicroBatch(0, 0, ("warm-up",), (0,), None, nothing, empty, nothing)
