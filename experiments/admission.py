@@ -21,7 +21,7 @@ RULES: dict[str, tuple[Any, Any, int | None]] = {
     "probability 0.1": ({"probability": 0.1}, {"probability": 0.1}, None),
     "probability 0.03": ({"probability": 0.03}, {"probability": 0.03}, None),
     "after 2; crosses 0.1": ({"after": 2}, {"probability": 0.1}, 16_384),
-    "crosses alone, 0.1": (None, {"probability": 0.1}, None),
+    "crosses only, 0.1": (None, {"probability": 0.1}, None),
 }
 # The paper counts occurrences beyond n: its n = 1 is `after: 2`.
 PUBLISHED = {

@@ -178,7 +178,7 @@ def find(effort: Effort) -> Finding:
     for name, sums in zip(POLICIES, found, strict=True):
         rows.append((name, mean(sums[:, -1], 0), gain(sums[:, -1], found[0, :, -1], 0)))
         curve(axes, marks, [mean(sums[:, visits - 1]) for visits in marks], name)
-    tables = [Table(("policy", f"clicks lost in {most:,} visits", "against greedy"), rows)]
+    tables = [Table(("policy", f"regret in clicks per {most:,} visits", "vs. greedy"), rows)]
     try:
         tables.append(_of_real_logs())
     except FileNotFoundError as error:
@@ -195,8 +195,8 @@ def _of_real_logs() -> Table:
         )
         for one in map(open_bandit, ("all", "men", "women"))
     ]
-    kinds = f"intervals that hold it, of {TRIALS}: IPS", "SNIPS", "doubly robust"
-    return Table(("Open Bandit Dataset", "clicks in 1,000", *kinds), rows)
+    kinds = f"interval coverage in {TRIALS} trials: IPS", "SNIPS", "doubly robust"
+    return Table(("Open Bandit Dataset", "clicks per 1,000", *kinds), rows)
 
 
 if __name__ == "__main__":

@@ -86,8 +86,8 @@ def find(effort: Effort) -> Finding:
     headings = (
         "model",
         "AUC, published (all records)",
-        "here",
-        "above logistic",
+        "AUC, measured",
+        "gain over logistic",
         "log loss",
         "passes",
     )

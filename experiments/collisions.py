@@ -54,7 +54,7 @@ def find(effort: Effort) -> Finding:
     figure, [axes] = panels([""], "passes", "AUC")
     rows = []
     for space, one in zip(SPACES, found, strict=True):
-        name = "none: a row for each id" if space is None else f"{space:,}"
+        name = "no hashing" if space is None else f"{space:,}"
         users, films, row_bytes, used = one[:, :4].mean(axis=0)
         memory = f"{row_bytes * (used if space is None else len(IDS) * space) / 1e6:.1f} MB"
         areas = mean(one[:, 4]), mean(one[:, -1]), gain(one[:, -1], found[0, :, -1])
@@ -62,14 +62,14 @@ def find(effort: Effort) -> Finding:
         curve(axes, range(1, passes + 1), [mean(of_pass) for of_pass in one[:, 4:].T], name)
     axes.locator_params(axis="x", integer=True)
     axes.legend(
-        title="space", frameon=False, fontsize=8, loc="center left", bbox_to_anchor=(1, 0.5)
+        title="hash space", frameon=False, fontsize=8, loc="center left", bbox_to_anchor=(1, 0.5)
     )
     headings = (
-        "space",
-        "users, films lost",
-        "table",
+        "hash space",
+        "colliding users, movies",
+        "table size",
         "AUC, pass 1",
         f"pass {passes}",
-        "against none",
+        "AUC vs. no hashing",
     )
     return Finding([Table(headings, rows)], figure)

@@ -22,7 +22,7 @@ from trilith.serving.predict.query import Query
 
 IDS = ("user_id", "item_id", "user_segment", "device", "item_category", "position")
 ASKED, MODELS = 10_000, 32
-FIFTHS = ("surest", "second", "third", "fourth", "least sure")
+FIFTHS = ("most confident", "second", "third", "fourth", "least confident")
 
 
 def _learned(records: pa.RecordBatch) -> OnlineModel:
@@ -73,12 +73,12 @@ def find(effort: Effort) -> Finding:
     columns = [[mean(one, 2) for one in each_fifth] for each_fifth in (said, error, by_models)]
     figure, [axes] = panels([""], "fifth of the predictions", "log-odds, root mean square")
     headings = (
-        "deviation that it says",
+        "predicted standard deviation",
         "true error",
-        f"true error, where {MODELS} models choose the fifths",
+        f"true error, by the quintiles of a {MODELS}-model ensemble",
     )
     for column, heading in zip(columns, headings, strict=True):
         curve(axes, FIFTHS, column, heading)
     axes.set_ylim(bottom=0)
     rows = list(zip(FIFTHS, *columns, [mean(one, 0, "%") for one in inside], strict=True))
-    return Finding([Table(("fifth", *headings, "truths in the 80 % interval"), rows)], figure)
+    return Finding([Table(("quintile", *headings, "coverage of the 80% interval"), rows)], figure)

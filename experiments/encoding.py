@@ -50,5 +50,5 @@ def find(effort: Effort) -> Finding:
     figure, [axes] = panels([""], "AucLoss against float32, %", height=2.8)
     dots(axes, [row[0] for row in rows], [row[2] for row in rows])
     return Finding(
-        [Table(("served as", "bytes of a row's weights", "AucLoss against float32"), rows)], figure
+        [Table(("served as", "weight bytes per row", "AucLoss vs. float32"), rows)], figure
     )

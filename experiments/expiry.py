@@ -12,7 +12,7 @@ from experiments.online_model import OnlineModel
 from experiments.plots import curve, panels
 from experiments.streams import STREAMS, auc, job_of, loaded
 
-NAMES = ("Globo", "made up")
+NAMES = ("Globo", "synthetic")
 TTLS = (None, "3d", "1d", "6h", "1h")
 
 

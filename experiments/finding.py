@@ -114,7 +114,7 @@ def as_markdown(found: Mapping[str, Any]) -> str:
         for one in found["tables"]
     ]
     return "\n".join(
-        [*tables, f"`{found['command']}`; ± is a 95 % interval over {found['over']}.\n"]
+        [*tables, f"Command: `{found['command']}`. ± is a 95% interval over {found['over']}.\n"]
     )
 
 

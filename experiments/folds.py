@@ -74,4 +74,4 @@ def find(effort: Effort) -> Finding:
         axes.annotate(name, (1.05, published), fontsize=8, color="gray", va="bottom")
     axes.locator_params(axis="x", integer=True)
     over = "five folds, with seeds 1 to 5"
-    return Finding([Table(("model", "RMSE, published", "here"), rows)], figure, over)
+    return Finding([Table(("model", "RMSE, published", "RMSE, measured"), rows)], figure, over)

@@ -67,14 +67,20 @@ def excess(model: OnlineModel, records: pa.RecordBatch) -> F64:
 def find(effort: Effort) -> Finding:
     found = each(run, SHARES, effort.seeds, [effort.of(20_000, 600_000, 600_000)])[:, :, 0]
     figure, [axes] = panels([""], "replay", "log loss above that of the truth")
-    names = "history, at the end", "present"
+    names = "old data", "current data"
     columns = [[mean(one[:, at], 3) for one in found] for at in range(len(names))]
     for name, column in zip(names, columns, strict=True):
         curve(axes, SHARES, column, name)
     axes.set_ylim(bottom=0)
     rows = list(zip((f"{share:g}" if share else "off" for share in SHARES), *columns, strict=True))
     return Finding(
-        [Table(("`replay`", f"excess log loss of {names[0]}", "of the present"), rows)], figure
+        [
+            Table(
+                ("`replay`", f"excess log loss on {names[0]}", "excess log loss on current data"),
+                rows,
+            )
+        ],
+        figure,
     )
 
 

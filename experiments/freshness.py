@@ -13,7 +13,7 @@ from experiments.online_model import OnlineModel
 from experiments.plots import curve, panels
 from experiments.streams import DAY_S, STREAMS, job_of, loaded, log_loss, times_s
 
-NAMES = ("MovieTweetings", "made up", "Globo")
+NAMES = ("MovieTweetings", "synthetic", "Globo")
 AGES = 7
 
 
@@ -45,10 +45,10 @@ def find(effort: Effort) -> Finding:
             (name, by_age[1], by_age[3], by_age[-1], change(one[:, 0], one.mean(axis=1), 2))
         )
     headings = (
-        "log loss against day 1",
+        "log loss vs. day 1",
         "day 2",
         "day 4",
         f"day {AGES}",
-        "trained daily against weekly",
+        "daily vs. weekly training",
     )
     return Finding([Table(headings, rows)], figure)

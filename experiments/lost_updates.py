@@ -19,7 +19,7 @@ from trilith.ps.store.rows import BUCKETS, in_buckets
 if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
 
-NAMES = ("Globo", "made up")
+NAMES = ("Globo", "synthetic")
 HOUR_S = 3_600
 
 
@@ -32,13 +32,13 @@ class Failure(NamedTuple):
 
 
 FAILURES = {
-    "nothing": Failure(0, 100 * DAY_S),
+    "none": Failure(0, 100 * DAY_S),
     "10 min every 6 h": Failure(600, 6 * HOUR_S),
     "1 h every 6 h": Failure(HOUR_S, 6 * HOUR_S),
     "3 h every 6 h": Failure(3 * HOUR_S, 6 * HOUR_S),
-    "a day every 2": Failure(DAY_S, 2 * DAY_S),
-    "that, in 1 shard of 16": Failure(DAY_S, 2 * DAY_S, 16),
-    "that, in 1 of 1,024": Failure(DAY_S, 2 * DAY_S, 1_024),
+    "1 day every 2 days": Failure(DAY_S, 2 * DAY_S),
+    "same, in 1 of 16 shards": Failure(DAY_S, 2 * DAY_S, 16),
+    "same, in 1 of 1,024 shards": Failure(DAY_S, 2 * DAY_S, 1_024),
 }
 
 
@@ -70,5 +70,5 @@ def find(effort: Effort) -> Finding:
         gains = [gain(areas, one[0]) for areas in one]
         dots(axes, list(FAILURES), gains, named=axes is every[0])
         columns += [[mean(areas, 3) for areas in one], gains]
-    headings = "lost", f"AUC, {NAMES[0]}", "change", NAMES[1], "change"
+    headings = "updates lost", f"AUC, {NAMES[0]}", "change", NAMES[1], "change"
     return Finding([Table(headings, list(zip(FAILURES, *columns, strict=True)))], figure)

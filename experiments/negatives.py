@@ -61,7 +61,13 @@ def find(effort: Effort) -> Finding:
         curve(left, kept, ratios, correction)
         curve(right, kept, gains, correction)
         columns += [ratios, gains]
-    headings = "kept", "`log_odds`: predicted / true", "AUC", "`weight`: predicted / true", "AUC"
+    headings = (
+        "negatives kept",
+        "`log_odds`: predicted / true",
+        "AUC",
+        "`weight`: predicted / true",
+        "AUC",
+    )
     return Finding([Table(headings, list(zip(kept, *columns, strict=True)))], figure)
 
 

@@ -206,10 +206,8 @@ def find(effort: Effort) -> Finding:
                 )
                 axes.plot(range(3, 3 + len(days)), days[:, 1], marker="o", label=who)
     every[0].legend(frameon=False, fontsize=8)
-    headings = "", "AUC", "GAUC", "log loss", "GAUC against Trilith", "processor"
-    return Finding(
-        [Table(headings, rows)], figure, "days, by the bootstrap; all models have seed 1"
-    )
+    headings = "", "AUC", "GAUC", "log loss", "GAUC vs. Trilith", "CPU time"
+    return Finding([Table(headings, rows)], figure, "days (bootstrap); all models use seed 1")
 
 
 if __name__ == "__main__":

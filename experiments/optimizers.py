@@ -100,7 +100,7 @@ def find(effort: Effort) -> Finding:
         axes.set_xlim(left=0)
         axes.locator_params(axis="x", nbins=4)
         tables.append(
-            Table((stream, "rate", "not zero", "AUC", "AucLoss against ftrl", "log loss"), rows)
+            Table((stream, "rate", "nonzero weights", "AUC", "AucLoss vs. ftrl", "log loss"), rows)
         )
     figure.legend(
         *every[0].get_legend_handles_labels(),

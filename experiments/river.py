@@ -16,7 +16,7 @@ from experiments.streams import LABEL, job_of, rmse, stars
 if TYPE_CHECKING:
     import pyarrow as pa
 
-PUBLISHED = {"River, baseline": "0.954", "River, biased factorisation": "0.948"}
+PUBLISHED = {"River, baseline": "0.954", "River, biased factorization": "0.948"}
 MODELS = (*PUBLISHED, "fm", "deepfm")
 
 
@@ -62,4 +62,4 @@ def find(effort: Effort) -> Finding:
     rows = [(name, PUBLISHED.get(name, ""), one) for name, one in zip(names, found, strict=True)]
     figure, [axes] = panels([""], "progressive RMSE; less is better", height=2.2)
     dots(axes, names, found)
-    return Finding([Table(("model", "RMSE, published", "here"), rows)], figure)
+    return Finding([Table(("model", "RMSE, published", "RMSE, measured"), rows)], figure)

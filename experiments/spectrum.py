@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
 
-NAMES = ("Globo", "made up")
+NAMES = ("Globo", "synthetic")
 # Records that are handed over at once, where each is learned from alone; and of a mini-batch.
 STEP, BATCH = 4_096, 256
 
@@ -49,14 +49,14 @@ class Way(NamedTuple):
 
 
 WAYS = (
-    Way("new every day", DAY_S, "anew"),
-    Way("goes on, served daily", DAY_S),
+    Way("retrained daily from scratch", DAY_S, "anew"),
+    Way("online, synced daily", DAY_S),
     Way("… hourly", 3_600),
     Way("… every 10 minutes", 600),
     Way("mini-batches, every 10 minutes", 600, "batches"),
-    Way("daily base, FTRL over it, hourly", 3_600, "tiers"),
-    Way("daily base, FTRL over it, every 10 minutes", 600, "tiers"),
-    Way("… FTRL begun anew every day", 600, "tiers afresh"),
+    Way("daily base model + FTRL, hourly", 3_600, "tiers"),
+    Way("daily base model + FTRL, every 10 minutes", 600, "tiers"),
+    Way("… FTRL reset daily", 600, "tiers afresh"),
 )
 
 
@@ -163,7 +163,9 @@ def find(effort: Effort) -> Finding:
             (name, mean(one[:, 0], 3), mean(one[:, 1], 3), against, f"{one[:, 2].mean():.1f} s")
             for name, one, against in zip(names, by_way, gains, strict=True)
         ]
-        tables.append(Table((stream, "AUC", "log loss", "against served daily", "processor"), rows))
+        tables.append(
+            Table((stream, "AUC", "log loss", "log loss vs. daily sync", "CPU time"), rows)
+        )
     return Finding(tables, figure)
 
 

@@ -140,7 +140,7 @@ def stars() -> pa.RecordBatch:
 STREAMS: dict[str, Callable[[int, int], pa.RecordBatch]] = {
     "Globo": news,
     "Globo, crossed": crossed_news,
-    "made up": made_up,
+    "synthetic": made_up,
     "MovieLens": movielens,
     "MovieTweetings": movietweetings,
 }

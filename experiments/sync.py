@@ -12,7 +12,7 @@ from experiments.online_model import OnlineModel
 from experiments.plots import curve, panels
 from experiments.streams import DAY_S, STREAMS, auc, job_of, loaded, times_s
 
-NAMES = ("Globo", "made up")
+NAMES = ("Globo", "synthetic")
 INTERVALS_S = {"never": 3 * DAY_S, "5 h": 18_000, "1 h": 3_600, "30 min": 1_800, "5 min": 300}
 PUBLISHED = {"never": "0.7943", "5 h": "0.7966", "1 h": "0.7978", "30 min": "0.7980"}
 MODEL = {"kind": "deepfm", "dim": 8, "hidden": [64, 32]}
@@ -51,5 +51,5 @@ def find(effort: Effort) -> Finding:
         (name, PUBLISHED.get(name, ""), *cells)
         for name, *cells in zip(INTERVALS_S, *columns, strict=True)
     ]
-    headings = "sync", "AUC, published (Criteo)", NAMES[0], "gain", NAMES[1], "gain"
+    headings = "sync interval", "AUC, published (Criteo)", NAMES[0], "gain", NAMES[1], "gain"
     return Finding([Table(headings, rows)], figure)
